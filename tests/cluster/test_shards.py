@@ -80,6 +80,8 @@ def test_processes_and_nodes_die(cluster: LocalCluster) -> None:
         async with client(cluster) as fs:
             writers = [asyncio.ensure_future(write(fs, where)) for where in made]
             await go_on()
+            while not all(one.commands_per_s for one in await fs.shards.list()):
+                await go_on()
             # The process of shard 1, where it leads. The node itself remains ready.
             node = await leader_of(fs, 1)
             lock = folder(cluster, node, 1) / "lock"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
@@ -14,15 +15,21 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import change, expect, query
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import ChangeHandle, Part
+from nokv.client.reserved import NAME as RESERVED
 from nokv.errors import (
     AlreadyExists,
+    ChangeRefused,
+    DeadlineExceeded,
     InvalidArgument,
+    NotADirectory,
     NotEmpty,
     NotFound,
     NotSupported,
+    PermissionDenied,
     Unavailable,
 )
-from nokv.types.reads import Lookup, StatFs, StatFsReply
+from nokv.types.commands import Create, Unlink
+from nokv.types.reads import GetAttr, Lookup, StatFs, StatFsReply
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -37,7 +44,7 @@ from nokv.types.shards import (
 )
 from nokv.types.values import At
 from nokv.types.views import ViewMade
-from nokv.wire.rpc import StatusReply
+from nokv.wire.rpc import StatusReply, TransferLeadership
 
 SHARDS_FORMAT: Final = 5
 """First state format with further shards."""
@@ -56,6 +63,11 @@ def reserved_at(shard: int) -> bytes:
     return b"/.nokv/shard-%d" % shard
 
 
+def adding_at(shard: int) -> At:
+    """Return the address of the empty file that exists while a shard is being added."""
+    return At(path=(RESERVED, b"adding-shard-%d" % shard), follow=False, top=2)
+
+
 class ShardInfo(NamedTuple):
     """A shard of the volume."""
 
@@ -70,6 +82,10 @@ class ShardInfo(NamedTuple):
     """The directories that are placed on it."""
     ending: bool = False
     """Whether it was removed, and goes when its trash, snapshots and objects are gone."""
+    adding: bool = False
+    """Whether `add` is still running or was interrupted. The next `add` finishes this shard."""
+    commands_per_s: int = 0
+    """Commands that its leader applied in the last second; 0 if none answers."""
 
 
 @checked_methods
@@ -79,12 +95,15 @@ class ShardSet(Part):
     async def list(self) -> tuple[ShardInfo, ...]:
         """Return all shards and what is placed on them."""
         found = await self._placed()
-        first = await self._info(0, found.placed)
-        others = [
-            (await self._info(one.number, found.placed))._replace(ending=one.ending)
-            for one in found.shards
+        first, *others = await asyncio.gather(
+            *[self._info(number, found.placed) for number in (0, *(s.number for s in found.shards))]
+        )
+        adding = await self._unfinished(found)
+        marked = [
+            info._replace(ending=one.ending, adding=one.number == adding)
+            for info, one in zip(others, found.shards, strict=True)
         ]
-        return (first, *others)
+        return (first, *marked)
 
     async def _info(self, number: int, placed: tuple[Placed, ...]) -> ShardInfo:
         own = [one.path for one in placed if one.shard == number and one.path]
@@ -93,10 +112,11 @@ class ShardSet(Part):
             core = await self._core.shards.core(number)
             status = await core.router.leader_status(self._options.deadline_s)
             entries = expect(await core.read(StatFs()), StatFsReply).files
-        except Unavailable:
+        except (Unavailable, DeadlineExceeded):
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])
-        return ShardInfo(number, nodes, status.leader, entries, paths)
+        rate = status.commands_per_s
+        return ShardInfo(number, nodes, status.leader, entries, paths, commands_per_s=rate)
 
     async def _placed(self) -> PlacedReply:
         _, value = await query(self._core, self._options, ListPlaced())
@@ -120,6 +140,8 @@ class ShardSet(Part):
     async def add(self) -> int:
         """Add a shard on the voters of shard 0, wait until it serves, and return its number.
 
+        If an earlier call was interrupted, this finishes that shard instead of adding another.
+
         Raises:
             NotSupported: some nodes run an older version.
             Unavailable: a voter does not answer. The shard begins on all of them.
@@ -128,15 +150,56 @@ class ShardSet(Part):
         if not await core.speaks(SHARDS_FORMAT):
             message = "this cluster is too old for further shards"
             raise NotSupported(message, hint="upgrade all nodes")
-        status = await self._all_connected()
-        members = tuple(
-            [ShardMember(one.node, one.peer, one.rpc) for one in status.members if one.voter]
-        )
-        number = (await self._placed()).newest + 1
-        await core.propose(AddShard(number, members), (), deadline_s)
-        await core.shards.core(number)
-        await self._place(reserved_at(number), number, RESERVED_MODE)
+        found = await self._placed()
+        number = await self._unfinished(found)
+        if not number:
+            status = await self._all_connected()
+            members = tuple(
+                [ShardMember(one.node, one.peer, one.rpc) for one in status.members if one.voter]
+            )
+            number = found.newest + 1
+            *above, name = adding_at(number).path
+            with suppress(AlreadyExists):
+                await self._do_in(0, Create(At(path=tuple(above)), name, 0o644))
+            await core.propose(AddShard(number, members), (), deadline_s)
+        await self._finish(number)
         return number
+
+    async def _unfinished(self, found: PlacedReply) -> int:
+        """Return the shard whose `add` has not ended, or 0. Only the newest can be such a one."""
+        if any(one.number == found.newest and not one.ending for one in found.shards):
+            with suppress(NotFound, NotADirectory, PermissionDenied):
+                await query(self._core, self._options, GetAttr(adding_at(found.newest)))
+                return found.newest
+        return 0
+
+    async def _finish(self, number: int) -> None:
+        """Do the steps of `add` that follow `AddShard`. Each can be repeated."""
+        try:
+            await self._place(reserved_at(number), number, RESERVED_MODE)
+        except AlreadyExists as error:
+            if await self._placed_at(reserved_at(number)) is None:
+                hint = "remove it, then repeat: nokv shard add"
+                raise AlreadyExists(error.message, hint=hint) from None
+        await self._spread(number)
+        await self._unmark(number)
+
+    async def _unmark(self, number: int) -> None:
+        *above, name = adding_at(number).path
+        with suppress(NotFound):
+            await self._do_in(0, Unlink(At(path=tuple(above)), name))
+
+    async def _spread(self, number: int) -> None:
+        """Hand a new shard to the node that leads the fewest, if that works at once."""
+        router = (await self._core.shards.core(number)).router
+        with suppress(TimeoutError, ChangeRefused):
+            async with asyncio.timeout(CONNECTED_S):
+                shards = {one.number: one for one in await self.list()}
+                new = shards.pop(number)
+                leaders = [one.leader for one in shards.values()]
+                node = min((new.leader, *new.nodes), key=leaders.count)
+                if node != new.leader:
+                    await router.call_leader(TransferLeadership(node), self._options.deadline_s)
 
     async def _all_connected(self) -> StatusReply:
         """Return the leader's status once it is connected to all voters."""
@@ -175,6 +238,7 @@ class ShardSet(Part):
             hint = "empty and remove what nokv shard list shows: nokv rmdir --shard PATH"
             raise NotEmpty(f"{what} placed on shard {number}", hint=hint)
         if placed:
+            await self._unmark(number)  # the shard has served, so it must end in the usual way
             await self.rmdir(reserved_at(number))
         await self._do_in(0, RemoveShard(number))
 
@@ -191,8 +255,11 @@ class ShardSet(Part):
         if not shard:
             message = "shard 0 has every directory that is not placed"
             raise InvalidArgument(message, hint="create it with mkdir")
-        if shard not in {one.number for one in (await self._placed()).shards}:
+        found = await self._placed()
+        if shard not in {one.number for one in found.shards}:
             raise _no_shard(shard)
+        if shard == await self._unfinished(found):
+            await self._finish(shard)
         await self._place(path, shard, mode & ~self._core.config.umask)
 
     async def _place(self, path: AnyPath, shard: int, mode: int) -> None:

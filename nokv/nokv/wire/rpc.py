@@ -392,6 +392,8 @@ class StatusReply(Lenient, frozen=True, tag=5):
     """The node's number in this shard's group (`nokv.types.shards.node_of`)."""
     incarnation: int = 0
     """The random number of its directory."""
+    commands_per_s: int = 0
+    """Commands that it applied in the last second."""
 
 
 class Pong(Lenient, frozen=True, tag=6):

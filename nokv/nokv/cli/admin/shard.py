@@ -11,6 +11,7 @@ from nokv.cli.main import add_action, add_cluster
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
+    from nokv.client.placing import ShardInfo
 
 
 def add_shard(parser: argparse.ArgumentParser) -> None:
@@ -27,7 +28,7 @@ def add_shard(parser: argparse.ArgumentParser) -> None:
     add_cluster(listed)
     listed.set_defaults(run=with_client(_list))
 
-    add = add_action(actions, "add", "add a shard on the nodes of the cluster")
+    add = add_action(actions, "add", "add a shard, or finish an interrupted add")
     add_cluster(add)
     add_config(add)
     add.set_defaults(run=with_client(_add, operator=True))
@@ -53,12 +54,19 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             str(one.leader or "none"),
             ", ".join(map(str, one.nodes)) or "no answer",
             str(one.entries),
-            "(ending)" if one.ending else ", ".join(map(output.shown, one.placed)) or "-",
+            str(one.commands_per_s),
+            _placed(one),
         )
         for one in found
     ]
-    print(table(("shard", "leader", "nodes", "entries", "placed"), rows))
+    print(table(("shard", "leader", "nodes", "entries", "commands/s", "placed"), rows))
     return 0
+
+
+def _placed(shard: ShardInfo) -> str:
+    if shard.adding:
+        return "(not finished: nokv shard add)"
+    return "(ending)" if shard.ending else ", ".join(map(output.shown, shard.placed)) or "-"
 
 
 async def _add(fs: AsyncClient, options: argparse.Namespace) -> int:

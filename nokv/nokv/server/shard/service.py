@@ -49,7 +49,7 @@ from nokv.types.commands import (
 from nokv.types.formats import STATE_FORMAT, needed_format
 from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
-from nokv.types.shards import node_of
+from nokv.types.shards import node_of, shard_of
 from nokv.types.values import Marks
 from nokv.wire.codec import decode_command, encode_command
 from nokv.wire.rpc import (
@@ -227,6 +227,9 @@ class Service:
         self.freshness = Freshness(now_s)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
+        self._commands_per_s = 0
+        self._counted = 0.0, 0
+        """Time and version at which commands were last counted."""
         self.leader_node: Callable[[], int | None] = lambda: None
         """Returns the node that leads, as far as this node knows."""
         self.not_ready: Callable[[], str] = lambda: ""
@@ -606,6 +609,14 @@ class Service:
             "watch_events": self._watches.events_total,
         }
 
+    def count_commands(self) -> None:
+        """Measure the rate of commands since the last call."""
+        since_s, before = self._counted
+        now_s, version = self._counted = self._now_s(), self._machine.version
+        # The first command of a further shard moves its version to that shard's range.
+        if before and now_s > since_s and shard_of(before) == shard_of(version):
+            self._commands_per_s = round((version - before) / (now_s - since_s))
+
     def status(self) -> StatusReply:
         """Return this node's status. Call it between entries."""
         status, machine = self._group.status(), self._machine
@@ -651,4 +662,5 @@ class Service:
             sharded=self.is_sharded,
             member=status.node,
             incarnation=self._identity.incarnation,
+            commands_per_s=self._commands_per_s,
         )

@@ -462,6 +462,7 @@ class Shard:
             self.hosting.keep()
         status = self.group.status()
         self._measure_space(status)
+        self.service.count_commands()
         asked_s = self.now_s()
 
         def confirmed(outcome: ReadOutcome) -> None:

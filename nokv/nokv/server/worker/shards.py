@@ -10,17 +10,18 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Final, TypeVar
 
 from nokv.client.cluster.routing import Router
-from nokv.errors import NokvError, NotFound, Unavailable
+from nokv.client.placing import adding_at
+from nokv.errors import DeadlineExceeded, NokvError, NotFound, Unavailable
 from nokv.objects.layout import shard_prefix, volume_prefix
 from nokv.objects.port import ObjectStore
 from nokv.server.datadir import ClusterFile
 from nokv.server.worker.collector import Node
 from nokv.types.commands import Op
-from nokv.types.reads import AttrReply, Lookup, Read
+from nokv.types.reads import AttrReply, GetAttr, Lookup, Read
 from nokv.types.results import Result
 from nokv.types.shards import (
     Displace,
@@ -66,16 +67,28 @@ class ShardKeeper:
             if not entries and not shard.ending:
                 continue
             try:
-                async with self._reach(shard) as other:
-                    for entry in entries:
-                        await self._finish(other, entry)
-                    if shard.ending and await self._is_empty(other, shard.number):
-                        await self._node.run(EndShard(shard.number))
-                        log.info("shard %d has ended", shard.number)
+                if await self._visit(shard, entries):
+                    await self._node.run(EndShard(shard.number))
+                    log.info("shard %d has ended", shard.number)
             except NokvError as error:
                 failed = error
         if failed is not None:
             raise failed
+
+    async def _visit(self, shard: ListedShard, entries: list[Placed]) -> bool:
+        """Finish the entries of a shard. Return whether it was removed and has nothing left."""
+        try:
+            async with self._reach(shard) as other:
+                for entry in entries:
+                    await self._finish(other, entry)
+                return shard.ending and await self._is_empty(other, shard.number)
+        except (Unavailable, DeadlineExceeded):
+            if shard.ending:
+                # If adding it was not finished, it has no data, and its group may never begin.
+                with suppress(NotFound):
+                    await self._node.read(GetAttr(adding_at(shard.number)), AttrReply)
+                    return True
+            raise
 
     async def _finish(self, other: Node, entry: Placed) -> None:
         """Make the tree of an entry, or remove the entry of a tree that has ended."""

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 from tests.unit.server.local import VOLUME, LocalShard, V
 
-from nokv.errors import NotEmpty, NotFound, Unavailable
+from nokv.client.placing import adding_at
+from nokv.errors import AlreadyExists, NotEmpty, NotFound, Unavailable
 from nokv.objects.layout import ObjectName, format_name
 from nokv.objects.memory import MemoryStore
 from nokv.server.worker.shards import ShardKeeper
-from nokv.types.commands import Mkdir, Op
+from nokv.types.commands import Create, Mkdir, Op
 from nokv.types.reads import AttrReply, Lookup, Read
 from nokv.types.results import Result
 from nokv.types.shards import (
@@ -204,3 +205,17 @@ def test_a_removed_shard_ends_when_nothing_is_left(world: World) -> None:
     world.reached.clear()
     assert numbers() == [2]
     assert world.reached == [], "idle shards are not asked"
+
+
+def test_a_removed_shard_ends_unasked_only_if_it_never_served(world: World) -> None:
+    above, name = adding_at(2).path
+    with suppress(AlreadyExists):
+        world.first.act(Mkdir(At(), above, 0o1777))
+    world.first.act(Create(At(path=(above,)), name, 0o644))
+    world.dead |= {1, 2}
+    world.keep()
+    for number in (1, 2):
+        world.first.act(RemoveShard(number))
+    with pytest.raises(Unavailable):
+        world.keep()
+    assert [one.number for one in world.listed().shards] == [1]
