@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from nokv.agent import Verbs
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect, placing
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.lock_waits import LockWaits
+from nokv.client.moving import move_data, tidy_move
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -23,11 +27,13 @@ from nokv.errors import (
     NotSupported,
     OutsideRoot,
     SnapshotGone,
+    SourceChanged,
     TooManyLinks,
     UnknownField,
 )
 from nokv.local.cluster import LocalCluster
 from nokv.types.commands import ExpireSession
+from nokv.types.locks import Unlock
 from nokv.types.shards import shard_of
 from nokv.types.values import Caller
 
@@ -331,6 +337,107 @@ def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:
     run(check)
 
 
+class Killed(BaseException):
+    """The client has died, so it sends nothing more."""
+
+
+@contextmanager
+def killed_after(commands: int) -> Iterator[None]:
+    """Let clients send so many commands in the block. Locks end nevertheless, as with a session."""
+    submit, left = Core.submit, itertools.count(commands, -1)
+
+    async def counted(*arguments, **more):
+        if not isinstance(arguments[2], Unlock) and next(left) <= 0:
+            raise Killed
+        return await submit(*arguments, **more)
+
+    with pytest.MonkeyPatch.context() as patch, suppress(Killed):
+        patch.setattr(Core, "submit", counted)
+        yield
+
+
+@pytest.mark.parametrize("tree", [False, True])
+def test_a_killed_move_is_repeated(run: Run, cluster, monkeypatch, tree: bool) -> None:
+    monkeypatch.setenv("NOKV_CLUSTER", cluster.addresses)
+    here, there, below = f"/from-{tree}", f"/data/v/to-{tree}", "/f" * tree
+
+    async def prepare(fs: AsyncClient) -> None:
+        for path in (here, there):
+            await fs.remove_tree(path, missing_ok=True)
+            await fs.mkdir(path)
+        if tree:
+            await fs.mkdir(f"{here}/a")
+        await fs.write_bytes(f"{here}/a{below}", b"data")
+
+    async def check(fs: AsyncClient) -> None:
+        assert (await fs.listdir(here), await fs.listdir(there)) == ([], ["b"])
+        assert await fs.read(f"{there}/b{below}") == b"data"
+        assert (await fs.usage(there)).entries == 1 + tree
+        assert not [one for one in await fs.snapshots.list() if one.name.startswith("mv-")]
+
+    move, refused = ["mv", f"{here}/a", f"{there}/b"], 0
+    for commands in itertools.count():
+        run(prepare)
+        code = None
+        with killed_after(commands):
+            code = main(move)
+        if code is None and main(move):  # the complete copy and the original both have their names
+            refused += 1
+            run(lambda fs: fs.remove_tree(f"{here}/a"))
+        run(check)
+        if code is not None:
+            break
+    assert refused == tree
+
+
+@pytest.mark.allow_logs("another move")
+def test_a_repeated_move_waits_for_one_that_runs(run: Run, cluster, monkeypatch) -> None:
+    async def work(fs: AsyncClient) -> None:
+        copied, waiting = asyncio.Event(), asyncio.Event()
+        rename, wait = AsyncClient.rename, LockWaits.wait
+
+        async def paused(*arguments, **more):
+            copied.set()
+            await waiting.wait()
+            await rename(*arguments, **more)
+
+        def noted(*arguments):
+            waiting.set()
+            return wait(*arguments)
+
+        monkeypatch.setattr(AsyncClient, "rename", paused)
+        monkeypatch.setattr(LockWaits, "wait", noted)
+        await fs.write_bytes("/slow", b"data")
+        first = asyncio.ensure_future(move_data(fs, "/slow", "/data/v/slow", replace=True))
+        await copied.wait()
+        async with connect(cluster.addresses) as other:
+            assert await tidy_move(other, "/slow", "/data/v/slow")
+        await first
+        assert await fs.read("/data/v/slow") == b"data"
+
+    run(work)
+
+
+def test_a_directory_that_changes_while_it_moves_remains(run: Run, monkeypatch) -> None:
+    async def work(fs: AsyncClient) -> None:
+        rename = AsyncClient.rename
+
+        async def late(*arguments, **more):
+            with suppress(AlreadyExists, NotFound):
+                await fs.create("/busy/a/late")
+            await rename(*arguments, **more)
+
+        monkeypatch.setattr(AsyncClient, "rename", late)
+        await fs.mkdir("/busy/a", parents=True)
+        await fs.mkdir("/data/v/busy")
+        with pytest.raises(SourceChanged):
+            await move_data(fs, "/busy/a", "/data/v/busy/a", replace=True)
+        assert await fs.listdir("/busy") == await fs.listdir("/data/v/busy") == ["a"]
+        assert await fs.listdir("/busy/a") == ["late"]
+
+    run(work)
+
+
 def test_only_operators_place_directories(cluster: LocalCluster) -> None:
     async def work() -> None:
         async with connect(cluster.addresses) as fs:
@@ -533,5 +640,20 @@ def test_questions_of_another_user(run: Run, cluster: LocalCluster) -> None:
             assert [row[0] for row in rows] == ["/mine/f"]
         await fs.unlink("/mine/f")
         await fs.shards.rmdir("/mine")
+
+    run(work)
+
+
+def test_a_killed_add_is_repeated(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        for step in ("Create", "AddShard", "Place", "MakeTree", "Unlink"):
+            with pytest.MonkeyPatch.context() as interrupted:
+                interrupted.setattr(placing, step, lambda *_: 1 / 0)
+                with pytest.raises(ZeroDivisionError):
+                    await fs.shards.add()
+        assert [one.adding for one in await fs.shards.list()] == [False, False, True]
+        assert await fs.shards.add() == 2
+        assert [one.adding for one in await fs.shards.list()] == [False] * 3
+        assert shard_of((await fs.stat("/.nokv/shard-2")).inode) == 2
 
     run(work)

@@ -1,11 +1,18 @@
-"""Moves where a rename can't: to another shard, or of a directory to another view."""
+"""Moves where a rename can't: to another shard, or of a directory to another view.
+
+A move locks an empty file beside its target, the claim. The claim's version is the move's mark,
+which is in the names of its hidden copy and of its snapshot. If the move is killed, the lock ends
+with its session, and the same move removes these when it is repeated. A move that only lost its
+session then fails, because its copy is missing, and its original remains.
+"""
 
 from __future__ import annotations
 
-import os
+import logging
 import posixpath
+import zlib
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from nokv.client.cluster.options import Options, change
@@ -13,13 +20,27 @@ from nokv.client.copies import attributes_of
 from nokv.client.entries import Entry, file_type
 from nokv.client.files.publish import in_parallel
 from nokv.client.paths import at, encode_name
-from nokv.errors import CrossesShard, NotADirectory, NotFound, PredicateFailed, SourceChanged
+from nokv.errors import (
+    AlreadyExists,
+    CrossesShard,
+    LockHeld,
+    NotADirectory,
+    NotFound,
+    PredicateFailed,
+    SourceChanged,
+    Stale,
+)
 from nokv.types.commands import Atomic, VersionIs
 from nokv.types.values import FileType
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.types.values import Attr
+
+log = logging.getLogger("nokv.client")
+
+CLAIMS_MAX: Final = 100
+"""How often a move tries to create its claim."""
 
 LEASE_S: Final = 86_400.0
 """Lease of the snapshot from which a directory is copied."""
@@ -48,43 +69,105 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
         ):
             message = f"{path} is placed on a shard, or has such a directory in it"
             raise CrossesShard(message, hint=f"move what is in it: nokv mv '{path}/*' OTHER")
-        async with _fixed(fs, source) as snapshot:
-            await _copy_aside(fs, snapshot, source, target, attr, replace=replace)
-            hidden = _hidden(source)
-            await fs.rename(source, hidden)  # nothing is written to the old path from now on
-            try:
-                async for _ in fs.diff(snapshot, hidden):
-                    raise _changed(source, target)
-                await fs.remove_tree(hidden)
-            except BaseException:
-                with suppress(NotFound):
-                    await fs.rename(hidden, source, replace=False)
-                raise
+        async with _claimed(fs, source, target, tree=True) as mark:
+            await _copy_aside(fs, mark, source, target, attr, replace=replace)
+            # Nothing is written to the old path from now on.
+            await fs.rename(source, _hidden(source, f"{mark}.old"))
         return
-    await _copy_aside(fs, None, source, target, attr, replace=replace)
-    where = at(source, follow=False)
-    try:
-        await fs.unlink(source, predicates=(VersionIs(where, attr.version),))
-    except PredicateFailed:
-        raise _changed(source, target) from None
+    async with _claimed(fs, source, target, tree=False) as mark:
+        await _copy_aside(fs, mark, source, target, attr, replace=replace)
+        where = at(source, follow=False)
+        try:
+            await fs.unlink(source, predicates=(VersionIs(where, attr.version),))
+        except PredicateFailed:
+            raise _changed(source, target) from None
 
 
 async def copy_tree(fs: AsyncClient, source: str, target: str) -> None:
     """Copy a directory, as it is now, to a free name on any shard."""
-    async with _fixed(fs, source) as snapshot:
-        attr = await fs.stat(source)
-        await _copy_aside(fs, snapshot, source, target, attr, replace=False)
+    attr = await fs.stat(source)
+    async with _claimed(fs, source, target, tree=True) as mark:
+        await _copy_aside(fs, mark, source, target, attr, replace=False)
+
+
+async def tidy_move(fs: AsyncClient, source: str, target: str) -> bool:
+    """Remove what a killed `move_data` left. Return whether there was one, and its target exists.
+
+    Raises:
+        SourceChanged: as `move_data`.
+    """
+    try:
+        await fs.lstat(_claim(fs, source, target))
+        async with _claimed(fs, source, target, tree=False):
+            await fs.lstat(target)
+    except (NotFound, NotADirectory):
+        return False
+    return True
 
 
 @asynccontextmanager
-async def _fixed(fs: AsyncClient, path: str) -> AsyncIterator[str]:
-    """Keep the present state of a directory in a snapshot during the block, and return its name."""
-    name = f"mv-{os.urandom(8).hex()}"
-    await fs.snapshots.create(path, name, ttl_s=LEASE_S)
+async def _claimed(fs: AsyncClient, source: str, target: str, *, tree: bool) -> AsyncIterator[str]:
+    """Hold a new claim during the block, yield its mark, and then end the move."""
+    claim = _claim(fs, source, target)
+    for _ in range(CLAIMS_MAX):
+        made = None
+        with suppress(AlreadyExists):
+            made = await fs.create(claim, 0o600)
+        async with AsyncExitStack() as stack:
+            try:
+                try:
+                    await stack.enter_async_context(fs.lock(claim, timeout_s=0))
+                except LockHeld:
+                    log.warning("waiting until another move to %s ends, or its session", target)
+                    await stack.enter_async_context(fs.lock(claim))
+                found = await fs.lstat(claim)
+            except (NotFound, Stale):  # its owner has finished
+                continue
+            own = made is not None and made.version == found.version
+            mark = f"{found.view:x}-{found.version:x}"
+            try:
+                if own:
+                    yield mark
+                    return
+            finally:
+                await _end(fs, source, target, found, mark, tree=tree or not own)
+    raise AlreadyExists(f"{claim} is in the way", hint="remove it if no move is running")
+
+
+async def _end(
+    fs: AsyncClient, source: str, target: str, claim: Attr, mark: str, *, tree: bool
+) -> None:
+    """Remove all that a move has hidden, then its snapshot, and its claim last."""
+    aside = _hidden(target, f"{mark}.new")
+    with suppress(NotFound):
+        is_tree = file_type(await fs.lstat(aside)) == FileType.DIRECTORY
+        await (fs.remove_tree(aside) if is_tree else fs.unlink(aside))
     try:
-        yield name
+        if tree:
+            await _remove_original(fs, source, target, mark)
     finally:
-        await fs.snapshots.delete(name)
+        if tree:
+            with suppress(NotFound):
+                await fs.snapshots.delete(f"mv-{mark}")
+        path = _claim(fs, source, target)
+        with suppress(NotFound, PredicateFailed):  # the session ended, and another move took over
+            await fs.unlink(path, predicates=(VersionIs(at(path, follow=False), claim.version),))
+
+
+async def _remove_original(fs: AsyncClient, source: str, target: str, mark: str) -> None:
+    """Remove the hidden original of a copied directory, or rename it back if it was changed."""
+    hidden = _hidden(source, f"{mark}.old")
+    if not await fs.exists(hidden):
+        return
+    try:
+        await fs.lstat(target)  # after a kill, a user may have removed the copy
+        async for _ in fs.diff(f"mv-{mark}", hidden):
+            raise _changed(source, target)
+        await fs.remove_tree(hidden)
+    except BaseException:
+        with suppress(NotFound):
+            await fs.rename(hidden, source, replace=False)
+        raise
 
 
 def _changed(source: str, target: str) -> SourceChanged:
@@ -92,27 +175,29 @@ def _changed(source: str, target: str) -> SourceChanged:
     return SourceChanged(message, hint="compare the two, and remove one of them")
 
 
-def _hidden(path: str) -> str:
+def _claim(fs: AsyncClient, source: str, target: str) -> str:
+    """Return the path of the claim, which is the same when a caller repeats a move."""
+    move = f"{fs.core.caller.uid} {posixpath.normpath(source)} {posixpath.normpath(target)}"
+    return _hidden(target, f"{zlib.crc32(encode_name(move)):08x}.mv")
+
+
+def _hidden(path: str, suffix: str) -> str:
     """Return a hidden name beside a path."""
     parent, name = posixpath.split(posixpath.normpath(path))
-    return posixpath.join(parent, f".{name[:50]}.{os.urandom(4).hex()}")
+    return posixpath.join(parent, f".{name[:50]}.{suffix}")
 
 
 async def _copy_aside(
-    fs: AsyncClient, snapshot: str | None, source: str, target: str, attr: Attr, *, replace: bool
+    fs: AsyncClient, mark: str, source: str, target: str, attr: Attr, *, replace: bool
 ) -> None:
     """Copy under a hidden name beside the target, then rename the copy."""
-    aside = _hidden(target)
-    try:
-        if snapshot is None or not await _clone(fs, source, aside, snapshot):
-            await _Copying(fs, snapshot).copy(source, aside, attr)
-        await fs.rename(aside, target, replace=replace)
-    except BaseException:
-        try:
-            await fs.remove_tree(aside, missing_ok=True)
-        except NotADirectory:
-            await fs.unlink(aside)
-        raise
+    aside, snapshot = _hidden(target, f"{mark}.new"), None
+    if file_type(attr) == FileType.DIRECTORY:
+        snapshot = f"mv-{mark}"
+        await fs.snapshots.create(source, snapshot, ttl_s=LEASE_S)
+    if snapshot is None or not await _clone(fs, source, aside, snapshot):
+        await _Copying(fs, snapshot).copy(source, aside, attr)
+    await fs.rename(aside, target, replace=replace)
 
 
 async def _clone(fs: AsyncClient, source: str, target: str, snapshot: str) -> bool:

@@ -210,7 +210,12 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
     async def one(source: str) -> None:
         target = join(options.target, basename(source)) if into else options.target
         replace = not options.no_replace
-        moved = await _named(fs, source)
+        try:
+            moved = await _named(fs, source)
+        except NotFound:
+            if await _tidy(fs, source, {target, options.target}):
+                return
+            raise
         with suppress(NotFound, NotADirectory):
             there = await fs.lstat(target)
             if is_same(moved, there):
@@ -222,9 +227,20 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 raise
             from nokv.client.moving import move_data
 
+            if await _tidy(fs, source, {options.target} - {target}):
+                message = f"an interrupted move has already copied {source} to {options.target}"
+                hint = "compare the two, and remove one of them"
+                raise AlreadyExists(message, hint=hint) from None
             await move_data(fs, source, target, replace=replace)
 
     return await each(options.sources, one, target=options.target)
+
+
+async def _tidy(fs: AsyncClient, source: str, targets: set[str]) -> bool:
+    """Tidy up after a killed move, which may have created the directory that is now moved into."""
+    from nokv.client.moving import tidy_move
+
+    return any([await tidy_move(fs, source, target) for target in targets])
 
 
 def is_same(one: Attr, other: Attr) -> bool:
