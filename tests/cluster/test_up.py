@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import shutil
 import signal
 import socket
 import subprocess
@@ -111,3 +112,16 @@ def test_up_works_without_a_working_directory(default: Path, tmp_path: Path) -> 
     done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert ClusterFolder(default).pid(1)
+
+
+def test_up_forgets_removed_nodes(nokv: Nokv, default: Path) -> None:
+    assert nokv("up", "--nodes=3", "--free-ports").code == 0
+    for node in ("1", "3"):
+        assert nokv("member", "remove", node, f"--config={default}/node-2/node.toml").code == 0
+    assert nokv("down").code == 0
+    shutil.rmtree(default / "node-1")
+    done = nokv("up", "--json")
+    assert [one["node"] for one in done.json()[0]["nodes"]] == [2]
+    assert ClusterFolder(default).pid(3) == 0
+    assert nokv("down", "--remove").code == 0
+    assert not default.exists()

@@ -37,6 +37,8 @@ NODES: Final = 3
 PARENT_POLL_S: Final = 0.25
 UPGRADE_S: Final = 10.0
 """How long to wait for the newest state format. It normally takes a second after all connect."""
+EXITED_S: Final = 10.0
+"""How long to wait for another node to report that an exited one was removed."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _started: Final[dict[tuple[Path, int], subprocess.Popen[bytes]]] = {}
@@ -131,9 +133,15 @@ def add_up(parser: argparse.ArgumentParser) -> None:
 
 
 def _up(options: argparse.Namespace) -> int:
+    from nokv.types.shards import SHARDS_MAX
+
     if options.nodes is not None and not 1 <= options.nodes <= 7:
         raise UsageError(
             f"invalid number of nodes: {options.nodes}", hint="a local cluster has 1 to 7 nodes"
+        )
+    if not 1 <= options.shards <= SHARDS_MAX:
+        raise UsageError(
+            f"invalid number of shards: {options.shards}", hint=f"give 1 to {SHARDS_MAX}"
         )
     need_extra("server")
     if options.ephemeral:
@@ -170,7 +178,8 @@ def _start(
                 _claim_store(folder, is_new=is_new)
             for node in idle:
                 _reap(folder, node)
-                _started[folder.path, node] = folder.spawn(node)
+                if folder.node_path(node).exists():  # that of a removed node may be deleted
+                    _started[folder.path, node] = folder.spawn(node)
         _wait_ready(folder, check_interrupt)
         _wait_upgraded(folder, check_interrupt)
         if options.shards > 1:
@@ -330,31 +339,49 @@ def _check_ports(members: Sequence[NodePorts]) -> None:
 
 
 def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> None:
-    """Wait until all nodes are ready.
+    """Wait until all nodes are ready. Stop and forget those that were removed from the cluster.
 
     Raises:
         ConfigError: a node exited.
         DeadlineExceeded: a node was not ready in time.
         KeyboardInterrupt: raised by `check_interrupt`.
     """
-    from nokv.local.cluster import POLL_S, READY_S, ROUND_PROBE_S, probe
+    from nokv.local.cluster import POLL_S, READY_S, members_if_ready
 
-    end = time.monotonic() + READY_S
+    start_s = running_s = time.monotonic()
     left = list(folder.members)
-    while left:
+    while True:
         check_interrupt()
         for member in list(left):
-            if probe(member.http_address, "/readyz", ROUND_PROBE_S)[0] == 200:
-                left.remove(member)
-            elif not folder.pid(member.node):
-                message = f"node {member.node} exited:\n{folder.log_tail(member.node, 3)}"
-                raise ConfigError(message, hint=f"see its log: {folder.log_path(member.node)}")
-        if left and time.monotonic() > end:
+            if members := members_if_ready(member.http_address):
+                for gone in [one for one in folder.members if one.node not in members]:
+                    _forget(folder, gone.node)
+                left = [one for one in left if one != member and one in folder.members]
+        if not left:
+            return
+        exited = [member.node for member in left if not folder.pid(member.node)]
+        if not exited:
+            running_s = time.monotonic()
+        elif (
+            len(left) < len(folder.members)  # a ready node counts it as a member
+            or len(exited) == len(left)
+            or time.monotonic() > running_s + EXITED_S
+        ):
+            message = f"node {exited[0]} exited:\n{folder.log_tail(exited[0], 3)}"
+            raise ConfigError(message, hint=f"see its log: {folder.log_path(exited[0])}")
+        if time.monotonic() > start_s + READY_S:
             message = f"node {left[0].node} is still starting after {READY_S:g} s"
             hint = f"see nokv status, and its log: {folder.log_path(left[0].node)}"
             raise DeadlineExceeded(message, hint=hint)
-        if left:
-            time.sleep(POLL_S)
+        time.sleep(POLL_S)
+
+
+def _forget(folder: ClusterFolder, node: int) -> None:
+    folder.stop([node])
+    _reap(folder, node)
+    folder.drop(node)
+    text = f"node {node} was removed from the cluster; you can delete {folder.node_path(node)}"
+    sys.stderr.write(f"nokv: {text}\n")
 
 
 def _wait_upgraded(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> None:
@@ -378,7 +405,8 @@ async def _add_shards(folder: ClusterFolder, count: int) -> None:
     from nokv.client.connect import connect
 
     async with connect(folder.addresses, token=folder.token) as fs:
-        for _ in range(sum(not one.ending for one in await fs.shards.list()), count):
+        finished = sum(not (one.ending or one.adding) for one in await fs.shards.list())
+        for _ in range(finished, count):
             await fs.shards.add()
 
 
@@ -422,6 +450,8 @@ def _ephemeral(options: argparse.Namespace) -> int:
     try:
         with LocalCluster.start(options.nodes or NODES, store=given) as cluster:
             cluster.folder.claim_store()
+            if options.shards > 1:
+                asyncio.run(_add_shards(cluster.folder, options.shards))
             _announce(cluster.folder, as_json=options.json)
             _watch(cluster, parent)
     except KeyboardInterrupt:
@@ -502,8 +532,9 @@ def remove(folder: ClusterFolder) -> None:
     """Delete a cluster's files, and its folder if nothing else is in it."""
     import shutil
 
-    for member in folder.members:
-        shutil.rmtree(folder.node_path(member.node), ignore_errors=True)
+    started = [lock.parent for lock in folder.path.glob("node-*/running")]  # also removed nodes
+    for path in {*started, *(folder.node_path(member.node) for member in folder.members)}:
+        shutil.rmtree(path, ignore_errors=True)
     if folder.owns_store:
         shutil.rmtree(folder.path / "store", ignore_errors=True)
     (folder.path / "cluster.json").unlink(missing_ok=True)

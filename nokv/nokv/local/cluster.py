@@ -72,6 +72,14 @@ def state_formats(address: str) -> tuple[int, int]:
     return status["format"], status["format_max"]
 
 
+def members_if_ready(address: str) -> set[int]:
+    """Return the members of the cluster as a ready node knows them; empty if it is not ready."""
+    if probe(address, "/readyz", ROUND_PROBE_S)[0] != 200:
+        return set()
+    code, body = probe(address, "/status", ROUND_PROBE_S)
+    return {member["node"] for member in json.loads(body)["members"]} if code == 200 else set()
+
+
 class LocalCluster:
     """The node processes of a cluster in a folder, with methods to control them.
 

@@ -128,8 +128,13 @@ class ClusterFolder:
         """The cluster's token, for administration."""
         from nokv.server.datadir import read_identity
 
-        node = self.node_path(self.members[0].node)
-        return read_identity(node / "data").cluster.worker_token
+        return read_identity(self._first_path / "data").cluster.worker_token
+
+    @property
+    def _first_path(self) -> Path:
+        """The folder of the first node that has one: that of a removed node may be deleted."""
+        paths = [self.node_path(member.node) for member in self.members]
+        return next(filter(Path.exists, paths), paths[0])
 
     @property
     def owns_store(self) -> bool:
@@ -146,8 +151,7 @@ class ClusterFolder:
             from nokv.admin.store import claim
             from nokv.server.datadir import read_identity
 
-            node = self.node_path(self.members[0].node)
-            claim(read_identity(node / "data").cluster.volume)
+            claim(read_identity(self._first_path / "data").cluster.volume)
 
     def add(self, member: NodePorts, settings: Mapping[str, str | int | bool] | None = None) -> int:
         """Create the files of another node and return its incarnation.
@@ -165,7 +169,7 @@ class ClusterFolder:
         tls = (self.path / CERTS).is_dir()
         config, join_file = folder / "node.toml", folder / "join.json"
         config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
-        export_join_file(self.node_path(self.members[0].node) / "node.toml", join_file)
+        export_join_file(self._first_path / "node.toml", join_file)
         made = join(config, join_file, node=member.node)
         join_file.unlink()
         if tls:
