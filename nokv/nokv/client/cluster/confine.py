@@ -7,7 +7,7 @@ Every address that the client sends names this directory as its top, so the stat
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final, TypeVar, get_args
 
 import msgspec
@@ -31,22 +31,26 @@ def confine(value: T, root: tuple[bytes, ...]) -> T:
     return readdress(value, lambda at: confined(at, root))
 
 
-def addresses(value: object) -> Iterator[At]:
-    """Yield the addresses in a command or read."""
-    if isinstance(value, At):
-        yield value
-    elif isinstance(value, tuple):
-        for one in value:
-            yield from addresses(one)
-    elif isinstance(value, msgspec.Struct):
-        for name in _with_addresses(type(value)):
-            yield from addresses(getattr(value, name))
+def addresses(value: object) -> list[At]:
+    """Return the addresses in a command or read."""
+    found: list[At] = []
+    parts = [value]
+    for part in parts:
+        kind: type = type(part)
+        if isinstance(part, At):
+            found.append(part)
+        elif isinstance(part, tuple):
+            parts += part
+        else:
+            for name in _with_addresses(kind):
+                parts.append(getattr(part, name))
+    return found
 
 
 @functools.cache
 def _with_addresses(kind: type) -> tuple[str, ...]:
     """Return the fields of a message that may hold addresses."""
-    fields = msgspec.structs.fields(kind)
+    fields = msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else ()
     return tuple([field.name for field in fields if _may_hold(field.type)])
 
 
@@ -61,13 +65,14 @@ def _may_hold(kind: object) -> bool:
 def readdress(value: T, change: Callable[[At], At]) -> T:
     """Return a command or read in which `change` has replaced each address."""
     found: Any = value
+    kind: type = type(value)
     if isinstance(value, At):
         found = change(value)
     elif isinstance(value, tuple):
-        found = tuple([readdress(one, change) for one in value])
-    elif isinstance(value, msgspec.Struct) and (names := _with_addresses(type(value))):
-        changed = {name: readdress(getattr(value, name), change) for name in names}
-        found = replace(value, **changed)
+        found = tuple([readdress(one, change) for one in value]) if value else value
+    else:
+        for name in _with_addresses(kind):
+            found = replace(found, **{name: readdress(getattr(found, name), change)})
     return found  # type: ignore[no-any-return]
 
 

@@ -37,6 +37,7 @@ from nokv.types.limits import SYMLINK_HOPS_MAX
 from nokv.types.reads import StatFsReply
 from nokv.types.shards import (
     REMEMBER_S,
+    SHARD_BITS,
     AddShard,
     Displace,
     ListedShard,
@@ -110,7 +111,7 @@ class Shards:
         self._staying: dict[_Start, float] = {}
         """Addresses that do not leave their shard, and when that was asked."""
         self._located: dict[tuple[At, Caller], Way] = {}
-        """Where whole addresses led, as of the oldest answer that says so."""
+        """Where whole addresses led, as of the oldest answer used; without one, until a new way."""
         self._forgotten_ns = -inf
         """What was asked before this time must be asked again."""
         self.counts: dict[int, StatFsReply] = {}
@@ -237,11 +238,12 @@ class Shards:
             except CrossesShard:
                 first.router.sharded = True
         who = caller or first.caller
-        places = await self._places(about, who, ask=ask)
-        if not ask and len({shard for shard, _ in places.values()}) > 1:
+        places = (not ask and self._known(about, who)) or await self._places(about, who, ask=ask)
+        if not ask and len(places) > 1 and len({shard for shard, _ in places.values()}) > 1:
             places = await self._places(about, who, ask=True)
         for _ in range(SYMLINK_HOPS_MAX):
-            core = await self.core(_common(places))
+            number = _common(places)
+            core = self._cores.get(number) or await self.core(number)
             try:
                 return await work(core)
             except CrossesShard:
@@ -267,12 +269,29 @@ class Shards:
         """
         if not shard and not self._ways:
             return message
-        places = await self._places(message, caller)
-        elsewhere = next((one for one, _ in places.values() if one != shard), None)
-        if elsewhere is not None:
-            text = f"the address goes on in shard {elsewhere}"
-            raise CrossesShard(text)
-        return readdress(message, lambda at: places[at][1])
+        places = self._known(message, caller) or await self._places(message, caller)
+        moved = {}
+        for at, (number, there) in places.items():
+            if number != shard:
+                text = f"the address goes on in shard {number}"
+                raise CrossesShard(text)
+            if there != at:
+                moved[at] = there
+        return readdress(message, lambda at: moved.get(at, at)) if moved else message
+
+    def _known(self, about: object, caller: Caller) -> _Places | None:
+        """Return what `_places` would, if all addresses were located lately."""
+        fresh_ns, places = self._fresh_ns(), {}
+        for at in addresses(about):
+            known = self._located.get((at, caller))
+            if known is None or known.asked_ns <= fresh_ns:
+                return None
+            places[at] = known.shard, known.at
+        return places
+
+    def _fresh_ns(self) -> float:
+        """Return the time after which an answer must have been asked for to be used."""
+        return max(self._cores[0].clock_ns() - REMEMBER_S * 1e9, self._forgotten_ns)
 
     async def _places(self, about: object, caller: Caller, *, ask: bool = False) -> _Places:
         """Return the shard that has each address in `about`, and its address there."""
@@ -287,7 +306,7 @@ class Shards:
 
         With `ask`, find out what is unknown.
         """
-        fresh_ns = max(self._cores[0].clock_ns() - REMEMBER_S * 1e9, self._forgotten_ns)
+        fresh_ns = self._fresh_ns()
         known = None if ask else self._located.get((at, caller))
         if known is not None and known.asked_ns > fresh_ns:
             return known.shard, known.at
@@ -298,7 +317,7 @@ class Shards:
                 at = confined(at, root)
             start = await self._next(shard, at, caller, fresh_ns, ask=ask)
             if start is None:
-                if not ask and asked_ns < inf:
+                if not ask:
                     if len(self._located) >= WAYS_MAX:
                         self._located.clear()
                     self._located[given, caller] = Way(shard, at, asked_ns)
@@ -347,6 +366,8 @@ class Shards:
         if routed.shard == shard:
             self._staying[start] = asked_ns
             return None
+        if start not in self._ways:
+            self._located.clear()
         self._ways[start] = Way(routed.shard, routed.at, asked_ns)
         return start
 
@@ -373,7 +394,7 @@ def _first_shard(at: At) -> int:
     """Return the shard that an address begins in."""
     if not at.inode and at.path:  # an entry of the trash, whose number is a version
         return shard_of(at.view, int(at.path[0], 16))
-    return shard_of(at.view, at.inode)
+    return (at.view | at.inode) >> SHARD_BITS
 
 
 def _start(shard: int, at: At, used: int, caller: Caller) -> _Start:
@@ -400,11 +421,11 @@ def _continued(at: At, used: int, way: Way) -> At:
 
 def _common(places: _Places) -> int:
     """Return the shard that has all of the places. Raises CrossesShard if they are on several."""
-    numbers = sorted({shard for shard, _ in places.values()})
+    numbers = {shard for shard, _ in places.values()}
     if len(numbers) > 1:
-        message = f"the paths lie in different shards: {', '.join(map(str, numbers))}"
+        message = f"the paths lie in different shards: {', '.join(map(str, sorted(numbers)))}"
         raise CrossesShard(message, hint="copy the data: nokv cp -r")
-    return numbers[0] if numbers else 0
+    return numbers.pop() if numbers else 0
 
 
 def _lost() -> TooManyLinks:
