@@ -102,27 +102,34 @@ async def remove(context: Context, wanted: arguments.Remove) -> Changed:
 
 
 async def undo(context: Context, wanted: arguments.Undo) -> Changed:
-    """Undo a change, unless the file changed since. The answer's number undoes the undoing."""
+    """Undo a change, unless the file changed since. Later changes that were undone do not count.
+
+    The answer's number undoes the undoing.
+    """
     client, number = await _on(context.client, shard_of(wanted.undo)), wanted.undo
     record = await records.load(client, number)
-    path, generation = decode_name(record.path), record.generation
-    generation = number + 1 if generation < 0 else generation
-    if record.kind == Kind.CREATE:
-        return await _remove(client, path, generation)
-    if record.kind == Kind.MOVE:
-        await _look(client, path, generation, missing_ok=False)
-        return await _move(client, path, generation, decode_name(record.was))
+    path = decode_name(record.path)
     parent, name = _split(path)
     if record.kind == Kind.REMOVE:
         there = (await _trashed(client, record.view, number + 1)).generation
-        note = records.note(client, Record(Kind.CREATE, record.path, there))
+        made = Record(Kind.CREATE, record.path, await records.origin(client, there))
         restore = RestoreTrash(record.view, number + 1, parent, name)
-        return await _change(client, path, there, (*note, restore))
-    await _look(client, path, generation, missing_ok=False)
+        return await _change(client, path, there, (*records.note(client, made), restore))
+    generation = (await client.lstat(path)).generation
+    origin = await records.origin(client, generation)
+    if origin != (number + 1 if record.generation < 0 else record.generation):
+        message = f"{path} has changed since change {number}"
+        hint = "undo your later changes first, newest first; or read the file and edit it"
+        raise GenerationMismatch(message, hint=hint)
+    if record.kind == Kind.CREATE:
+        return await _remove(client, path, generation)
+    if record.kind == Kind.MOVE:
+        return await _move(client, path, generation, decode_name(record.was))
+    restored = Record(Kind.WRITE, record.path, record.before, before=origin)
     old, place = records.new_name(), records.place(client)
     ops = (
         RestoreTrash(0, number, place, old),
-        *records.note(client, Record(Kind.WRITE, record.path), _file(path)),
+        *records.note(client, restored, _file(path)),
         Copy(records.place(client, old), parent, name, CopyMode.REPLACE, FILE_MODE),
         Unlink(place, old),
     )
@@ -165,7 +172,10 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
             mode, umask = PublishMode.CREATE, client.core.config.umask
             publish = upload.op(parent, name, mode, file_mode=FILE_MODE, umask=umask)
         else:
-            note = records.note(client, Record(Kind.WRITE, _plain(path)), _file(path))
+            before = await records.origin(client, generation)
+            note = records.note(
+                client, Record(Kind.WRITE, _plain(path), before=before), _file(path)
+            )
             mode = PublishMode.REPLACE_GENERATION
             publish = upload.op(parent, name, mode, if_generation=generation)
         await reserved.prepare(client.core, records.USE)
@@ -178,7 +188,7 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
 
 
 async def _move(client: AsyncClient, path: str, generation: int, to: str) -> Changed:
-    record = Record(Kind.MOVE, _plain(to), generation, _plain(path))
+    record = Record(Kind.MOVE, _plain(to), await records.origin(client, generation), _plain(path))
     rename = Rename(*_split(path), *_split(to), RenameFlag.NOREPLACE)
     ops = (*records.note(client, record), rename)
     return await _change(client, path, generation, ops, based_on=generation, now=to)

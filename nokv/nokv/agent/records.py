@@ -9,6 +9,7 @@ file's own directory do not report them. They expire with the trash.
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from enum import IntEnum
 from typing import Final
 
@@ -21,6 +22,7 @@ from nokv.client.paths import components
 from nokv.errors import (
     NoAttribute,
     NotFound,
+    PermissionDenied,
     Stale,
 )
 from nokv.types.commands import Create, InnerOp, SetXattr
@@ -49,11 +51,13 @@ class Record(Strict, frozen=True):
     path: bytes
     """Where the file is after the change, or was before its removal."""
     generation: int = -1
-    """The file's generation after the change; -1: the version after that of the record."""
+    """The `origin` of the file after the change; -1: the version after that of the record."""
     was: bytes = b""
     """The path before a move."""
     view: int = 0
     """The view in whose trash a removed file lies."""
+    before: int = 0
+    """The `origin` of the contents that a write replaced."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -94,13 +98,28 @@ async def load(client: AsyncClient, number: int) -> Record:
         NotFound: the number is unknown, or its record has expired.
         OutsideRoot: the change was outside the directory to which the client is confined.
     """
-    try:
-        value = await client.core.read(GetXattr(in_trash(0, number), _ATTRIBUTE))
-    except (Stale, NoAttribute):
-        message = f"change {number} is unknown, or the trash does not keep it any more"
-        raise NotFound(message, hint="use the number that the change returned") from None
-    record = _decode(expect(value, BytesReply).data)
+    record = await _read(client, number)
+    if record is None:
+        message = f"change {number} is unknown, was undone, or has expired from the trash"
+        raise NotFound(message, hint="use the number that the change returned")
     for path in (record.path, record.was):
         if path:
             inside(components(path), client.core.router.root)
     return record
+
+
+async def origin(client: AsyncClient, generation: int) -> int:
+    """Return the generation whose contents an undo restored as this one; otherwise this one."""
+    with suppress(PermissionDenied):  # the version before it belongs to another user
+        record = await _read(client, generation - 1)
+        if record is not None and record.kind == Kind.WRITE and record.generation >= 0:
+            return record.generation
+    return generation
+
+
+async def _read(client: AsyncClient, number: int) -> Record | None:
+    try:
+        value = await client.core.read(GetXattr(in_trash(0, number), _ATTRIBUTE))
+        return _decode(expect(value, BytesReply).data)
+    except (Stale, NotFound, NoAttribute, msgspec.DecodeError):
+        return None

@@ -12,6 +12,7 @@ from tests.unit.client.loopback import Cluster
 
 import nokv
 from nokv.agent import Verbs
+from nokv.agent.edits import Changed
 from nokv.cli.main import main
 from nokv.client import AsyncClient
 from nokv.errors import (
@@ -104,6 +105,54 @@ def test_an_undo_is_refused_once_the_file_changed() -> None:
             with pytest.raises(GenerationMismatch):
                 await edits.undo(number)
         assert await fs.read("/a/f") == b"two!"
+
+    run(test)
+
+
+def test_changes_of_one_file_are_undone_newest_first_and_redone() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        async def files() -> dict[str, bytes]:
+            return {name: await fs.read(f"/a/{name}") for name in await fs.listdir("/a")}
+
+        steps: list[Callable[[str], Awaitable[Changed]]] = [
+            lambda uri: edits.write(uri, "1"),
+            lambda uri: edits.edit(uri, "1", "2"),
+            lambda uri: edits.move(uri, "/a/g"),
+            lambda uri: edits.write(uri, "3"),
+            lambda uri: edits.edit(uri, "3", "4"),
+            edits.remove,
+        ]
+        uri, history = "/a/f", []
+        for step in steps:
+            before = await files()
+            # Each change is undone and redone once, so the next one is based on restored contents.
+            done = await edits.undo((await edits.undo((await step(uri)).undo)).undo)
+            uri = done.uri
+            history.append((done.undo, before))
+        for _round in range(3):
+            undone = []
+            for number, wanted in reversed(history):
+                before = await files()
+                undone.append(((await edits.undo(number)).undo, before))
+                assert await files() == wanted
+            history = undone
+
+    run(test)
+
+
+def test_no_undo_passes_a_change_that_was_not_undone() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        first = await edits.write((await edits.write("/a/f", "1")).uri, "2")
+        second = await edits.write(first.uri, "3")
+        with pytest.raises(GenerationMismatch):
+            await edits.undo(first.undo)
+        await edits.undo(second.undo)
+        await Verbs(fs).write((await edits.stat("/a/f")).uri, "root's")
+        third = await edits.write((await edits.stat("/a/f")).uri, "4")
+        await edits.undo(third.undo)
+        with pytest.raises(GenerationMismatch):
+            await edits.undo(first.undo)
+        assert await fs.read("/a/f") == b"root's"
 
     run(test)
 
@@ -205,7 +254,7 @@ def test_changes_expire_with_the_trash() -> None:
         assert await fs.listdir("/") == ["a"]
         await fs.trash.keep(0)
         running.internal(ExpireTrash(100))
-        for number in (changed.undo, made.undo, 1, 2**62):
+        for number in (changed.undo, made.undo, 1, 0, -1, 2**62, 2**70):
             with pytest.raises(NotFound):
                 await edits.undo(number)
 
