@@ -71,7 +71,13 @@ async def grep(context: Context, wanted: Grep) -> Table:
     rows: list[tuple[str, list[tuple[int, str]]]] = []
     skipped: Counter[str] = Counter()
     left = wanted.limit
-    async with aclosing(_search_all(job, _files(job, wanted, skipped))) as results:
+    top = context.path(wanted.path)
+    tops, unread = [top], ""
+    if wanted.where:
+        matching = partial(queries.directories, path=top, where=wanted.where)
+        tops, unread = await ask(context, top, matching)
+    reached = ""
+    async with aclosing(_search_all(job, _files(job, wanted, tops, skipped))) as results:
         async for found in results:
             if found.skipped:
                 skipped[found.skipped] += 1
@@ -81,20 +87,19 @@ async def grep(context: Context, wanted: Grep) -> Table:
                 left -= len(lines)
             if not left:
                 reached = str(Citation(found.path, None, rows[-1][1][-1][0]))
-                return Table(("uri", "lines"), rows, after=reached)
-    note = ", ".join(f"{count} {what}" for what, count in skipped.items())
-    return Table(("uri", "lines"), rows, note=f"not searched: {note}" if note else "")
+                break
+    counts = ", ".join(f"{count} {what}" for what, count in skipped.items())
+    note = "; ".join(filter(None, [counts and f"not searched: {counts}", unread]))
+    return Table(("uri", "lines"), rows, after=reached, note=note)
 
 
-async def _files(job: Job, wanted: Grep, skipped: Counter[str]) -> AsyncIterator[list[str]]:
+async def _files(
+    job: Job, wanted: Grep, tops: list[str], skipped: Counter[str]
+) -> AsyncIterator[list[str]]:
     """Yield the paths of the files to search, as many together as a node maps at once."""
-    fs, top, after = job.context.fs, job.context.path(wanted.path), job.after
-    tops = [top]
-    if wanted.where:
-        matching = partial(queries.directories, path=top, where=wanted.where)
-        tops = await ask(job.context, top, matching)
-    elif file_type(await fs.stat(top)) != FileType.DIRECTORY:
-        yield [top]
+    fs, after = job.context.fs, job.after
+    if not wanted.where and file_type(await fs.stat(tops[0])) != FileType.DIRECTORY:
+        yield tops
         return
 
     def closed(_: PermissionDenied) -> None:

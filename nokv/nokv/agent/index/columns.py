@@ -1,8 +1,8 @@
 """Which fields the rows of a question have, and the SQL that reads them.
 
 A row is a file below the directory asked about, or a directory in it. A directory has its own
-fields and those of all files below it: `logs/metrics.json:loss`, or `loss` if no second file below
-it has one.
+fields and those of all files below it: `logs/metrics.json:loss`, or `loss` from the file that
+`Columns._choose` prefers.
 """
 
 from __future__ import annotations
@@ -11,6 +11,9 @@ import difflib
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, Literal, NamedTuple
 
 from nokv.agent.index.conditions import Both, Condition, Not, Test, quoted
@@ -63,13 +66,13 @@ WITH RECURSIVE below(node, path, file) AS (
 SELECT path, labels, count(*) FROM below LEFT JOIN sets s ON s.id=file
   LEFT JOIN shapes ON shapes.id=s.shape GROUP BY path, s.shape
 """
-_TOGETHER: Final = """
-WITH RECURSIVE below(row, node) AS (
-  SELECT id, node FROM names WHERE parent=?
-  UNION ALL SELECT row, n.node FROM below CROSS JOIN names n ON n.parent=below.node)
-SELECT DISTINCT shapes FROM (SELECT json_group_array(s.shape) AS shapes
-  FROM below CROSS JOIN names n ON n.parent=below.node CROSS JOIN sets s ON s.id=n.file
-  GROUP BY row)
+_WITH_FIELDS: Final = """
+WITH RECURSIVE below(row, id, node, path, file) AS (
+  SELECT name, id, node, x'', 0 FROM names WHERE parent=?
+  UNION ALL
+  SELECT row, n.id, n.node, CAST(iif(path=x'', n.name, path || x'2f' || n.name) AS BLOB), n.file
+    FROM below CROSS JOIN names n ON n.parent=below.node)
+SELECT row, path, s.shape, below.id FROM below CROSS JOIN sets s ON s.id=file ORDER BY row, path
 """
 _FILES: Final = """
 SELECT x'', labels, count(*) FROM names n CROSS JOIN nodes i ON i.id=n.node
@@ -87,6 +90,22 @@ class Column(NamedTuple):
     label: int
     """The number of the field; 0 for an attribute."""
     attribute: str = ""
+    hidden: tuple[int, ...] = ()
+    """Names of the files that do not count, because their row prefers another file."""
+
+    @property
+    def not_hidden(self) -> str:
+        """The end of an SQL condition that the name `n` counts."""
+        return f" AND n.id NOT IN ({','.join(map(str, self.hidden))})" if self.hidden else ""
+
+
+class _Rivals(NamedTuple):
+    """Files that have the same field, in rows that have the same files."""
+
+    row: str
+    """The name of one of these rows."""
+    names: dict[str, Sequence[int]]
+    """The path of each file, and its names in all these rows."""
 
 
 Sql = tuple[str, list[object]]
@@ -99,15 +118,16 @@ class Columns:
     def __init__(self, tree: Tree, rows: Rows) -> None:
         self._db = tree.db
         self._tree = tree
-        self._rows = rows
+        self.rows = rows
         self._known: Counter[tuple[str, int]] | None = None
-        self._several: set[int] | None = None
+        self._several: dict[int, list[_Rivals]] | None = None
+        self._found: dict[str, Column] = {}
 
     # ------------------------------------------------------------ rows
 
     def where(self) -> Sql:
         """Return the condition that names `r` and their inodes `t` are rows."""
-        if self._rows == "directories":
+        if self.rows == "directories":
             return f"r.parent=? AND t.type={DIRECTORY}", [self._tree.node]
         condition, args = self._in_tree("r")
         return f"t.tree {self._tree.is_shown} AND t.type={REGULAR} {condition}", args
@@ -132,7 +152,7 @@ class Columns:
         """
         if self._known is None:
             self._known = Counter()
-            if self._rows == "directories":
+            if self.rows == "directories":
                 found = self._db.execute(_BELOW_DIRECTORIES, (self._tree.node, DIRECTORY))
             else:
                 condition, args = self._in_tree("n")
@@ -152,22 +172,24 @@ class Columns:
         known = self.known()
         others = {file for file, _ in known} - {file for file, label in known if label}
         others -= {file.rpartition("/")[0] for file, _ in known}
-        files = Counter(label for _, label in known)
+        for file in others:
+            yield quoted(f"{file}:size"), known[file, 0], Column(file, 0, "size")
         labels = dict(self._db.execute("SELECT id, name FROM labels"))
-        merged: Counter[int] = Counter()
-        for (file, label), count in known.items():
-            if label and files[label] > 1 and label not in self._ambiguous():
-                merged[label] += count
-            elif label:
-                name = _written(labels[label])
-                is_short = not file or files[label] == 1
-                yield quoted(name if is_short else f"{file}:{name}"), count, Column(file, label)
-            elif file in others:
-                yield quoted(f"{file}:size"), count, Column(file, 0, "size")
-        for label, count in merged.items():
-            where = OWN_OR_ANY if ("", label) in known else ANY
-            # A row may have it itself and in a file.
-            yield quoted(_written(labels[label])), min(count, known["", 0]), Column(where, label)
+        by_label: dict[int, list[str]] = {}
+        for file, label in known:
+            if label:
+                by_label.setdefault(label, []).append(file)
+        for label, files in by_label.items():
+            name, named = _written(labels[label]), files
+            with suppress(InvalidArgument):  # it is ambiguous
+                column, hidden = self._choose(name, label, files)
+                counted = [one for one in files if column.file in {one, ANY, OWN_OR_ANY}]
+                count = sum(known[one, label] for one in counted) - len(column.hidden)
+                # A row may have it itself and in a file.
+                yield quoted(name), min(count, known["", 0]), column
+                named = hidden
+            for file in named:
+                yield quoted(f"{file}:{name}"), known[file, label], Column(file, label)
 
     def find(self, name: str) -> Column:
         """Return the field or attribute of a name.
@@ -176,52 +198,95 @@ class Columns:
             UnknownField: nothing has it.
             InvalidArgument: several files of a directory have it.
         """
+        if name not in self._found:
+            self._found[name] = self._find(name)
+        return self._found[name]
+
+    def _find(self, name: str) -> Column:
         file, colon, field = name.rpartition(":")
-        of_row = not file and (self._rows == "files" or field == "name")
+        of_row = not file and (self.rows == "files" or field == "name")
         if field in ATTRIBUTES and (of_row or (file and (file, 0) in self.known())):
             return Column(file, 0, field)
         label = self._label(name)
-        if label:
-            files = [file for file, one in self.known() if one == label and file]
-            if self._rows == "files" or ("", label) in self.known():
-                is_short = self._rows == "directories" and files and label not in self._ambiguous()
-                return Column(OWN_OR_ANY if is_short else "", label)
-            if len(files) == 1:
-                return Column(files[0], label)
-            if files and label not in self._ambiguous():
-                return Column(ANY, label)
-            if files:
-                message = f"several files have the field {name}"
-                choice = ", ".join(f"{file}:{_written(name)}" for file in files[:5])
-                raise InvalidArgument(message, hint=f"choose one: {choice}")
-        if colon and self._rows == "directories":
+        if label and self.rows == "files":
+            return Column("", label)
+        if label and (files := self.files_with(label)):
+            return self._choose(name, label, files)[0]
+        if colon and self.rows == "directories":
             label = self._label(field)
             if label and (file, label) in self.known():
                 return Column(file, label)
-        if colon and self._rows == "files":
+        if colon and self.rows == "files":
             message = f"{name} names a file, but each row is a file"
             raise InvalidArgument(message, hint=f"use {field}, or rows=directories")
         raise self._unknown(name)
 
-    def _ambiguous(self) -> set[int]:
-        """Return the fields that several files below one directory have."""
-        if self._several is None:
-            self._several = set()
-            shapes = self._db.execute("SELECT id, labels FROM shapes")
-            labels = {shape: set(json.loads(text)) for shape, text in shapes}
-            for (together,) in self._db.execute(_TOGETHER, (self._tree.node,)):
-                seen: set[int] = set()
-                for shape in json.loads(together):
-                    found = labels.get(shape, set())
-                    self._several |= seen & found
-                    seen |= found
+    def files_with(self, label: int) -> list[str]:
+        """Return the paths below the rows that have a field; an empty one for the row itself."""
+        return [file for file, one in self.known() if one == label]
+
+    def _choose(self, name: str, label: int, files: list[str]) -> tuple[Column, list[str]]:
+        """Return the column of a field that is named without a file, and the files that it hides.
+
+        If a row has the field in several files, those drop out that at most half as many rows have
+        as the most common one. Of the others, the nearest counts.
+
+        Raises:
+            InvalidArgument: two files are equally near.
+        """
+        if len(files) == 1:
+            return Column(files[0], label), []
+        known = self.known()
+        hidden: dict[str, list[int]] = {}
+        for row, names in self._rivals().get(label, ()):
+            most = max(known[file, label] for file in names)
+            common = [file for file in names if 2 * known[file, label] > most]
+            depth = min(file.count("/") for file in common)
+            nearest = [file for file in common if file.count("/") == depth]
+            if len(nearest) > 1 and "" in files:
+                return Column("", label), [file for file in files if file]
+            if len(nearest) > 1:
+                message = f"several files in {row} have the field {name}"
+                choice = ", ".join(quoted(f"{file}:{name}") for file in nearest[:5])
+                raise InvalidArgument(message, hint=f"choose one: {choice}")
+            for file in names.keys() - nearest:
+                hidden.setdefault(file, []).extend(names[file])
+        used = [file for file in files if len(hidden.get(file, ())) < known[file, label]]
+        if len(used) == 1:
+            return Column(used[0], label), list(hidden)
+        numbers = tuple(number for some in hidden.values() for number in some)
+        return Column(OWN_OR_ANY if "" in files else ANY, label, hidden=numbers), list(hidden)
+
+    def _rivals(self) -> dict[int, list[_Rivals]]:
+        """Return, by field, where several files below one row have it."""
+        if self._several is not None:
+            return self._several
+        # Most rows have the same files with the same fields, so each layout is examined once.
+        layouts: dict[tuple[tuple[bytes, int], ...], tuple[bytes, list[tuple[int, ...]]]] = {}
+        for row, files in groupby(
+            self._db.execute(_WITH_FIELDS, (self._tree.node,)), itemgetter(0)
+        ):
+            _, paths, shapes, numbers = zip(*files, strict=True)
+            layouts.setdefault(tuple(zip(paths, shapes, strict=True)), (row, []))[1].append(numbers)
+        found = self._db.execute("SELECT id, labels FROM shapes")
+        labels = {shape: json.loads(text) for shape, text in found}
+        self._several = {}
+        for layout, (row, rows) in layouts.items():
+            having: dict[int, dict[str, Sequence[int]]] = {}
+            for (path, shape), names in zip(layout, zip(*rows, strict=True), strict=True):
+                file = decode_name(path)
+                for label in labels[shape]:
+                    having.setdefault(label, {})[file] = names
+            for label, rivals in having.items():
+                if len(rivals) > 1:
+                    self._several.setdefault(label, []).append(_Rivals(decode_name(row), rivals))
         return self._several
 
     def _label(self, name: str) -> int:
         """Return the number of a field that something has; otherwise 0."""
         name = _INSIDE.get(name, name)
         row = self._db.execute("SELECT id FROM labels WHERE name=?", (name,)).fetchone()
-        only_files = f"AND i.type={REGULAR}" if self._rows == "files" else ""
+        only_files = f"AND i.type={REGULAR}" if self.rows == "files" else ""
         shows = (
             "SELECT f.label FROM fields f CROSS JOIN names n ON n.file=f.file CROSS JOIN nodes i"
             f" ON i.id=n.node WHERE f.label=? AND i.tree {self._tree.is_shown} {only_files} LIMIT 1"
@@ -230,7 +295,7 @@ class Columns:
         return int(found[0]) if found else 0
 
     def _unknown(self, name: str) -> UnknownField:
-        if self._rows == "files" and Columns(self._tree, "directories")._label(name):  # noqa: SLF001
+        if self.rows == "files" and Columns(self._tree, "directories")._label(name):  # noqa: SLF001
             message = f"files have no field {name}, but directories do"
             return UnknownField(message, hint="ask about them: rows=directories")
         if name in ATTRIBUTES:
@@ -256,7 +321,7 @@ class Columns:
         if column.file != OWN_OR_ANY:
             sql, args = self._select(column, expression, condition)
             return sql, [*values, *args]
-        itself = column._replace(file="")
+        itself = Column("", column.label)
         known, args = self._select(itself, "{0}", "")
         own, others = (
             self._either(one, expression, condition, values)
@@ -275,7 +340,7 @@ class Columns:
                 "WITH RECURSIVE b(x) AS (SELECT r.node UNION ALL"
                 " SELECT n.node FROM b CROSS JOIN names n ON n.parent=b.x) "
             )
-            joins, where = ["b", "names n"], "n.parent=b.x"
+            joins, where = ["b", "names n"], f"n.parent=b.x{column.not_hidden}"
         elif column.file:
             joins, where, args = down_to(column.file)
         if column.attribute:
@@ -320,7 +385,7 @@ class Columns:
 
     def _few(self, condition: Test) -> Sql | None:
         """Return a condition that lets SQLite begin with the files that match, if they are few."""
-        if self._rows != "files" or condition.operator == "null":
+        if self.rows != "files" or condition.operator == "null":
             return None
         column = self.find(condition.field)
         if not column.label:

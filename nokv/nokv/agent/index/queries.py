@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
-from nokv.agent.answers import Table
+from nokv.agent.answers import Fields, Table
 from nokv.agent.index.columns import (
     ANY,
     ATTRIBUTES,
@@ -16,6 +17,7 @@ from nokv.agent.index.columns import (
     Column,
     Columns,
     Rows,
+    Sql,
     down_to,
     kind_name,
 )
@@ -23,8 +25,10 @@ from nokv.agent.index.conditions import Both, Condition, Not, Parser
 from nokv.agent.index.fields.series import MEASURES
 from nokv.agent.index.fields.values import Value, shown
 from nokv.agent.index.index import Tree
-from nokv.client.paths import decode_name
-from nokv.errors import InvalidArgument
+from nokv.client.paths import decode_name, encode_name
+from nokv.errors import InvalidArgument, UnknownField
+
+T = TypeVar("T")
 
 COUNTED_MAX: Final = 1000
 """Further rows are not counted."""
@@ -35,6 +39,20 @@ SIBLINGS_MAX: Final = 20
 VALUES_SHOWN: Final = 6
 VALUE_CHARACTERS_MAX: Final = 100
 """If a text is longer, its field is shown without values."""
+
+UNREAD_COUNTED_MAX: Final = 100
+"""Further files that were not fully read are not counted."""
+
+_UNREAD: Final = """
+WITH RECURSIVE u(unread, error, id, parent, name, path) AS (
+  SELECT n.id, s.error, n.id, n.parent, n.name, x'' FROM sets s CROSS JOIN names n ON n.file=s.id
+    WHERE s.error != ''
+  UNION ALL
+  SELECT unread, error, n.id, n.parent, n.name, iif(path=x'', u.name, u.name || x'2f' || path)
+    FROM u CROSS JOIN names n ON n.node=u.parent WHERE ?)
+SELECT unread, error FROM u CROSS JOIN names r ON r.id=u.id CROSS JOIN nodes t ON t.id=r.node
+"""
+"""Each name with an error, in the row `r` that it is, or lies below at `u.path`."""
 
 _MEASURE: Final = re.compile(r"(count)(?:\(\*\))?|(min|max|avg|sum)\((.+)\)", re.DOTALL)
 
@@ -55,10 +73,15 @@ def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, li
         [_path(tree, path, hit), *map(shown, tree.db.execute(one, [*args, hit]).fetchone()[1:])]
         for hit in hits
     ]
+    unread = _unread(tree, path, columns, condition, [columns.find(name) for name in names])
     if total > COUNTED_MAX:
-        return Table(["path", *names], table, note=f"more than {COUNTED_MAX} match")
-    note = "" if total else _why_empty(columns, _used(condition), rows)
-    return Table(["path", *names], table, total=total, note=note)
+        return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", unread))
+    why = "" if total else _why_empty(columns, _used(condition), rows)
+    return Table(["path", *names], table, total=total, note=_note(why, unread))
+
+
+def _note(*parts: str) -> str:
+    return "; ".join(filter(None, parts))
 
 
 def _why_empty(columns: Columns, used: list[str], rows: Rows) -> str:
@@ -74,14 +97,18 @@ def _why_empty(columns: Columns, used: list[str], rows: Rows) -> str:
     return ""
 
 
-def directories(tree: Tree, path: str, where: str) -> list[str]:
-    """Return the directories in a path that fulfil a condition, ordered by name."""
-    found = _rows(Columns(tree, "directories"), Parser(where).condition())
+def directories(tree: Tree, path: str, where: str) -> tuple[list[str], str]:
+    """Return the directories in a path that fulfil a condition, ordered by name, and a note."""
+    columns, condition = Columns(tree, "directories"), Parser(where).condition()
+    found = _rows(columns, condition)
     names = tree.db.execute(f"SELECT r.name {found.source()} ORDER BY r.name", found.args)
-    return [f"{path.rstrip('/')}/{decode_name(name)}" for (name,) in names]
+    paths = [f"{path.rstrip('/')}/{decode_name(name)}" for (name,) in names]
+    return paths, _unread(tree, path, columns, condition, [])
 
 
-def aggregate(tree: Tree, measures: str, by: str, where: str, rows: Rows, limit: int) -> Table:
+def aggregate(
+    tree: Tree, path: str, measures: str, by: str, where: str, rows: Rows, limit: int
+) -> Table:
     """Return measures of all rows that fulfil a condition, or of each group of them."""
     columns = Columns(tree, rows)
     condition = Parser(where).condition()
@@ -119,11 +146,12 @@ def aggregate(tree: Tree, measures: str, by: str, where: str, rows: Rows, limit:
         [tell(value) for tell, value in zip(told, row, strict=True)]
         for row in tree.db.execute(statement, [*args, *rows_found.args])
     ]
+    unread = _unread(tree, path, columns, condition, fields)
     note = f"only the first {limit} groups" if len(table) > limit else ""
-    return Table([*groups, *wanted], table[:limit], note=note)
+    return Table([*groups, *wanted], table[:limit], note=_note(note, unread))
 
 
-def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Table:
+def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Fields:
     """Return the fields that the rows have, the most frequent first, with their common values."""
     found = _series(Columns(tree, rows).names())
     above = {name: name.rpartition(".")[0] for name, _, _ in found}
@@ -135,22 +163,71 @@ def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Table:
 
     found.sort(key=rank)
     table = [[name, count, _summary(tree, columns)] for name, count, columns in found[:limit]]
-    notes = [f"{len(found) - limit} more fields"] if len(found) > limit else []
-    notes += _unread(tree, path)
-    return Table(["field", rows, "values"], table, total=len(found), note="; ".join(notes))
+    more = f"{len(found) - limit} more fields" if len(found) > limit else ""
+    note = _note(more, _unread_where(tree, path, Columns(tree, rows), "1", []))
+    return Fields(["field", rows, "values"], table, total=len(found), note=note)
 
 
-def _unread(tree: Tree, path: str) -> list[str]:
-    """Return how many files have no fields because of an error, with an example; or nothing."""
-    rows, args = Columns(tree, "files").where()
-    count, name, error = tree.db.execute(
-        "SELECT count(*), min(r.id), s.error FROM sets s CROSS JOIN names r ON r.file=s.id"
-        f" CROSS JOIN nodes t ON t.id=r.node WHERE s.error != '' AND {rows}",
-        args,
-    ).fetchone()
-    if not count:
-        return []
-    return [f"files without fields: {count}, such as {_path(tree, path, name)}: {error}"]
+# ---------------------------------------------------------------- files that were not fully read
+
+
+def _unread(
+    tree: Tree, path: str, columns: Columns, condition: Condition | None, shows: list[Column]
+) -> str:
+    """Return a note about the files with an error that could change an answer; or nothing.
+
+    Such a file counts if it could have a field of the question, unless other fields rule out its
+    row.
+    """
+    if not tree.db.execute("SELECT 1 FROM sets WHERE error != '' LIMIT 1").fetchone():
+        return ""
+    parts: Sequence[Condition | None] = [condition]
+    if isinstance(condition, Both) and condition.word == "and":
+        parts = condition.conditions
+    where, args = _in_doubt(columns, [*shows, *map(columns.find, _used(condition))])
+    for part in parts:
+        doubt, more = _in_doubt(columns, map(columns.find, _used(part)))
+        holds, values = columns.condition(part)
+        where += f" AND ({doubt} OR {holds})"
+        args += [*more, *values]
+    return _unread_where(tree, path, columns, where, args)
+
+
+def _in_doubt(columns: Columns, fields: Iterable[Column]) -> Sql:
+    """Return the condition that the row `r` lacks a field, or files such as `u` have it."""
+    parts, args = ["0"], []
+    for field in dict.fromkeys(fields):
+        if field.label and columns.rows == "files":
+            return "1", []
+        if field.label:
+            value, more = columns.value(field)
+            files = [encode_name(one).hex().upper() for one in columns.files_with(field.label)]
+            parts.append(f"{value} IS NULL OR hex(u.path) IN (SELECT value FROM json_each(?))")
+            args += [*more, json.dumps(files)]
+    return f"({' OR '.join(parts)})", args
+
+
+def _unread_where(tree: Tree, path: str, columns: Columns, where: str, args: list[object]) -> str:
+    """Return how many files have an error in rows that fulfil a condition, with an example."""
+    rows, first = columns.where()
+    found = tree.db.execute(
+        f"{_UNREAD} WHERE {rows} AND {where} LIMIT {UNREAD_COUNTED_MAX + 1}",
+        [columns.rows == "directories", *first, *args],
+    ).fetchall()
+    if not found:
+        return ""
+    count = f"over {UNREAD_COUNTED_MAX}" if len(found) > UNREAD_COUNTED_MAX else len(found)
+    name, error = found[0]
+    return f"files not fully read: {count}, such as {_path(tree, path, name)} ({error})"
+
+
+def explaining(tree: Tree, path: str, question: Callable[[Tree], T]) -> T:
+    """Answer a question. If a field is unknown, name the files with errors, which may have it."""
+    try:
+        return question(tree)
+    except UnknownField as error:
+        unread = _unread_where(tree, path, Columns(tree, "files"), "1", [])
+        raise UnknownField(error.message, hint=_note(error.hint, unread)) from None
 
 
 # ---------------------------------------------------------------- lists of fields
@@ -275,7 +352,7 @@ def _series(found: Iterable[tuple[str, int, Column]]) -> list[tuple[str, int, li
 def _summary(tree: Tree, columns: Sequence[Column]) -> object:
     """Return a few values; or the range of numbers; or the types."""
     if not columns[0].label:
-        return "number"
+        return ""
     if len(columns) == 1:
         values = _some_values(tree, columns[0])
         is_short = all(len(one) <= VALUE_CHARACTERS_MAX for one in values if isinstance(one, str))
@@ -283,14 +360,14 @@ def _summary(tree: Tree, columns: Sequence[Column]) -> object:
             return [shown(value) for value in values]
         kinds = {kind_name(value) for value in values if value is not None}
         if kinds != {"number"}:
-            return "/".join(sorted(kinds))
+            return f"<{'/'.join(sorted(kinds))}>"
     ends = [
         _value(tree, column, f"< '' ORDER BY f.value {order}")
         for column in columns
         for order in ("ASC", "DESC")
     ]
     numbers = [one for one in ends if isinstance(one, int | float)]
-    return f"{_rounded(min(numbers), 3)} to {_rounded(max(numbers), 3)}" if numbers else ""
+    return f"{_rounded(min(numbers), 3)}..{_rounded(max(numbers), 3)}" if numbers else ""
 
 
 def _some_values(tree: Tree, column: Column) -> list[Value]:
@@ -323,7 +400,7 @@ def _in_file(tree: Tree, column: Column) -> tuple[str, str, list[object]]:
     SQLite begins with the file, of which the index knows the fields, and goes up.
     """
     if column.file in {"", ANY, OWN_OR_ANY}:
-        return "", "", []
+        return "", column.not_hidden, []
     tables, where, names = down_to(column.file)
     joins = [f" CROSS JOIN {table}" for table in (*reversed(tables[:-1]), "names r")]
     return "".join(joins), f" AND {where} AND r.parent=?", [*names, tree.node]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-SCHEMA_VERSION: Final = 2
+SCHEMA_VERSION: Final = 3
 """A database with another one is deleted."""
 
 DATABASE_BYTES_MAX: Final = 16 * 1024**3
@@ -32,6 +32,7 @@ CREATE INDEX names_file ON names(file);
 CREATE TABLE sets(id INTEGER PRIMARY KEY, inode INTEGER, generation INTEGER, kind TEXT, own TEXT,
   shape INTEGER, error TEXT, state BLOB);
 CREATE UNIQUE INDEX sets_key ON sets(inode, generation, kind, own);
+CREATE INDEX sets_error ON sets(id) WHERE error != '';
 CREATE TABLE shapes(id INTEGER PRIMARY KEY, labels TEXT UNIQUE);
 CREATE TABLE labels(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
 CREATE TABLE fields(file INTEGER, label INTEGER, value, PRIMARY KEY(file, label)) WITHOUT ROWID;

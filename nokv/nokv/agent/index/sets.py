@@ -9,7 +9,7 @@ import json
 import sqlite3
 from collections.abc import Sequence
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from nokv.agent.index.fields.formats import Extracted
 from nokv.agent.index.fields.values import Fields, Value, flatten
@@ -67,7 +67,10 @@ class Sets:
             names = tuple(one.fields)
             shape = self._shapes.get(names) or self._shape(names)
             fields += zip(repeat(last), shape.labels, one.fields.values(), strict=False)
-            sets.append((last, *key, shape.number, one.error, one.state))
+            error = one.error
+            if 0 in shape.labels:
+                error = f"the index is full: it has {LABELS_MAX} different fields"
+            sets.append((last, *key, shape.number, error, one.state))
         insert(self._db, "sets", sets)
         insert(self._db, "fields", [row for row in fields if row[1]])
         return [numbers[key] for key in keys]
@@ -78,14 +81,18 @@ class Sets:
         Returns 0 if those of the file were not read yet.
         """
         fields: Fields = {}
+        error = ""
         if kind:
-            row = self._of_file("id", inode, generation, kind)
+            row = self._of_file("id, error", inode, generation, kind)
             if row is None:
                 return 0
             found = "SELECT name, value FROM fields JOIN labels ON id=label WHERE file=?"
-            fields = dict(self._db.execute(found, row))
-        fields |= flatten(json.loads(own))
-        return self.add([(inode, generation, kind, own)], [Extracted(fields)])[0]
+            fields, error = dict(self._db.execute(found, row[:1])), row[1]
+        document = json.loads(own)
+        if not isinstance(document, dict):
+            error = "the attribute user.fields is not a JSON object"
+        fields |= flatten(document)
+        return self.add([(inode, generation, kind, own)], [Extracted(fields, error)])[0]
 
     def state(self, inode: int, generation: int, kind: str, kept: int) -> bytes:
         """Return where to go on in a series of which `kept` bytes did not change."""
@@ -94,9 +101,9 @@ class Sets:
         assert isinstance(state, bytes)
         return state if state and json.loads(state)[0] <= kept else b""
 
-    def _of_file(self, what: str, inode: int, generation: int, kind: str) -> tuple[object] | None:
+    def _of_file(self, what: str, inode: int, generation: int, kind: str) -> tuple[Any, ...] | None:
         one = f"SELECT {what} FROM sets WHERE inode=? AND generation=? AND kind=? AND own=''"
-        row: tuple[object] | None = self._db.execute(one, (inode, generation, kind)).fetchone()
+        row: tuple[Any, ...] | None = self._db.execute(one, (inode, generation, kind)).fetchone()
         return row
 
     def tidy(self) -> None:

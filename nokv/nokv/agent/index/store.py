@@ -632,14 +632,14 @@ class Store:
         return Missing(list(own.values()), list(files.values()), len(rows))
 
     def set_own(self, found: Iterable[tuple[int, bytes]]) -> None:
-        """Store the fields set by hand of nodes. What is no JSON object counts as none."""
+        """Store the fields set by hand of nodes. Invalid JSON becomes `null`."""
         rows = []
         for node, data in found:
             try:
                 text = json.dumps(json.loads(data), sort_keys=True) if data else ""
-                rows.append((text if text.startswith("{") else "", node))
+                rows.append((text, node))
             except (ValueError, RecursionError):
-                rows.append(("", node))
+                rows.append(("null", node))
         with self._write():
             self.db.executemany("UPDATE nodes SET own=? WHERE id=?", rows)
 

@@ -37,11 +37,13 @@ async def find(context: Context, wanted: arguments.Find) -> Table:
 
 async def aggregate(context: Context, wanted: arguments.Aggregate) -> Table:
     """Return counts and other measures, by groups."""
+    path = context.path(wanted.path)
     return await ask(
         context,
-        context.path(wanted.path),
+        path,
         partial(
             queries.aggregate,
+            path=path,
             measures=wanted.measures,
             by=wanted.by,
             where=wanted.where,
@@ -60,7 +62,7 @@ async def catalog(context: Context, wanted: arguments.Catalog) -> Table:
 
 async def ask(context: Context, path: str, question: Callable[[Tree], T]) -> T:
     """Answer a question about a directory from its index."""
-    return await index_of(context, path).ask(question)
+    return await index_of(context, path).ask(lambda tree: queries.explaining(tree, path, question))
 
 
 def index_of(context: Context, path: str) -> Index:

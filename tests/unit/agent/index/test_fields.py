@@ -80,10 +80,81 @@ def test_series_have_their_extremes_and_last_values() -> None:
     }  # fmt: skip
 
 
+TABLE = "n,loss,tag\n1,2.5,a\n2,0.125,b\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"Report\n\n{TABLE}",
+        f"Report,,\n,,\n{TABLE},,\n  \n# done\n",
+        f"\ufeff# Exported: today, at noon, by me\n#\n{TABLE}",
+        f"sep=;\n{TABLE}".replace(",", ";"),
+        TABLE.replace(",", ", "),
+        TABLE.replace(",", " ,"),
+        TABLE.replace(",", ";").replace(".", ","),
+        TABLE.replace(",", "\t").replace(".", ","),
+        ",n,loss,run\n0,1,2.5,20240531_1\n1,2,0.125,20240531_2\n",
+        TABLE.replace(",a", ',"a;\nb; c, d, e, f, g, h, i;\nj;\nk;"'),
+        TABLE.replace(",a", ",a, b, c, d, e, f"),
+        TABLE.replace(",", "\t").replace("\ta", '\t"a,\nb,\nc, d,\ne, f, g"'),
+        "# n,loss\n1e0,2.5\n2e0,0.125\n",
+    ],
+)
+def test_tables_as_other_programs_write_them(text: str) -> None:
+    assert fields("csv", text.encode()) == fields("csv", TABLE.encode())
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("csv", TABLE),
+        ("jsonl", '{"a": 1}\n{"a": 2}\n'),
+        ("json", '{\n"a": "ä"}'),
+        ("yaml", "a: ä\nb: 1\n"),
+        ("toml", 'a = "ä"\nb = 1\n'),
+    ],
+)
+def test_encodings_and_line_ends(kind: str, text: str) -> None:
+    for encoding in ("utf-8-sig", "utf-16"):
+        for end in ("\r\n", "\r"):
+            data = text.replace("\n", end).encode(encoding)
+            assert fields(kind, data) == fields(kind, text.encode())
+    assert not read(kind, b"").error
+
+
+@pytest.mark.parametrize(
+    ("kind", "data"),
+    [
+        ("csv", b"n\tm\n1\t1,234\n"),
+        ("csv", b'n,m\n1,"1,234.5"\n'),
+        ("csv", b"n;m\n0,5;1.200\n"),
+        ("csv", b"n;m\n1;1 200\n"),
+        ("csv", b'n,m\n1,"a\n2,b\n'),
+        ("csv", b"1,2\n3,4\n"),
+        ("csv", b"n,n\n3,4\n"),
+        ("csv", b",".join(b"c%d" % n for n in range(400)) + b"\n" + b"1," * 400),
+        ("jsonl", b'{"n": 1}\n{"n": 2,}\n{"n": 3}\n'),
+        ("jsonl", b'[{"n": 1}]'),
+        ("yaml", b"a: &a [%s]\nb: [%s]\nc: 1" % (b"1," * 100, b"*a," * 100)),
+    ],
+    ids=lambda value: repr(value)[:24],
+)
+def test_what_is_left_out_or_has_two_readings_is_reported(kind: str, data: bytes) -> None:
+    assert read(kind, data).error
+
+
+def test_a_row_that_is_being_written_is_no_error_and_a_bad_one_remains_one() -> None:
+    rows = b'{"n": 1}\n' * 10_000
+    assert fields("jsonl", rows + b'{"n": ')["rows"] == 10_000
+    first = read("jsonl", b"?\n" + rows)
+    assert read("jsonl", b"?\n" + rows * 2, first.state).error == first.error != ""
+
+
 @pytest.mark.parametrize("kind", ["jsonl", "csv"])
 def test_a_series_that_grows_is_read_from_where_the_last_look_ended(kind: str) -> None:
     rows = [b'{"n": %d}\n' % n if kind == "jsonl" else b'%d,"a\nb"\n' % n for n in range(20_000)]
-    data = (b"" if kind == "jsonl" else b"n,text\n") + b"".join(rows)
+    data = (b"" if kind == "jsonl" else b"# comment\nn,text\n") + b"".join(rows)
     for cut in (len(data) // 2, len(data) - 3, len(data)):
         first = read(kind, data[:cut])
         assert first.state
@@ -158,7 +229,7 @@ def test_hostile_files_are_cheap(name: str) -> None:
 
 def test_a_file_with_very_many_or_long_names_has_some_of_them() -> None:
     many = json.dumps({f"{n:x}": n for n in range(5_000)}).encode()
-    assert len(fields("json", many)) == FIELDS_MAX
+    assert len(read("json", many).fields) == FIELDS_MAX
     assert fields("json", b'{"%s": 1, "a": 2}' % (b"x" * 10_000)) == {"a": 2}
 
 

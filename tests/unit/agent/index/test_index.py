@@ -393,7 +393,9 @@ def test_a_million_names_do_not_fill_the_index(fs: Client, monkeypatch: pytest.M
         f"{n}.json": json.dumps({f"x{n}-{m}": m for m in range(10)}).encode() for n in range(20)
     }
     fs.publish("/d", many)
-    assert Verbs(fs).catalog("/d").total == 50
+    answer = Verbs(fs).catalog("/d")
+    assert answer.total == 50
+    assert ".json" in answer.note
 
 
 def test_the_rules_decide_how_files_are_read(fs: Client) -> None:

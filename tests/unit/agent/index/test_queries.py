@@ -10,8 +10,11 @@ from contextlib import suppress
 import pytest
 
 from nokv.agent import Verbs
+from nokv.agent.answers import to_json
 from nokv.agent.index.columns import Rows
 from nokv.agent.index.conditions import DEPTH_MAX, Parser
+from nokv.agent.index.fields.formats import DOCUMENT_BYTES_MAX
+from nokv.agent.index.fields.values import FIELDS_MAX
 from nokv.client.sync import Client
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, UnknownField
 
@@ -161,6 +164,32 @@ def test_a_field_of_several_files_has_to_be_chosen(fs: Client) -> None:
     assert runs(verbs, "b.json:n = 2") == "1"
 
 
+@pytest.mark.parametrize("copy", ["backup/config.json", "config copy.json", "a/b/old.json"])
+def test_a_copy_in_one_directory_does_not_count(fs: Client, copy: str) -> None:
+    files = {f"{n}/config.json": b'{"lr": %d}' % n for n in (1, 2)}
+    fs.publish("/runs", files | {f"2/{copy}": b'{"lr": 9}'})
+    verbs = Verbs(fs)
+    assert runs(verbs, "lr = 2") == runs(verbs, f'"{copy}:lr" = 9') == "2"
+    assert runs(verbs, "lr = 9") == ""
+    # The field is in another file here, or set by hand.
+    fs.publish("/runs/3", {"args.yaml": b"lr: 3"})
+    for own, value in (({}, 1), ({"lr": 0}, 0)):
+        fs.set_fields("/runs/1", **own)
+        found = verbs.find("/runs", rows="directories", sort="name", show="lr").rows
+        assert [row[2] for row in found] == [value, 2, 3]
+        assert runs(verbs, "lr > 2") == "3"
+        short, hidden = verbs.catalog("/runs", rows="directories").rows
+        assert (short[:2], 9 in short[2]) == (["lr", 3], False)
+        assert runs(verbs, f"{hidden[0]} = 9") == "2"
+
+
+def test_the_common_file_counts_and_then_the_nearest(fs: Client) -> None:
+    files = {f"{n}/conf/c.json": b'{"lr": 1}' for n in (1, 2)}
+    files |= {f"{n}/conf/step-1/c.json": b'{"lr": 2}' for n in (1, 2)}
+    fs.publish("/runs", files | {"2/old.json": b'{"lr": 3}'})
+    assert Verbs(fs).aggregate("/runs", by="lr", rows="directories").rows == [[1, 2]]
+
+
 def test_a_field_is_in_another_file_of_each_directory(fs: Client) -> None:
     fs.publish("/runs", {"1/a.json": b'{"n": 1}', "2/step-9/b.yaml": b"n: 2", "3/c.txt": b""})
     verbs = Verbs(fs)
@@ -174,9 +203,9 @@ def test_the_catalog_shows_what_is_known_of_a_column_together(fs: Client) -> Non
     notes = json.dumps({"notes": "Longer than a value to compare with. " * 5}).encode()
     fs.publish("/d", {"a.csv": b"n,val loss\n1,2\n2,3\n", "a.json": notes})
     assert Verbs(fs).catalog("/d").rows == [
-        ['"val loss.min/max/last"', 1, "2 to 3"],
-        ["n.min/max/last", 1, "1 to 2"],
-        ["notes", 1, "text"],
+        ['"val loss.min/max/last"', 1, "2..3"],
+        ["n.min/max/last", 1, "1..2"],
+        ["notes", 1, "<text>"],
         ["rows", 1, [2]],
     ]
 
@@ -187,11 +216,56 @@ def test_mappings_with_many_entries_are_last_in_the_catalog(fs: Client) -> None:
     assert Verbs(fs).catalog("/d", limit=2).rows == [["z.lr", 1, [0.1]], ["labels.l0", 1, [0]]]
 
 
-def test_the_catalog_names_files_that_cannot_be_read(fs: Client) -> None:
-    fs.publish("/d", {"a/good.json": b'{"n": 1}', "a/bad.json": b"// no JSON", "b/c.json": b"{}"})
-    verbs = Verbs(fs)
-    assert "fields: 1, such as /d/a/bad.json: " in verbs.catalog("/d").note
-    assert not verbs.catalog("/d/b").note
+def test_agents_get_the_catalog_as_one_row_for_each_count(fs: Client) -> None:
+    one = {"a b": "x y", "n": 1, "ok": True, "tag": "adam"}
+    two = {"n": "1", "ok": "true", "tag": "it's"}
+    fs.publish("/d", {"1.json": json.dumps(one).encode(), "2.json": json.dumps(two).encode()})
+    assert json.loads(to_json(Verbs(fs).catalog("/d"))) == {
+        "columns": ["files", "fields"],
+        "rows": [[2, "n=1|'1' ok='true'|true tag=adam|'it''s'"], [1, "\"a b\"='x y'"]],
+    }
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"// no JSON",
+        b'{"lr": 1}' + b" " * DOCUMENT_BYTES_MAX,
+        json.dumps({f"{n:x}": n for n in range(FIELDS_MAX)} | {"lr": 1}).encode(),
+    ],
+    ids=["invalid", "large", "many fields"],
+)
+def test_answers_name_a_file_that_was_not_read_if_it_matters(fs: Client, data: bytes) -> None:
+    files = {f"{n}/state.json": b'{"n": %d}' % n for n in (1, 2)}
+    fs.publish("/d", files | {"1/conf/a.json": b'{"lr": 1}', "2/conf/a.json": data})
+    verbs, bad = Verbs(fs), "/d/2/conf/a.json"
+    for rows in ("files", "directories"):
+        assert bad in verbs.catalog("/d", rows=rows).note
+        for where in ("lr > 0", "lr is not null", "not lr = 1", "n = 1 or lr = 1"):
+            assert bad in verbs.find("/d", where, rows).note
+        assert bad in verbs.find("/d", rows=rows, sort="lr").note
+        assert bad in verbs.aggregate("/d", "max(lr)", rows=rows).note
+        assert not verbs.aggregate("/d", rows=rows).note
+        assert bad not in verbs.find("/d", "name = '1' and lr > 0", rows).note
+        with pytest.raises(UnknownField) as error:
+            verbs.find("/d", "other = 1", rows)
+        assert bad in error.value.hint
+    assert bad in verbs.grep("n", "/d", where="lr = 1").note
+    assert not verbs.find("/d", "n > 0", "directories").note
+    assert not verbs.find("/d", "n = 1", "directories", show="lr").note
+    assert not verbs.find("/d/1", "lr > 0").note
+    fs.set_fields(bad, seen=True)
+    fs.write_bytes("/d/2/copy.json", b'{"lr": 2}')
+    assert bad in verbs.find("/d", "lr > 0", "directories").note
+    fs.write_bytes(bad, b"{}")
+    assert not verbs.find("/d", "lr > 0").note
+
+
+def test_answers_name_fields_set_by_hand_that_are_not_json(fs: Client) -> None:
+    fs.publish("/d", {"1/a.txt": b"", "2/a.txt": b""})
+    fs.set_fields("/d/1", state="done")
+    fs.setxattr("/d/2", "user.fields", b"state=done")
+    assert "/d/2" in Verbs(fs).find("/d", "state = 'done'", "directories").note
 
 
 def test_groups(verbs: Verbs[Client]) -> None:
@@ -216,9 +290,9 @@ def test_the_catalog_shows_types_and_common_values(verbs: Verbs[Client]) -> None
     assert found["ok"] == [3, [False, True]]
     assert found["n"] == [4, [1, 2, 4, "3"]]
     assert found['"val loss"'] == [1, [3]]
-    assert found.pop("loss.min/max/last") == [4, "1 to 9"]
+    assert found.pop("loss.min/max/last") == [4, "1..9"]
     assert found["split"][0] == 4
-    assert found["logs/out.txt:size"] == [4, "number"]
+    assert found["logs/out.txt:size"] == [4, ""]
     assert not {"logs:size", "eval:size", "config.json:size"} & set(found)
     for name in found:
         verbs.find("/runs", f"{name} is not null", rows="directories")
@@ -258,10 +332,10 @@ def test_fields_of_directories_are_found_with_the_hint(fs: Client) -> None:
 def test_the_catalog_leaves_out_values_of_replaced_files(fs: Client) -> None:
     verbs = Verbs(fs)
     fs.publish("/d", {f"{n}.json": b'{"n": %d, "m": %d}' % (n, n % 2) for n in range(60)})
-    assert verbs.catalog("/d").rows[:2] == [["m", 60, [0, 1]], ["n", 60, "0 to 59"]]
+    assert verbs.catalog("/d").rows[:2] == [["m", 60, [0, 1]], ["n", 60, "0..59"]]
     new = {f"{n}.json": b'{"n": %d, "m": 2}' % (n % 10 + 20) for n in range(60)}
     fs.publish("/d", new, "merge")
-    assert verbs.catalog("/d").rows[:2] == [["m", 60, [2]], ["n", 60, "20 to 29"]]
+    assert verbs.catalog("/d").rows[:2] == [["m", 60, [2]], ["n", 60, "20..29"]]
 
 
 WHERE = "status = 'done' and (loss.min < 0.3 or not tag in ('a', 'b')) and \"x y\" between 1 and 2"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
 import fnmatch
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -17,7 +19,7 @@ from nokv.agent.index.fields.headers import (
     safetensors_span,
 )
 from nokv.agent.index.fields.series import State, read_csv, read_json_lines
-from nokv.agent.index.fields.values import Fields
+from nokv.agent.index.fields.values import FIELDS_MAX, Fields
 from nokv.agent.index.fields.yaml_file import read_yaml
 from nokv.errors import InvalidArgument
 
@@ -51,6 +53,8 @@ _ENDINGS: Final = {
     b".tsv": "csv",
 }
 
+_LONE_CR: Final = re.compile(rb"\r(?!\n)")
+
 Rules = Sequence[tuple[str, str]]
 """(pattern of file names, format), the first that matches counts."""
 
@@ -60,7 +64,7 @@ class Extracted(NamedTuple):
 
     fields: Fields
     error: str = ""
-    """Why there are no fields."""
+    """Why the fields are missing, or may be incomplete."""
     state: bytes = b""
     """Of a long series: where to go on if it grows."""
 
@@ -115,13 +119,26 @@ def load_state(state: bytes) -> State:
 def extract(kind: str, data: bytes, state: bytes = b"") -> Extracted:
     """Return the fields in the bytes that `span` asked for. A damaged file is no error here."""
     try:
-        if kind in DOCUMENTS:
-            return Extracted(DOCUMENTS[kind](data))
-        if kind in HEADERS:
-            return Extracted(HEADERS[kind][1](data))
-        begun = load_state(state)
-        fields = SERIES[kind](data, begun).fields()
-        kept = msgspec.json.encode(begun) if begun.end >= RESUMED_BYTES_MIN else b""
-        return Extracted(fields, state=kept)
+        found = _extract(kind, data, state)
     except Exception as error:  # noqa: BLE001  the parsers are others', and the files hostile
-        return Extracted({}, f"{type(error).__name__}: {error}"[:200])
+        return Extracted({}, " ".join(f"{type(error).__name__}: {error}"[:200].split()))
+    if len(found.fields) >= FIELDS_MAX:
+        return found._replace(error=f"only the first {FIELDS_MAX} fields are read")
+    return found
+
+
+def _extract(kind: str, data: bytes, state: bytes) -> Extracted:
+    if kind in HEADERS:
+        return Extracted(HEADERS[kind][1](data))
+    is_utf16 = not state and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if is_utf16:
+        data = data.decode("utf-16", "replace").encode()
+    if b"\r" in data:
+        data = _LONE_CR.sub(b"\n", data)
+    if kind in DOCUMENTS:
+        return Extracted(DOCUMENTS[kind](data) if data else {})
+    begun = load_state(state)
+    last = SERIES[kind](data, begun)
+    # Offsets in converted text are not those of the file.
+    can_resume = begun.end >= RESUMED_BYTES_MIN and not is_utf16
+    return Extracted(last.fields(), last.problem, msgspec.json.encode(begun) if can_resume else b"")

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import csv
 import math
-from collections.abc import Iterator
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -26,6 +29,14 @@ MEASURES: Final = ("min", "max", "last")
 
 COLUMNS_MAX: Final = FIELDS_MAX // len(MEASURES)
 
+HEAD_ROWS: Final = 20
+HEAD_BYTES: Final = 32 * 1024
+"""The part of a CSV file that decides about its header and delimiter."""
+
+_COMMENTS: Final = re.compile(rb"(?:\xef\xbb\xbf)?(?:(?:# |#\r?$|sep=).*\n)++", re.MULTILINE)
+_DECIMAL_COMMA: Final = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")
+_THOUSANDS: Final = re.compile(r"[-+]?[1-9]\d{0,2}([,.'\s]\d{3})+([.,]\d+)?")
+
 
 class State(msgspec.Struct, array_like=True):
     """What is known of the complete rows up to an offset."""
@@ -39,8 +50,16 @@ class State(msgspec.Struct, array_like=True):
     """Of CSV."""
     delimiter: str = ","
     """Of CSV: spreadsheets also write semicolons and tabs."""
+    decimal: str = ""
+    """Of CSV: the sign before the fractions so far."""
+    problem: str = ""
+    """The first reason why the fields may be incomplete or wrong."""
 
-    def add(self, row: dict[str, object]) -> None:
+    def report(self, problem: str) -> None:
+        """Note a problem with the next row."""
+        self.problem = self.problem or f"row {self.rows + 1}: {problem}"
+
+    def add(self, row: Mapping[str, object]) -> None:
         """Count a row."""
         self.rows += 1
         for name, value in row.items():
@@ -62,7 +81,7 @@ class State(msgspec.Struct, array_like=True):
 
     def copy(self) -> State:
         """Return an independent copy."""
-        return State(self.end, self.rows, dict(self.columns), self.header, self.delimiter)
+        return msgspec.structs.replace(self, columns=dict(self.columns))
 
     def fields(self) -> Fields:
         """Return the fields of the file."""
@@ -77,23 +96,28 @@ def read_json_lines(data: bytes, state: State) -> State:
     """Return the state with the rows in `data`, which follows it. `state` then ends at a line."""
     end = data.rfind(b"\n") + 1
     for line in data[:end].splitlines():
-        _add_line(line, state)
+        _add_line(line, state, is_complete=True)
     state.end += end
     last = state.copy()
-    _add_line(data[end:], last)
+    _add_line(data[end:], last, is_complete=False)
     return last
 
 
-def _add_line(line: bytes, state: State) -> None:
+def _add_line(line: bytes, state: State, *, is_complete: bool) -> None:
+    if not line.strip():
+        return
     try:
-        row = load_json(line) if line.strip() else None
+        row = load_json(line)
     except ValueError:
-        return  # a writer may be in the middle of the last line
-    if isinstance(row, dict):
-        if any(isinstance(value, dict) for value in row.values()):
-            fields = flatten(row)
-            row = {name: math.nan if one is None else one for name, one in fields.items()}
-        state.add({**row})
+        if not is_complete:
+            return  # a writer may be in the middle of it
+        row = None
+    if not isinstance(row, dict):
+        state.report("not a JSON object")
+        return
+    if any(isinstance(value, dict) for value in row.values()):
+        row = {name: math.nan if one is None else one for name, one in flatten(row).items()}
+    state.add(row)
 
 
 class _Lines:
@@ -116,28 +140,94 @@ class _Lines:
 
 def read_csv(data: bytes, state: State) -> State:
     """Return the state with the rows in `data`, which follows it. `state` then ends at a row."""
-    lines = _Lines(data)
     if not state.header:
-        first = data[: data.find(b"\n")]
-        state.delimiter = max(",;\t", key=lambda one: first.count(one.encode()))
+        state.delimiter, start = _layout(data)
+        state.end += start
+        data = data[start:]
+    lines = _Lines(data)
     begun = state.end
     last = state
-    for cells in csv.reader(iter(lines), delimiter=state.delimiter):
+    for cells in _rows(lines, state.delimiter):
         if lines.ended and last is state:
             last = state.copy()  # this row may still grow
-        if not cells:
-            continue
+            if data.endswith(b"\n"):
+                last.report("a quote is not closed")
         if not state.header:
-            state.header = cells
-        else:
-            last.add(dict(zip(state.header, map(_number, cells), strict=False)))
+            last.header = [one.strip().removeprefix("# ") for one in cells]
+            names = [name for name in last.header if name]
+            if len(set(names)) < len(names) or (names and all(map(_is_number, names))):
+                last.problem = "the first row does not give each column a name of its own"
+        elif _width(cells) and not (len(cells) < len(state.header) and cells[0].startswith("# ")):
+            named = zip(state.header, cells, strict=False)
+            last.add({name: _number(cell, last) for name, cell in named if name})
         if last is state:
             state.end = begun + lines.read_bytes
     return last
 
 
-def _number(text: str) -> object:
+def _rows(lines: Iterable[str], delimiter: str) -> Iterator[list[str]]:
+    return csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
+
+
+def _layout(data: bytes) -> tuple[str, int]:
+    """Return the delimiter, and the offset of the header: titles and comments may precede it."""
+    comments = _COMMENTS.match(data)
+    start = comments.end() if comments else 0
+    heads = {one: _head(data[start : start + HEAD_BYTES], one) for one in ",\t;"}
+
+    def regular(delimiter: str) -> tuple[float, bool]:
+        sizes = Counter(len(row) for _, row in heads[delimiter] if len(row) > 1)
+        share = max(sizes.values()) / len(heads[delimiter]) if sizes else 0
+        return share, bool(sizes) and delimiter != ","
+
+    delimiter = max(heads, key=regular)
+    widest = max((_width(row) for _, row in heads[delimiter]), default=0)
+    offset, row = next((one for one in heads[delimiter] if 2 * _width(one[1]) > widest), (0, []))
+    if any(map(_is_number, row)):
+        # This is data. NumPy writes the header as the last comment.
+        return delimiter, data.rfind(b"\n", 0, max(start - 1, 0)) + 1
+    return delimiter, start + offset
+
+
+def _head(data: bytes, delimiter: str) -> list[tuple[int, list[str]]]:
+    """Return the first rows with their offsets."""
+    lines, offset, rows = _Lines(data), 0, []
+    for row in islice(_rows(lines, delimiter), HEAD_ROWS):
+        rows.append((offset, row))
+        offset = lines.read_bytes
+    return rows
+
+
+def _width(cells: list[str]) -> int:
+    """Return the number of cells without the empty ones at the end."""
+    width = len(cells)
+    while width and not cells[width - 1].strip():
+        width -= 1
+    return width
+
+
+def _is_number(text: str) -> bool:
+    return _number(text, State()) is not None
+
+
+def _number(text: str, state: State) -> float | None:
+    """Return the number in a cell, or None. Report a number that has two readings."""
+    sign = "." if "." in text else ""
     try:
-        return float(text)
+        number = float(text)
     except ValueError:
-        return text
+        text = text.strip()
+        has_comma, is_grouped = _DECIMAL_COMMA.fullmatch(text), _THOUSANDS.fullmatch(text)
+        # Spreadsheets write semicolons where the comma is the decimal sign.
+        if not has_comma or state.delimiter == "," or (is_grouped and state.delimiter != ";"):
+            if has_comma or is_grouped:
+                state.report(f"write {text[:40]} with a decimal point and no other separators")
+            return None
+        number, sign = float(text.replace(",", ".")), ","
+    if "_" in text:
+        return None  # only Python reads 20240531_1200 as a number
+    if sign and sign != state.decimal:
+        if state.decimal:
+            state.report(f"{text[:40]} has another decimal sign than the numbers before it")
+        state.decimal = sign
+    return int(number) if number.is_integer() and abs(number) < 1 << 53 else number

@@ -38,9 +38,12 @@ class _Values:
         self._scalars = yaml.constructor.SafeConstructor()
 
     def read(self, node: Any) -> object:  # noqa: ANN401  PyYAML has no types
-        """Return the value of a node; None after the last visit."""
+        """Return the value of a node. Raise ValueError after the last visit."""
         self._left -= 1
-        if node is None or self._left < 0:
+        if self._left < 0:
+            message = f"more than {VISITS_MAX} values"
+            raise ValueError(message)
+        if node is None:
             return None
         if isinstance(node, yaml.SequenceNode):
             return [self.read(one) for one in node.value[: LIST_MAX + 1]]
@@ -57,8 +60,6 @@ class _Values:
         own: dict[object, object] = {}
         merged: dict[object, object] = {}
         for key, value in node.value:
-            if self._left < 0:
-                break
             if key.tag == _MERGE:
                 found = self.read(value)
                 for one in found if isinstance(found, list) else [found]:
