@@ -339,7 +339,10 @@ async def _ask(verbs: Verbs[AsyncClient], files: dict[str, Fields], rng: random.
     by: dict[object, list[Any]] = {}
     for fields in kept.values():
         by.setdefault(fields.get("tag"), []).append(fields.get("n"))
-    want = {tag: [len(v), max(filter(number, v), default=None)] for tag, v in by.items()}
+    want = {}
+    for tag, values in by.items():
+        text = max((one for one in values if isinstance(one, str)), default=None)
+        want[tag] = [len(values), max(filter(number, values), default=text)]
     assert {row[0]: row[1:] for row in groups.rows} == want, where
 
 

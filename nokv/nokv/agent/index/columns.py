@@ -284,7 +284,7 @@ class Columns:
 
     def _label(self, name: str) -> int:
         """Return the number of a field that something has; otherwise 0."""
-        name = _INSIDE.get(name, name)
+        name = _INSIDE.get(name, name).encode(errors="replace").decode()  # as `flatten` stores it
         row = self._db.execute("SELECT id FROM labels WHERE name=?", (name,)).fetchone()
         only_files = f"AND i.type={REGULAR}" if self.rows == "files" else ""
         shows = (

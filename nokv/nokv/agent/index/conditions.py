@@ -23,6 +23,8 @@ COMPARISONS: Final = {one: one for one in ("=", "<>", "<", "<=", ">", ">=")} | {
     "!=": "<>",
 }
 
+_EXAMPLE: Final = "a condition looks like status = 'done' and loss.min is not null"
+
 _TOKEN: Final = re.compile(
     r"""\s*(?:
     (?P<text>'(?:[^']|'')*')
@@ -72,7 +74,7 @@ class Parser:
     def __init__(self, text: str) -> None:
         if len(text) > LENGTH_MAX:
             message = f"{len(text)} characters are too many; the limit is {LENGTH_MAX}"
-            raise InvalidArgument(message)
+            raise InvalidArgument(message, hint="use fewer fields and conditions")
         self._tokens: list[tuple[str, str]] = []
         self._next = 0
         self._depth = 0
@@ -135,7 +137,7 @@ class Parser:
         self._depth += 1
         if self._depth > DEPTH_MAX:
             message = f"the condition is nested more than {DEPTH_MAX} levels deep"
-            raise InvalidArgument(message)
+            raise InvalidArgument(message, hint="use fewer parentheses")
         found = self._joined("or", lambda: self._joined("and", self._one))
         self._depth -= 1
         return found
@@ -189,7 +191,8 @@ class Parser:
         if kind in {"text", "quoted"}:
             return stored(text[1:-1].replace(text[0] * 2, text[0]))
         if kind == "number":
-            return stored(float(text) if re.search("[.eE]", text) else int(text))
+            number = float(text)  # may be infinite, which still compares
+            return number if re.search("[.eE]", text) or abs(number) >= 1 << 63 else int(text)
         if text.lower() in {"true", "false"}:
             return TRUE if text.lower() == "true" else FALSE
         self._next -= 1
@@ -199,4 +202,4 @@ class Parser:
         return self._tokens[self._next] if self._next < len(self._tokens) else ("", "the end")
 
     def _expected(self, wanted: str, hint: str = "") -> InvalidArgument:
-        return InvalidArgument(f"{self._peek()[1]} stands where {wanted} is expected", hint=hint)
+        return InvalidArgument(f"expected {wanted}, got {self._peek()[1]}", hint=hint or _EXAMPLE)

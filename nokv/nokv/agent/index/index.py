@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import re
 import sqlite3
 import sys
 import time
@@ -25,7 +26,7 @@ from nokv.agent.index.store import Read, Store, Wanted, read_progress
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect, query
 from nokv.client.fs import FIELDS
-from nokv.client.paths import AnyPath, at, encode_name
+from nokv.client.paths import AnyPath, at, decode_name, encode_name
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import BELOW_FORMAT, ReadHandle
 from nokv.errors import (
@@ -414,15 +415,20 @@ def _in_time(question: Callable[[Tree], T], tree: Tree) -> T:
     """Run a question with a deadline."""
     end = time.monotonic() + DEADLINE_S
     tree.db.set_progress_handler(lambda: time.monotonic() > end, _STEPS)
+    tree.db.text_factory = decode_name  # names need not be UTF-8
     try:
         return question(tree)
     except sqlite3.OperationalError as error:
+        if re.search("too many|too large|at most|overflow", str(error)):
+            message = f"the question is too large: {error}"
+            raise InvalidArgument(message, hint="use fewer fields and conditions") from None
         if "interrupted" not in str(error):
             raise
         message = f"the question takes more than {DEADLINE_S:g} s"
         raise InvalidArgument(message, hint="ask about a directory below, or less") from None
     finally:
         tree.db.set_progress_handler(None, 0)
+        tree.db.text_factory = str
 
 
 def _close(stores: dict[Path, Store]) -> None:

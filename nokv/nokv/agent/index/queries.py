@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -10,6 +11,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.agent.answers import Fields, Table
+from nokv.agent.citations import shown_path
 from nokv.agent.index.columns import (
     ANY,
     ATTRIBUTES,
@@ -54,7 +56,7 @@ SELECT unread, error FROM u CROSS JOIN names r ON r.id=u.id CROSS JOIN nodes t O
 """
 """Each name with an error, in the row `r` that it is, or lies below at `u.path`."""
 
-_MEASURE: Final = re.compile(r"(count)(?:\(\*\))?|(min|max|avg|sum)\((.+)\)", re.DOTALL)
+_MEASURE: Final = re.compile(r"(?is)(count)(?:\(\*\))?|(min|max|avg|sum)\(\s*(\S.*)\)")
 
 
 def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, limit: int) -> Table:
@@ -118,7 +120,7 @@ def aggregate(
         message = f"{measures!r} is no list of measures"
         raise InvalidArgument(message, hint="count, min(FIELD), max(FIELD), avg(FIELD), sum(FIELD)")
     fields = [columns.find(name) for name in groups]
-    fields += [columns.find(_fields(one[3])[0]) for one in found if one and one[3]]
+    fields += [columns.find(_field(one[3])) for one in found if one and one[3]]
     values, args = _values(columns, fields)
     inner = "".join(f"{one} AS c{number}, " for number, one in enumerate(values))
     rows_found = _rows(columns, condition)
@@ -129,9 +131,7 @@ def aggregate(
         if one[1]:
             shows.append("count(*)")
         else:
-            function = "total" if one[2] == "sum" else one[2]
-            number = next(numbers)
-            shows.append(f"{function}(iif(c{number} < '', c{number}, NULL))")
+            shows.append(_measure(one[2].lower(), f"c{next(numbers)}"))
     group = ", ".join(f"c{number}" for number in range(len(groups)))
     statement = (
         # Without LIMIT, SQLite would copy the subqueries into every measure.
@@ -141,7 +141,7 @@ def aggregate(
     )
     # Sums and averages are rounded. Values that the files have are not: one may ask for them.
     told = [shown] * len(groups)
-    told += [_rounded if one and one[2] in {"sum", "avg"} else shown for one in found]
+    told += [_rounded if one and str(one[2]).lower() in {"sum", "avg"} else shown for one in found]
     table = [
         [tell(value) for tell, value in zip(told, row, strict=True)]
         for row in tree.db.execute(statement, [*args, *rows_found.args])
@@ -149,6 +149,14 @@ def aggregate(
     unread = _unread(tree, path, columns, condition, fields)
     note = f"only the first {limit} groups" if len(table) > limit else ""
     return Table([*groups, *wanted], table[:limit], note=_note(note, unread))
+
+
+def _measure(function: str, column: str) -> str:
+    """Return SQL for a measure of numbers. Without any, `min` and `max` take texts, like times."""
+    numbers = f"iif({column} < '', {column}, NULL)"
+    if function in {"min", "max"}:
+        return f"coalesce({function}({numbers}), {function}(iif({column} < x'', {column}, NULL)))"
+    return f"{'total' if function == 'sum' else function}({numbers})"
 
 
 def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Fields:
@@ -231,6 +239,13 @@ def explaining(tree: Tree, path: str, question: Callable[[Tree], T]) -> T:
 
 
 # ---------------------------------------------------------------- lists of fields
+
+
+def _field(text: str) -> str:
+    parser = Parser(text)
+    name = parser.field()
+    parser.end()
+    return name
 
 
 def _fields(text: str) -> list[str]:
@@ -325,7 +340,7 @@ def _path(tree: Tree, top: str, name: int) -> str:
         row = tree.db.execute("SELECT parent, name FROM names WHERE id=?", (name,)).fetchone()
         parts.append(row[1])
         if row[0] == tree.node:
-            return f"{top.rstrip('/')}/{decode_name(b'/'.join(reversed(parts)))}"
+            return shown_path(f"{top.rstrip('/')}/{decode_name(b'/'.join(reversed(parts)))}")
         name = tree.db.execute("SELECT id FROM names WHERE node=?", (row[0],)).fetchone()[0]
 
 
@@ -409,6 +424,8 @@ def _in_file(tree: Tree, column: Column) -> tuple[str, str, list[object]]:
 def _rounded(value: Value, digits: int = 6) -> object:
     """Return a value with so many digits, or as a whole number. Six are enough for averages."""
     if isinstance(value, float):
+        if not math.isfinite(value):
+            return None
         value = float(round(value)) if abs(value) >= 10**digits else value
         return (
             int(value)

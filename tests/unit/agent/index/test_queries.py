@@ -279,7 +279,15 @@ def test_groups(verbs: Verbs[Client]) -> None:
     ]
     assert verbs.aggregate("/runs", where="lr > 0").rows == [[3]]
     assert verbs.aggregate("/runs", 'max("val loss")', rows="directories").rows == [[3]]
-    for wrong in ("", "count(", "drop(lr)", "min()", "min(lr); drop table names"):
+    for wrong in (
+        "",
+        "count(",
+        "drop(lr)",
+        "min()",
+        "min( )",
+        "min(lr, n)",
+        "min(lr); drop table names",
+    ):
         with pytest.raises(InvalidArgument):
             verbs.aggregate("/runs", wrong)
 
@@ -384,6 +392,31 @@ def test_no_text_is_too_wild(verbs: Verbs[Client]) -> None:
     ):
         with pytest.raises(InvalidArgument):
             verbs.find("/runs", where)
+
+
+def test_extreme_values_and_questions(fs: Client) -> None:
+    fs.publish("/d", {f"{n}.json": b'{"n": 1e308, "day": "2024-0%d"}' % n for n in (1, 2)})
+    verbs = Verbs(fs)
+    assert verbs.aggregate("/d", "SUM(n), min(day), max(day)").rows == [
+        [None, "2024-01", "2024-02"]
+    ]
+    for huge in ("1e400", "1" + "0" * 400):
+        assert verbs.find("/d", f"n < {huge}").total == 2
+    with pytest.raises(InvalidArgument):
+        verbs.find("/d", sort=",".join("n" * 1100))
+    with pytest.raises(InvalidArgument):
+        verbs.aggregate("/d", ",".join(["count"] * 3000))
+
+
+def test_names_that_are_not_utf8(fs: Client) -> None:
+    fs.publish("/d", {"\udcfe/\udcff.json": b'{"n": 1}'})
+    verbs = Verbs(fs)
+    ((path, name),) = verbs.find("/d", show="name").rows
+    assert (path, name) == ("nokv-native:///d/%FE/%FF.json", "\udcff.json")
+    assert verbs.aggregate("/d", by="name", rows="directories").rows == [["\udcfe", 1]]
+    assert verbs.find("/d", '"\udcff.json:n" = 1', "directories").total == 1
+    with pytest.raises(UnknownField):
+        verbs.find("/d", '"\udcff" = 1')
 
 
 def test_a_question_has_a_deadline(verbs: Verbs[Client], monkeypatch: pytest.MonkeyPatch) -> None:
