@@ -107,6 +107,13 @@ def test_interrupted_changes_are_finished_when_they_are_repeated(
     assert listed() == [1, 2, 4]
     member("add", "3", "--shard=1")
     assert listed() == [1, 2, 3, 4]
+    assert main(["member", "remove", "4", "--shard=0", config]) == 1
+
+    async def strand() -> None:
+        async with cluster.admin() as admin:
+            await admin.remove(4)
+
+    asyncio.run(strand())  # as `--shard=0` does with a lost node
     member("remove", "4")
     assert listed() == [1, 2, 3]
     assert "shard 1" in member("transfer", "3")

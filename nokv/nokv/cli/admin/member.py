@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from nokv.cli import output
 from nokv.cli.client import add_config, cluster_of, cluster_token, config_path
 from nokv.cli.main import add_action, add_cluster
-from nokv.errors import UsageError
+from nokv.errors import ChangeRefused, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.admin import Admin
@@ -253,9 +253,15 @@ async def _further(admin: Admin, options: argparse.Namespace) -> list[int]:
 
 async def _remove(admin: Admin, options: argparse.Namespace) -> int:
     node = options.node
-    await admin.member(node)
-    shards = await admin.shards_on(node) if options.shard is None else [options.shard]
-    for shard in filter(None, shards):
+    parts = await admin.shards_on(node)
+    if not parts:
+        await admin.member(node)
+    elif options.shard == 0:  # for a lost node, if one of its other shards has no majority
+        status = await admin.status()
+        if node in {status.node, *(peer.node for peer in status.peers if peer.connected)}:
+            message = f"node {node} needs shard 0 while it has a part of shard {parts[0]}"
+            raise ChangeRefused(message, hint="omit --shard to remove it from all shards")
+    for shard in filter(None, parts if options.shard is None else [options.shard]):
         await admin.leave(node, shard)
         print(f"node {node} is no longer a member of shard {shard}")
     if not options.shard:
