@@ -14,6 +14,7 @@ import pytest
 from nokv.agent import Verbs
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect, placing
+from nokv.client.cluster import options
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.moving import move_data, tidy_move
@@ -655,5 +656,18 @@ def test_a_killed_add_is_repeated(run: Run) -> None:
         assert await fs.shards.add() == 2
         assert [one.adding for one in await fs.shards.list()] == [False] * 3
         assert shard_of((await fs.stat("/.nokv/shard-2")).inode) == 2
+
+    run(work)
+
+
+def test_a_silent_shard_hides_no_snapshot_of_another(run: Run, monkeypatch) -> None:
+    async def work(fs: AsyncClient) -> None:
+        newest = (await fs.shards.list())[-1].number
+        await fs.shards.mkdir("/second", newest if newest > 1 else await fs.shards.add())
+        await fs.snapshots.create("/second", "second")
+        silent = (await fs.core.shards.core(1)).router
+        monkeypatch.setattr(silent, "query", lambda *_: asyncio.Event().wait())
+        monkeypatch.setattr(options, "PLACED_S", 0)
+        await fs.snapshots.delete("second")
 
     run(work)

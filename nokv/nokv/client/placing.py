@@ -24,6 +24,7 @@ from nokv.errors import (
     NotADirectory,
     NotEmpty,
     NotFound,
+    NotReady,
     NotSupported,
     PermissionDenied,
     Unavailable,
@@ -112,7 +113,7 @@ class ShardSet(Part):
             core = await self._core.shards.core(number)
             status = await core.router.leader_status(self._options.deadline_s)
             entries = expect(await core.read(StatFs()), StatFsReply).files
-        except (Unavailable, DeadlineExceeded):
+        except (Unavailable, DeadlineExceeded, NotReady):
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])
         rate = status.commands_per_s
@@ -181,6 +182,10 @@ class ShardSet(Part):
             if await self._placed_at(reserved_at(number)) is None:
                 hint = "remove it, then repeat: nokv shard add"
                 raise AlreadyExists(error.message, hint=hint) from None
+        except (Unavailable, DeadlineExceeded, NotReady) as error:
+            message = f"shard {number} does not serve yet: {error.message}"
+            hint = "all its nodes must run (nokv status); then finish it: nokv shard add"
+            raise Unavailable(message, hint=hint) from None
         await self._spread(number)
         await self._unmark(number)
 

@@ -137,13 +137,12 @@ async def change(
     Raises:
         NokvError: the error of the command.
     """
-    deadline_s = options.deadline_s
-    if not core.router.sharded:
+    deadline_s, about = options.deadline_s, (op, predicates)
+    if not core.router.sharded or (not core.shard and core.shards.knows_no_way(about)):
         try:
-            return await core.propose(op, predicates, deadline_s)
+            return await core.propose(op, predicates, deadline_s, local=not core.shard)
         except CrossesShard:
             core.router.sharded = True
-    about = op, predicates
     return await routed(core, options, about, lambda one: one.propose(op, predicates, deadline_s))
 
 
@@ -176,6 +175,8 @@ async def query(core: Core, options: Options, read: Read) -> tuple[int, ReadValu
             raise await _out_of_snapshot(core, options) from error
         # The node may not know a new snapshot yet. A linearizable read returns the same contents.
         return await query(core, options._replace(consistency=Consistency.LINEARIZABLE), read)
+    except (DeadlineExceeded, Unavailable) as error:
+        raise (core.shards.told(core.shard, error) if core.shard else error) from error.__cause__
     session = core.session_now
     if session is not None:
         session.floors.note(reply.version)
@@ -233,12 +234,11 @@ async def find_snapshot(core: Core, options: Options, name: str) -> SnapshotRepl
         NotFound: the snapshot does not exist or has expired.
     """
     query = Query(core.caller, GetSnapshot(name))
-    async for one in core.shards.all():
-        try:
-            return expect((await one.router.query(query, options.deadline_s)).value, SnapshotReply)
-        except NotFound as error:
-            missing = error
-    raise missing
+
+    async def look(one: Core) -> SnapshotReply:
+        return expect((await one.router.query(query, options.deadline_s)).value, SnapshotReply)
+
+    return await core.shards.first_found(look, PLACED_S)
 
 
 def snapshot_address(

@@ -20,6 +20,8 @@ from nokv.errors import (
     CrossesShard,
     DeadlineExceeded,
     NokvError,
+    NotFound,
+    NotReady,
     TooManyLinks,
     Unavailable,
     from_wire,
@@ -146,9 +148,9 @@ class Shards:
             await made.start()
         except BaseException as error:
             await made.close()
-            if isinstance(error, Unavailable):
+            if isinstance(error, Unavailable | NotReady):
                 message = f"shard {number}: {error.message}"
-                raise Unavailable(message, hint=error.own_hint) from None
+                raise from_wire(error.code, message, error.own_hint) from None
             raise
         self._cores[number] = made
 
@@ -180,6 +182,41 @@ class Shards:
         await self.placed()
         for number in self._numbers:
             yield await self.core(number)
+
+    async def first_found(self, look: Callable[[Core], Awaitable[T]], patience_s: float) -> T:
+        """Return what `look` finds in the lowest shard, of those that answer within `patience_s`.
+
+        Raises:
+            NotFound: all shards have answered so.
+        """
+        try:
+            return await look(self._cores[0])
+        except NotFound as error:
+            errors: list[NokvError] = [error]
+
+        async def look_in(number: int) -> tuple[T] | None:
+            try:
+                return (await look(await self.core(number)),)
+            except NotFound:
+                pass
+            except NokvError as error:
+                errors.append(self.told(number, error))
+            return None
+
+        await self.placed()
+        tasks = [asyncio.ensure_future(look_in(number)) for number in self._numbers]
+        try:
+            waiting = (await asyncio.wait(tasks, timeout=patience_s))[1] if tasks else set()
+            while True:
+                for task in tasks:
+                    if task not in waiting and (found := task.result()):
+                        return found[0]
+                if not waiting:
+                    raise errors[-1]
+                _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
 
     async def listed(self) -> tuple[ListedShard, ...]:
         """Return the volume's shards but the first, also those without directories."""
@@ -232,7 +269,7 @@ class Shards:
             NokvError: an error of `work`.
         """
         first = self._cores[0]
-        if not self._ways and not (ask and first.router.sharded) and _begins_here(about):
+        if not (ask and first.router.sharded) and self.knows_no_way(about):
             try:
                 return await work(first)
             except CrossesShard:
@@ -256,6 +293,10 @@ class Shards:
                     raise
                 raise self.told(core.shard, error) from error.__cause__
         raise _lost()
+
+    def knows_no_way(self, about: object) -> bool:
+        """Return whether the client knows no way to another shard, and no address begins there."""
+        return not self._ways and not any(map(_first_shard, addresses(about)))
 
     async def find(self, at: At) -> tuple[int, At]:
         """Return the shard that has a place, and its address there."""
@@ -383,11 +424,6 @@ class Shards:
                 message, hint = here.join(place.split(message)), here.join(place.split(hint))
         same = (message, hint) == (error.message, error.own_hint)
         return error if same else from_wire(error.code, message, hint)
-
-
-def _begins_here(about: object) -> bool:
-    """Return whether all addresses begin in shard 0."""
-    return not any(map(_first_shard, addresses(about)))
 
 
 def _first_shard(at: At) -> int:
