@@ -162,6 +162,26 @@ async def count(cluster: LocalCluster) -> None:
         assert (await fs.statfs()).files
 
 
+@pytest.mark.allow_logs("does not start", "will be restarted")
+def test_status_shows_why_a_process_stays_down(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for name, value in cluster.folder.environment.items():
+        monkeypatch.setenv(name, value)
+    node = cluster.followers()[0]
+    identity = folder(cluster, node, 1) / "node.json"
+    sound = identity.read_bytes()
+    identity.write_text("damaged")
+    os.kill(int((identity.parent / "lock").read_text()), signal.SIGKILL)
+    asyncio.run(until(lambda: str(identity) in page(cluster, node)))
+    main(["status"])
+    assert str(identity) in capfd.readouterr().out
+    identity.write_bytes(sound)
+    cluster.kill(node)
+    cluster.restart(node)
+    assert page(cluster, node) == "ready\n"
+
+
 def test_an_entry_without_a_tree_is_finished(cluster: LocalCluster) -> None:
     """As if the client had died between the two steps."""
 

@@ -31,6 +31,8 @@ FORMAT: Final = 1
 
 IDENTITY_FILE: Final = "node.json"
 LOCK_FILE: Final = "lock"
+REFUSAL_FILE: Final = "refusal"
+"""In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05
 _DAMAGED_HINT: Final = (
     f"{IDENTITY_FILE} never changes after init: a copy of this one file may be put back, and of"
@@ -109,6 +111,15 @@ def further_shards(data_dir: Path) -> tuple[int, ...]:
     """Return the shards above 0 of which this node is a member."""
     found = data_dir.glob(f"shard-*/{IDENTITY_FILE}")
     return tuple(sorted(int(path.parent.name.removeprefix("shard-")) for path in found))
+
+
+def refusal(data_dir: Path, shard: int) -> str:
+    """Return why the process of a further shard stays down, or an empty string."""
+    try:
+        reason = (home(data_dir, shard) / REFUSAL_FILE).read_text("utf-8", "replace")
+    except OSError:
+        return ""
+    return f"its process stays down until the node is restarted: {reason}"
 
 
 def log_path(data_dir: Path, shard: int = 0) -> Path:

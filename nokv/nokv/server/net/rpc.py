@@ -170,6 +170,8 @@ class RpcServer:
     ) -> None:
         self.now_s: Final = now_s
         self.shard: Final = shard
+        self.refusal: Callable[[int], str] = lambda _shard: ""
+        """Returns why the process of another shard stays down, or an empty string."""
         self.pass_on: Callable[[int, int, bytes], bool] = lambda _shard, _fd, _first: False
         """Receives a shard, the socket of a connection to it, and what was read from that. Returns
         whether its process took them."""
@@ -218,7 +220,6 @@ class RpcServer:
                 lambda: Connection(self), host, port, reuse_address=True, backlog=BACKLOG
             )
             bound = self._listener.sockets[0].getsockname()
-        self.sweep_soon()
         return bound[0], bound[1]
 
     async def adopt(self, sock: socket.socket, first: bytes) -> None:
@@ -278,14 +279,17 @@ class RpcServer:
     # ------------------------------------------------------------ deadlines
 
     def sweep_soon(self) -> None:
-        """Begin to check deadlines."""
-        self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
+        """Check deadlines until no request is open and no hello is due. An idle server sleeps."""
+        if self._sweeper is None:
+            self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
 
     def _sweep(self) -> None:
-        self.sweep_soon()
-        now_s = self.now_s()
-        for connection in list(self.connections):
-            connection.sweep(now_s)
+        self._sweeper = None
+        if self.requests or not all(one.greeted for one in self.connections):
+            self.sweep_soon()
+            now_s = self.now_s()
+            for connection in list(self.connections):
+                connection.sweep(now_s)
 
     def full(self) -> bool:
         """Return whether new requests must be refused."""
@@ -360,6 +364,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         server.connections.add(self)
+        server.sweep_soon()
         if self._first:
             self.data_received(self._first)
 
@@ -489,6 +494,8 @@ class Connection(asyncio.Protocol):
             return
         call = Call(self, request.id, now_s, now_s + left_ms / 1000, len(data))
         self._calls.add(call)
+        if not server.requests:
+            server.sweep_soon()
         server.requests += 1
         server.request_bytes += len(data)
         try:
@@ -533,7 +540,9 @@ class Connection(asyncio.Protocol):
                 self._backlog.clear()
                 self._transport.abort()
                 return
-        error = Unavailable(f"this node does not serve shard {request.shard}")
+        message = f"this node does not serve shard {request.shard}"
+        reason = self._server.refusal(request.shard)
+        error = Unavailable(f"{message}: {reason}" if reason else message)
         self._send(request.id, error_reply(error))
         self.end()
 

@@ -29,6 +29,7 @@ from nokv.server.datadir import (
     home,
     lock,
     read_identity,
+    refusal,
     sync_directory,
 )
 from nokv.server.shard.machine import MachinePort
@@ -99,7 +100,8 @@ class Hosting:
         for shard in further_shards(self._data_dir):
             heard_s, reason = self._reports.get(shard, (old_s, "its process has not started yet"))
             if reason or heard_s < old_s:
-                found[shard] = reason or "its process does not answer"
+                silent = reason or "its process does not answer"
+                found[shard] = refusal(self._data_dir, shard) or silent
         return found
 
     def starting(self) -> str:

@@ -22,7 +22,7 @@ from nokv.errors import ConfigError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
 from nokv.server import logs
-from nokv.server.datadir import read_identity
+from nokv.server.datadir import REFUSAL_FILE, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
@@ -46,6 +46,9 @@ async def _serve(spec: ProcessSpec) -> int:
     end = socket.socket(fileno=spec.channel_fd) if spec.channel_fd >= 0 else None
     if end is not None:
         end.settimeout(0)
+    if spec.shard:
+        with suppress(OSError):
+            _refusal_path(spec).unlink()
     try:
         shard = Shard(
             spec.config,
@@ -54,9 +57,7 @@ async def _serve(spec: ProcessSpec) -> int:
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
         )
     except (NokvError, StoreFailed, Incompatible, Fatal) as error:
-        log.critical("the node does not start: %s", error)
-        refused = isinstance(error, NokvError | Incompatible)
-        return EXIT_REFUSED if refused else EXIT_FATAL
+        return _not_started(spec, error)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
@@ -80,8 +81,7 @@ async def _serve(spec: ProcessSpec) -> int:
     try:
         await _listen(shard, http)
     except NokvError as error:
-        log.critical("the node does not start: %s", error)
-        return EXIT_REFUSED
+        return _not_started(spec, error)
     # Objects alive now live as long as the process, so exclude them from garbage collection.
     # Requests create few cycles, so collect the rest less often than the default.
     gc.collect()
@@ -95,6 +95,22 @@ async def _serve(spec: ProcessSpec) -> int:
     except BaseException as error:  # noqa: BLE001 - a failed last commit is a crash like any other
         shard.fail(error)
     return 0
+
+
+def _refusal_path(spec: ProcessSpec) -> Path:
+    return home(Path(spec.config.data_dir), spec.shard) / REFUSAL_FILE
+
+
+def _not_started(spec: ProcessSpec, error: Exception) -> int:
+    """Report why the process does not start, and return its exit code."""
+    what = f"shard {spec.shard}" if spec.shard else "the node"
+    log.critical("%s does not start: %s", what, error)
+    if not isinstance(error, NokvError | Incompatible):
+        return EXIT_FATAL
+    if spec.shard:
+        with suppress(OSError):
+            _refusal_path(spec).write_text(str(error), "utf-8", "replace")
+    return EXIT_REFUSED
 
 
 async def _listen(shard: Shard, http: HttpServer) -> None:

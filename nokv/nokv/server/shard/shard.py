@@ -14,6 +14,7 @@ import os
 import random
 import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,7 @@ from nokv.server.datadir import (
     lock,
     log_path,
     read_identity,
+    refusal,
     replication_identity,
     state_path,
 )
@@ -192,6 +194,7 @@ class Shard:
             doors = Doors(data_dir, cluster, tls=self.tls is not None)
             self.network.pass_on = doors.pass_peer_on
             self.rpc.pass_on = doors.pass_client_on
+            self.rpc.refusal = partial(refusal, data_dir)
         self.hosting: Final = (
             None
             if shard
@@ -270,7 +273,6 @@ class Shard:
         await self.driver.start()
         address = self.config.rpc.listen
         if self.number:
-            self.rpc.sweep_soon()
             self._open_door()
         else:
             address = format_address(*await self.rpc.start(*parse_address(address)))
