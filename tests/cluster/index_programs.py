@@ -324,7 +324,7 @@ async def _ask(verbs: Verbs[AsyncClient], files: dict[str, Fields], rng: random.
     kept = {path: fields for path, fields in files.items() if CONDITIONS[where](fields)}
     try:
         found = await verbs.find(ROOT, where, sort="n desc", limit=10_000)
-        groups = await verbs.aggregate(ROOT, "count, max(n)", by="tag", where=where)
+        groups = await verbs.aggregate(ROOT, "count, max(n)", by="tag", where=where, rows="files")
     except UnknownField as error:
         name = error.message.rpartition(" ")[2]
         assert not any(name in fields for fields in files.values()), error  # noqa: PT017

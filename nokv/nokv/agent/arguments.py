@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta, structs
+from msgspec import UNSET, Meta, UnsetType, structs
 
 from nokv.errors import InvalidArgument
 
@@ -87,7 +87,7 @@ class Aggregate(Arguments, frozen=True):
     measures: Annotated[str, Meta(description="e.g. count, avg(loss.min)")] = "count"
     by: str = ""
     where: str = ""
-    rows: Rows = "files"
+    rows: Rows | UnsetType = UNSET
     limit: Limit = 100
 
 
@@ -160,7 +160,8 @@ def check(kind: type[A], given: Mapping[str, Any]) -> A:
 
 def again(made: A) -> A:
     """Check arguments that were passed to their class, which checks only their names."""
-    return check(type(made), structs.asdict(made))
+    given = structs.asdict(made).items()
+    return check(type(made), {name: value for name, value in given if value is not UNSET})
 
 
 def schema(kind: type[Arguments]) -> dict[str, Any]:

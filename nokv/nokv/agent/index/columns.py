@@ -116,7 +116,7 @@ class Columns:
     """The fields of the rows of one question."""
 
     def __init__(self, tree: Tree, rows: Rows) -> None:
-        self._db = tree.db
+        self.db = tree.db
         self._tree = tree
         self.rows = rows
         self._known: Counter[tuple[str, int]] | None = None
@@ -134,7 +134,7 @@ class Columns:
 
     def _in_tree(self, names: str) -> Sql:
         """Return a condition on names below the directory, if it is not the root of the tree."""
-        root = self._db.execute("SELECT node FROM trees WHERE id=?", self._tree.numbers[:1])
+        root = self.db.execute("SELECT node FROM trees WHERE id=?", self._tree.numbers[:1])
         if root.fetchone()[0] == self._tree.node:
             return "", []
         below = (
@@ -153,11 +153,11 @@ class Columns:
         if self._known is None:
             self._known = Counter()
             if self.rows == "directories":
-                found = self._db.execute(_BELOW_DIRECTORIES, (self._tree.node, DIRECTORY))
+                found = self.db.execute(_BELOW_DIRECTORIES, (self._tree.node, DIRECTORY))
             else:
                 condition, args = self._in_tree("n")
                 files = _FILES.format(self._tree.is_shown, condition)
-                found = self._db.execute(files, (REGULAR, *args))
+                found = self.db.execute(files, (REGULAR, *args))
             for path, labels, count in found:
                 file = decode_name(path)
                 for label in (0, *json.loads(labels or "[]")):
@@ -174,7 +174,7 @@ class Columns:
         others -= {file.rpartition("/")[0] for file, _ in known}
         for file in others:
             yield quoted(f"{file}:size"), known[file, 0], Column(file, 0, "size")
-        labels = dict(self._db.execute("SELECT id, name FROM labels"))
+        labels = dict(self.db.execute("SELECT id, name FROM labels"))
         by_label: dict[int, list[str]] = {}
         for file, label in known:
             if label:
@@ -263,12 +263,10 @@ class Columns:
             return self._several
         # Most rows have the same files with the same fields, so each layout is examined once.
         layouts: dict[tuple[tuple[bytes, int], ...], tuple[bytes, list[tuple[int, ...]]]] = {}
-        for row, files in groupby(
-            self._db.execute(_WITH_FIELDS, (self._tree.node,)), itemgetter(0)
-        ):
+        for row, files in groupby(self.db.execute(_WITH_FIELDS, (self._tree.node,)), itemgetter(0)):
             _, paths, shapes, numbers = zip(*files, strict=True)
             layouts.setdefault(tuple(zip(paths, shapes, strict=True)), (row, []))[1].append(numbers)
-        found = self._db.execute("SELECT id, labels FROM shapes")
+        found = self.db.execute("SELECT id, labels FROM shapes")
         labels = {shape: json.loads(text) for shape, text in found}
         self._several = {}
         for layout, (row, rows) in layouts.items():
@@ -285,13 +283,13 @@ class Columns:
     def _label(self, name: str) -> int:
         """Return the number of a field that something has; otherwise 0."""
         name = _INSIDE.get(name, name).encode(errors="replace").decode()  # as `flatten` stores it
-        row = self._db.execute("SELECT id FROM labels WHERE name=?", (name,)).fetchone()
+        row = self.db.execute("SELECT id FROM labels WHERE name=?", (name,)).fetchone()
         only_files = f"AND i.type={REGULAR}" if self.rows == "files" else ""
         shows = (
             "SELECT f.label FROM fields f CROSS JOIN names n ON n.file=f.file CROSS JOIN nodes i"
             f" ON i.id=n.node WHERE f.label=? AND i.tree {self._tree.is_shown} {only_files} LIMIT 1"
         )
-        found = row and self._db.execute(shows, row).fetchone()
+        found = row and self.db.execute(shows, row).fetchone()
         return int(found[0]) if found else 0
 
     def _unknown(self, name: str) -> UnknownField:
@@ -394,7 +392,7 @@ class Columns:
         matches = f"{test} AND {_bounds(condition)}".format("f.value")
         matching = f"FROM fields f WHERE f.label={column.label:d} AND {matches}"
         some = f"SELECT count(*) FROM (SELECT 1 {matching} LIMIT {FEW})"
-        if self._db.execute(some, values).fetchone()[0] >= FEW:
+        if self.db.execute(some, values).fetchone()[0] >= FEW:
             return None
         return f"r.file IN (SELECT f.file {matching})", list(values)
 
@@ -411,7 +409,7 @@ class Columns:
         some = "SELECT 1 FROM fields f WHERE f.label=? AND {} LIMIT 1"
 
         def has(one: str) -> bool:
-            found = self._db.execute(some.format(_BOUNDS[one].format("f.value")), (column.label,))
+            found = self.db.execute(some.format(_BOUNDS[one].format("f.value")), (column.label,))
             return found.fetchone() is not None
 
         if not has(kind) and (others := [one for one in _BOUNDS if has(one)]):

@@ -23,7 +23,7 @@ from nokv.agent.index.columns import (
     down_to,
     kind_name,
 )
-from nokv.agent.index.conditions import Both, Condition, Not, Parser
+from nokv.agent.index.conditions import Both, Condition, Not, Parser, Test
 from nokv.agent.index.fields.series import MEASURES
 from nokv.agent.index.fields.values import Value, shown
 from nokv.agent.index.index import Tree
@@ -79,6 +79,9 @@ def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, li
     if total > COUNTED_MAX:
         return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", unread))
     why = "" if total else _why_empty(columns, _used(condition), rows)
+    needed = [*_needed(condition), *(name for name, _ in keys[:1])]
+    if total and rows == "files" and not _together(columns, needed):
+        why = _why_empty(columns, needed, rows)
     return Table(["path", *names], table, total=total, note=_note(why, unread))
 
 
@@ -99,6 +102,30 @@ def _why_empty(columns: Columns, used: list[str], rows: Rows) -> str:
     return ""
 
 
+def _parts(condition: Condition | None) -> Sequence[Condition | None]:
+    """Return the conditions that must all hold."""
+    if isinstance(condition, Both) and condition.word == "and":
+        return condition.conditions
+    return [condition]
+
+
+def _needed(condition: Condition | None) -> list[str]:
+    """Return fields without which no row fulfils a condition."""
+    parts = _parts(condition)
+    return [one.field for one in parts if isinstance(one, Test) and one.operator != "null"]
+
+
+def _together(columns: Columns, names: list[str]) -> bool:
+    """Return whether some row has all these fields. One field alone always counts."""
+    tests = [Not(Test(name, "null")) for name in set(names) if columns.find(name).label]
+    if len(tests) < 2:
+        return True
+    found = _rows(columns, Both("and", tuple(tests)))
+    return (
+        columns.db.execute(f"SELECT 1 {found.source()} LIMIT 1", found.args).fetchone() is not None
+    )
+
+
 def directories(tree: Tree, path: str, where: str) -> tuple[list[str], str]:
     """Return the directories in a path that fulfil a condition, ordered by name, and a note."""
     columns, condition = Columns(tree, "directories"), Parser(where).condition()
@@ -109,18 +136,29 @@ def directories(tree: Tree, path: str, where: str) -> tuple[list[str], str]:
 
 
 def aggregate(
-    tree: Tree, path: str, measures: str, by: str, where: str, rows: Rows, limit: int
+    tree: Tree, path: str, measures: str, by: str, where: str, rows: Rows | None, limit: int
 ) -> Table:
-    """Return measures of all rows that fulfil a condition, or of each group of them."""
-    columns = Columns(tree, rows)
+    """Return measures of all rows that fulfil a condition, or of each group of them.
+
+    Without `rows`, they are files, unless only directories have the fields together.
+    """
+    columns = Columns(tree, rows or "files")
     condition = Parser(where).condition()
     groups, wanted = _fields(by), [one.strip() for one in _split(measures)]
     found = [_MEASURE.fullmatch(one) for one in wanted]
     if not wanted or not all(found):
         message = f"{measures!r} is no list of measures"
         raise InvalidArgument(message, hint="count, min(FIELD), max(FIELD), avg(FIELD), sum(FIELD)")
-    fields = [columns.find(name) for name in groups]
-    fields += [columns.find(_field(one[3])) for one in found if one and one[3]]
+    measured = [_field(one[3]) for one in found if one and one[3]]
+    needs = [[*groups, *_needed(condition), name] for name in measured or groups[:1]]
+    needs = needs or [_needed(condition)]
+    joined = ""
+    if rows is None and not any(_together(columns, names) for names in needs):
+        directories = Columns(tree, "directories")
+        with suppress(UnknownField):
+            if any(_together(directories, names) for names in needs):
+                columns, joined = directories, "rows are directories: no file has all these fields"
+    fields = [columns.find(name) for name in (*groups, *measured)]
     values, args = _values(columns, fields)
     inner = "".join(f"{one} AS c{number}, " for number, one in enumerate(values))
     rows_found = _rows(columns, condition)
@@ -148,7 +186,7 @@ def aggregate(
     ]
     unread = _unread(tree, path, columns, condition, fields)
     note = f"only the first {limit} groups" if len(table) > limit else ""
-    return Table([*groups, *wanted], table[:limit], note=_note(note, unread))
+    return Table([*groups, *wanted], table[:limit], note=_note(joined, note, unread))
 
 
 def _measure(function: str, column: str) -> str:
@@ -189,11 +227,8 @@ def _unread(
     """
     if not tree.db.execute("SELECT 1 FROM sets WHERE error != '' LIMIT 1").fetchone():
         return ""
-    parts: Sequence[Condition | None] = [condition]
-    if isinstance(condition, Both) and condition.word == "and":
-        parts = condition.conditions
     where, args = _in_doubt(columns, [*shows, *map(columns.find, _used(condition))])
-    for part in parts:
+    for part in _parts(condition):
         doubt, more = _in_doubt(columns, map(columns.find, _used(part)))
         holds, values = columns.condition(part)
         where += f" AND ({doubt} OR {holds})"

@@ -47,7 +47,7 @@ async def aggregate(context: Context, wanted: arguments.Aggregate) -> Table:
             measures=wanted.measures,
             by=wanted.by,
             where=wanted.where,
-            rows=wanted.rows,
+            rows=wanted.rows or None,
             limit=wanted.limit,
         ),
     )

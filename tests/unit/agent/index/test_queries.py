@@ -137,6 +137,19 @@ def test_an_empty_answer_hints_at_fields_in_different_files(verbs: Verbs[Client]
     assert "rows=directories" in error.value.hint
 
 
+def test_aggregate_takes_directories_if_the_fields_are_in_different_files(
+    verbs: Verbs[Client],
+) -> None:
+    found = verbs.aggregate("/runs", "count, max(loss.max)", by="status")
+    assert found.rows == [["done", 2, 9], ["failed", 1, 7], ["running", 1, 6]]
+    assert found.note
+    assert verbs.aggregate("/runs", "min(loss.max)", where="status = 'done'").rows == [[8]]
+    assert verbs.aggregate("/runs", where="status = 'done' and loss.max > 8").rows == [[1]]
+    assert verbs.aggregate("/runs", "count, max(loss.max), max(lr)").rows == [[16, 9, 0.1]]
+    assert verbs.aggregate("/runs", "max(loss.max)", "", "lr > 0", "files").rows == [[None]]
+    assert "rows=directories" in verbs.find("/runs", "lr > 0", sort="loss.max").note
+
+
 def test_missing_values_and_nan_are_last_in_both_directions(verbs: Verbs[Client]) -> None:
     assert runs(verbs, sort="lr, name") == "2134"
     assert runs(verbs, sort="lr desc, name") == "1324"
