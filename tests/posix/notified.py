@@ -1,6 +1,7 @@
 """A mount with one file, whose reads make the kernel drop it.
 
-`python notified.py DIR [hang|forget]`
+`python notified.py DIR [hang|names]`. Looking up `forget` makes the kernel forget the file;
+with `names`, as before Linux 6.18.
 """
 
 from __future__ import annotations
@@ -10,8 +11,11 @@ import os
 import sys
 from typing import cast
 
+from nokv.errors import NotFound
+from nokv.mount import protocol
 from nokv.mount.binding import Binding
 from nokv.mount.device import Device
+from nokv.mount.nodes import Node
 from nokv.mount.notifier import aborted_if_killed
 from nokv.mount.operations import Operations
 from nokv.mount.values import Entry, Opened, Who
@@ -31,17 +35,17 @@ class OneFile:
         mode = 0o40755 if node == 1 else 0o100644
         return Entry(node, node, Attr(0, node, mode, 0, 0, 1, SIZE, 0, 0, 0, 1, 1), 1.0)
 
-    async def lookup(self, who: Who, _: int, __: bytes) -> Entry:
+    async def lookup(self, who: Who, _: int, name: bytes) -> Entry:
+        if name == b"forget":
+            self.device.forget_files([Node(2, 0, 2, name=(1, b"f"))])
+            raise NotFound
         return await self.getattr(who, 2, None)
 
     async def open(self, _: Who, node: int, __: int) -> Opened:
         return Opened(node)
 
     async def read(self, node: int, _: int, size: int) -> bytes:
-        if self.how == "forget":
-            self.device.forget_name(1, b"f")
-        else:
-            self.device.invalidate(node)
+        self.device.invalidate(node)
         await asyncio.sleep(1000 if self.how == "hang" else 0.1)
         return bytes(size)
 
@@ -54,6 +58,8 @@ class OneFile:
 
 
 async def main(directory: str, how: str = "") -> None:
+    if how == "names":
+        vars(protocol)["MINOR_PRUNE"] = 1000
     with aborted_if_killed(directory):
         device = Device("one file", directory)
         one = cast("Operations", OneFile(device, how))

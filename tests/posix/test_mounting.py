@@ -364,12 +364,14 @@ def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
         assert process.wait(30) == 0
 
 
-def test_the_kernel_forgets_a_name(namespace: Namespace) -> None:
+@pytest.mark.parametrize("how", ["", "names"])
+def test_the_kernel_forgets_a_file(namespace: Namespace, how: str) -> None:
     """While the file is open, it remains usable."""
-    process, _ = notified(namespace, "forget")
+    process, _ = notified(namespace, how)
     with process:
         assert process.stdout is not None
-        assert namespace.shell("cat $M/f | wc -c") == "100000\n"
+        script = "{ test -e $M/forget || wc -c; } < $M/f; ! test -e $M/forget"
+        assert namespace.shell(script) == "100000\n"
         assert process.stdout.readline() == "forgotten: 2\n"
         namespace.shell("umount $M")
 

@@ -7,14 +7,16 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
 from typing import Final
 
 from nokv.errors import ConfigError
 from nokv.mount import mounts, protocol
+from nokv.mount.nodes import Node
 from nokv.mount.notifier import Notifier
 from nokv.mount.opening import SENT_NS
 from nokv.mount.protocol import InitFlag, Opcode
@@ -113,9 +115,7 @@ class Device:
             lambda node: os.write(self._fd, protocol.encode_inval_inode(node))
         )
         self._ends = Notifier[tuple[int, int, int, bytes]](self._drop_end)
-        self._forgetter = Notifier[tuple[int, bytes]](
-            lambda name: os.write(self._fd, protocol.encode_inval_entry(*name))
-        )
+        self._forgetter = Notifier[tuple[bytes, ...]](self._notify)
         self._copying = ThreadPoolExecutor(2, "reply")
         if not mounts.is_shared():
             self.consequences.append(mounts.NOT_SHARED)
@@ -128,6 +128,7 @@ class Device:
         asked: protocol.Init = protocol.decode(header, message)
         offered, consequences = offered_by(asked)
         self.consequences += consequences
+        self._prunes = asked.minor >= protocol.MINOR_PRUNE
         answer = protocol.encode_init(
             min(asked.minor, protocol.MINOR),
             *(READ_AHEAD_BYTES, self._wanted & offered, WRITE_BYTES, BACKGROUND),
@@ -235,9 +236,18 @@ class Device:
         with suppress(OSError):  # the kernel has forgotten the inode, or the mount
             os.write(self._fd, protocol.encode_inval_inode(node, -1))
 
-    def forget_name(self, parent: int, name: bytes) -> None:
-        """Make the kernel forget a name, and its inode if no program uses it."""
-        self._forgetter.invalidate((parent, name))
+    def forget_files(self, files: Sequence[Node]) -> None:
+        """Make the kernel forget those of these files that no program uses."""
+        if self._prunes:
+            self._forgetter.invalidate((protocol.encode_prune([one.id for one in files]),))
+        else:
+            names = (name for one in files for name in one.names)
+            self._forgetter.invalidate(tuple(starmap(protocol.encode_inval_entry, names)))
+
+    def _notify(self, notifications: tuple[bytes, ...]) -> None:
+        for one in notifications:
+            with suppress(OSError):  # the kernel has forgotten the name, or the mount
+                os.write(self._fd, one)
 
     def close(self) -> None:
         """Close the connection. Programs that still use the mount get ENOTCONN."""

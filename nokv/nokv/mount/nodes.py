@@ -52,8 +52,9 @@ KNOWN_MAX: Final = 100_000
 """Inodes after which the mount makes the kernel forget the oldest files, because each needs 600
 bytes. The kernel itself keeps them until the whole machine lacks memory."""
 
-BATCH: Final = 1000
-"""It does so after this many new inodes, for twice as many old ones."""
+BATCH: Final = 5000
+"""It does so after this many new inodes, for twice as many old ones. The kernel distrusts the
+attributes in a listing that was under way meanwhile, so this should be rare."""
 
 
 NEVER_NS: Final = -(1 << 62)

@@ -184,9 +184,7 @@ class Opening:
         if found.attr.mode >> 12 == FileType.REGULAR:
             node.looked_up_ns = time.monotonic_ns()
             node.unopened += 1
-            if who not in self._scans:
-                _remember(self._scans, who, Scan(self._requests))
-            self._scans[who].files += 1
+            self._scan(who).files += 1
         if found.body is None:
             return self._valid_s
         self._drop(who.pid)
@@ -196,6 +194,24 @@ class Opening:
         end = asyncio.get_running_loop().call_later(soon_s, self._drop, who.pid)
         self._kept[who.pid] = _Kept(who, found, end)
         return self._valid_s if self._requests.options.at_version else 0.0
+
+    async def scanned(self, who: Who, caller: Caller, node: Node) -> Attr | None:
+        """Return a file's attributes if the thread asks for those of its directory in order.
+
+        Return None for a file with several names, because this mount may just have removed one.
+        """
+        directory = self._nodes.directories(node)[:1]
+        if node.is_directory or node.name is None or not directory:
+            return None
+        attr = await self._scan(who).find(caller, directory[0], directory[0].at, node.name[1])
+        if attr is None or not node.is_of(attr) or attr.version < node.version or attr.nlink > 1:
+            return None
+        return attr
+
+    def _scan(self, who: Who) -> Scan:
+        if who not in self._scans:
+            _remember(self._scans, who, Scan(self._requests))
+        return self._scans[who]
 
     def _drop(self, thread: int) -> None:
         kept = self._kept.pop(thread, None)

@@ -7,7 +7,7 @@ import errno
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -41,7 +41,7 @@ from nokv.mount.locking import Locking
 from nokv.mount.memory import Memory
 from nokv.mount.mounts import PATH_XATTR
 from nokv.mount.nodes import NEVER_NS, NOWHERE, Name, Node, Nodes, st_ino
-from nokv.mount.opening import Opening
+from nokv.mount.opening import OPEN_S, Opening
 from nokv.mount.publishing import clear
 from nokv.mount.quotas import Quotas
 from nokv.mount.requests import Requests
@@ -147,7 +147,7 @@ class Operations:
         invalidate: makes the kernel drop its pages of a node. The result is done when it has.
         drop_end: the same for the pages from an offset on; see `File`.
         forget_attributes: makes the kernel ask for the attributes of a node again.
-        forget_name: makes the kernel forget a name in a directory.
+        forget_files: makes the kernel forget files that no program uses.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class Operations:
         invalidate: Callable[[int], asyncio.Future[None]] | None = None,
         drop_end: Callable[[int, int, int, bytes], asyncio.Future[None]] | None = None,
         forget_attributes: Callable[[int], None] = lambda _: None,
-        forget_name: Callable[[int, bytes], None] = lambda *_: None,
+        forget_files: Callable[[Sequence[Node]], None] = lambda _: None,
     ) -> None:
         options, snapshot = Options(wait_s), top.snapshot
         if snapshot is not None:
@@ -180,7 +180,7 @@ class Operations:
         self._invalidate = invalidate or _without_kernel
         self._drop_end = drop_end or _without_kernel
         self._forget_attributes = forget_attributes
-        self.forget_name: Final = forget_name
+        self.forget_files: Final = forget_files
         self.memory: Final = memory or Memory(MEMORY_BYTES)
         self._shared = Files(self._requests, self.memory)
         self._locking = Locking(self._requests, self._shared)
@@ -374,7 +374,7 @@ class Operations:
 
     async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
         """Return the attributes of an inode."""
-        del who, handle
+        del handle
         found, now_s = self._nodes.get(node), time.monotonic()
         file, changes = self._files.get(node), found.changes
         is_local = file is not None and file.contents.unnamed
@@ -383,6 +383,10 @@ class Operations:
             return await self._current(self._shown(found, attr, until_s - now_s))
         if node == ROOT_NODE:
             await self._check_top()
+        if file is None and (
+            scanned := await self._opening.scanned(who, self._caller(who, found), found)
+        ):
+            return await self._current(self._attributes(found, scanned))
         try:
             if not is_local:
                 attr = expect(await self._requests.read(GetAttr(found.at)), AttrReply).attr
@@ -569,6 +573,7 @@ class Operations:
             raise ReadOnly
         found = self._nodes.get(node)
         caller, is_open = self._caller(who, found), node in self._files
+        changes, until_s = found.changes, self._until_s() - OPEN_S
         body, access = await self._opening.open(who, caller, found, is_open=is_open)
         if body is not None:
             try:
@@ -592,6 +597,8 @@ class Operations:
         is_sparse = stored_bytes is not None and stored_bytes < size
         # The kernel would read no further than the old size, and show no holes.
         if is_mixed or is_sparse or file.contents.attr.version != found.given:
+            if found.changes == changes and file.contents.attr.version >= found.version:
+                found.kept = file.contents.attr, until_s  # the kernel asks for them next
             self._forget_attributes(node)
         opened = self._open(node, file, writes=flags & os.O_ACCMODE != os.O_RDONLY, flags=flags)
         if flags & os.O_TRUNC:
@@ -1066,10 +1073,8 @@ class Operations:
 
     def _forget_surplus(self) -> None:
         """Make the kernel forget old files if it knows too many."""
-        for old in self._nodes.surplus():
-            if old.id not in self._files:
-                for one in old.names:
-                    self.forget_name(*one)
+        if old := self._nodes.surplus():
+            self.forget_files([one for one in old if one.id not in self._files])
 
     def _attributes(self, node: Node, attr: Attr, now_ns: int = 0) -> Entry:
         """Return attributes that the cluster has just sent, with the unpublished changes."""

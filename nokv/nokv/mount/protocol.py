@@ -6,7 +6,7 @@ order of the machine and NoKV supports x86-64 and arm64.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum, IntFlag
 from functools import lru_cache
 from struct import Struct
@@ -702,3 +702,15 @@ def encode_inval_entry(parent: int, name: bytes) -> bytes:
     """Return a notification: forget a name, and its inode if no program uses it."""
     body = _INVAL_ENTRY.pack(parent, len(name), 0) + name + b"\0"
     return REPLY.pack(REPLY.size + len(body), NOTIFY_INVAL_ENTRY, 0) + body
+
+
+NOTIFY_PRUNE: Final = 9
+MINOR_PRUNE: Final = 45
+"""Linux 6.18."""
+_PRUNE: Final = Struct("<I12x")
+
+
+def encode_prune(nodes: Sequence[int]) -> bytes:
+    """Return a notification: forget those of these inodes that no program uses."""
+    body = _PRUNE.pack(len(nodes)) + b"".join(map(_LONG.pack, nodes))
+    return REPLY.pack(REPLY.size + len(body), NOTIFY_PRUNE, 0) + body

@@ -26,6 +26,7 @@ from nokv.mount.binding import ERRNO_MAX, KILLED_POLL_S, OWN_XATTRS, own_attribu
 from nokv.mount.callers import is_killed, squashed
 from nokv.mount.calls import storable_time
 from nokv.mount.metrics import Metrics
+from nokv.mount.nodes import Node
 from nokv.mount.notifier import Notifier
 from nokv.mount.operations import SERVICE, Operations
 from nokv.mount.protocol import Header, Opcode, blocks
@@ -173,9 +174,10 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         with suppress(OSError):  # the kernel has forgotten the inode, or the mount
             pyfuse3.invalidate_inode(self._inos.get(node, 0), attr_only=True)
 
-    def forget_name(self, parent: int, name: bytes) -> None:
-        """Make the kernel forget a name, and its inode if no program uses it."""
-        pyfuse3.invalidate_entry_async(self._inos.get(parent, 0), name, ignore_enoent=True)
+    def forget_files(self, files: Sequence[Node]) -> None:
+        """Make the kernel forget those of these files that no program uses."""
+        for parent, name in (name for one in files for name in one.names):
+            pyfuse3.invalidate_entry_async(self._inos.get(parent, 0), name, ignore_enoent=True)
 
     def close(self) -> None:
         """Close the connection. libfuse's session remains, because a notification may use it."""

@@ -145,7 +145,7 @@ async def answer(
             invalidate=device.invalidate,
             drop_end=device.drop_end,
             forget_attributes=device.forget_attributes,
-            forget_name=device.forget_name,
+            forget_files=device.forget_files,
         )
         past = None
         if top.snapshot is None:

@@ -1,7 +1,8 @@
 """Reads attributes ahead for programs that look names up in order, as find(1) and git do.
 
 They list a whole directory, or have a list of their own, and then ask for the attributes of one
-name after the other. The kernel sends a LOOKUP for each.
+name after the other. The kernel sends a LOOKUP for each. It sends a GETATTR instead if it has got
+the name in a listing and forgot any inode meanwhile, as it does all the time in a large tree.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class SnapshotDirectory:
                 *(self._fs, top, number),
                 memory=self._live.memory,
                 wait_s=self._wait_s,
-                forget_name=self._live.forget_name,
+                forget_files=self._live.forget_files,
             )
             self._numbers[snapshot.snapshot] = number
             self._lookups[number] = 0

@@ -97,6 +97,23 @@ def test_a_user_opens_a_listed_file_with_one_read() -> None:
     run(test)
 
 
+def test_fstat_after_an_open_needs_no_read() -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        await other.write_bytes("/f", b"x")
+        node = (await fs.lookup(OTHER_THREAD, 1, b"f")).node
+        await other.append("/f", b"y")
+        handle, before = (await fs.open(ROOT, node, os.O_RDONLY)).handle, cluster.reads
+        assert (await fs.getattr(ROOT, node, handle)).attr.size == 2
+        assert cluster.reads == before
+        await fs.link(ROOT, node, 1, b"g")
+        assert (await fs.getattr(ROOT, node, handle)).attr.nlink == 2
+        await fs.unlink(ROOT, 1, b"f")
+        assert (await fs.getattr(ROOT, node, handle)).attr.nlink == 1
+        await close(fs, handle)
+
+    run(test)
+
+
 def test_nodes_of_the_released_format_are_asked_as_before() -> None:
     async def main() -> None:
         async with a_cluster(1, state_format=1) as cluster, cluster.connect() as other:

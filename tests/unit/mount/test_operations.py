@@ -889,7 +889,7 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await fs.read(handle, 0, 9) == b"data"
         assert (await fs.getattr(ROOT, known[b"099"], None)).attr.size == 0
 
-    run(test, forget_name=lambda _, name: dropped.append(name))
+    run(test, forget_files=lambda files: dropped.extend(one.name[1] for one in files))
 
 
 def test_a_copy_of_a_range_moves_no_data() -> None:

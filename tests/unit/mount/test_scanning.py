@@ -47,6 +47,25 @@ def test_names_in_order_are_read_in_pages(who: Who) -> None:
     run(test)
 
 
+def test_attributes_in_order_are_read_in_pages() -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        directory = await prepare(other, fs)
+        await other.link("/d/0500", "/link")
+        nodes = [(await fs.lookup(USER, directory, b"%04d" % n)).node for n in range(FILES)]
+        await other.chmod("/d/0100", 0o600)
+        await other.rename("/d/0200", "/d/0201")
+        del nodes[201]
+        expected = [one.attr async for one in other.scandir("/d", attrs=True)]
+        before = cluster.reads
+        found = [(await fs.getattr(ROOT, node, None)).attr for node in nodes[:499]]
+        assert cluster.reads - before < 30
+        assert found == expected[:499]
+        await fs.unlink(USER._replace(uid=0), 1, b"link")
+        assert (await fs.getattr(ROOT, nodes[499], None)).attr.nlink == 1
+
+    run(test)
+
+
 def test_single_names_cost_no_large_pages() -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
         directory, before = await prepare(other, fs), cluster.reads
