@@ -76,7 +76,7 @@ async def _costs_us(
     """Return the processor time of a create at the node and in the client, for two clusters.
 
     Both get the same files. A node's time counts during the other's turns too, because it commits
-    its state later.
+    its state later. An idle shard costs time per second, so a busy machine overstates its share.
     """
     before_s, client_s, made = [_cpu_s(pids) for pids in nodes], [0.0, 0.0], 0
     end_s = time.monotonic() + 2 * seconds
