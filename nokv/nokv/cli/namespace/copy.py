@@ -17,7 +17,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
-from nokv.cli.namespace.files import in_parallel
+from nokv.cli.namespace.files import in_parallel, put_link
 from nokv.cli.namespace.names import into_directory, is_same
 from nokv.errors import IsADirectory, NokvError, NotSupported
 
@@ -63,6 +63,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
         shown = snapshot
     into = await into_directory(fs, shown, options)
     files: list[_File] = []
+    replace = not options.no_replace
     code = 0
     for source in options.sources:
         target = join(options.target, basename(source)) if into else options.target
@@ -70,7 +71,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             if not is_directory(await shown.stat(source)):
                 files.append(_File(source, target))
             elif options.recursive:
-                code = await _tree(fs, shown, source, target, files) or code
+                code = await _tree(fs, shown, source, target, files, replace=replace) or code
             else:
                 hint = "copy it with -r, or at once: nokv clone"
                 raise IsADirectory(f"{source} is a directory", hint=hint)
@@ -79,14 +80,19 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             code = EXIT_FAILED
 
     async def one(file: _File) -> None:
-        at, replace = options.at or None, not options.no_replace
-        await fs.copy(file.source, file.target, at=at, replace=replace)
+        await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
 
     return await in_parallel(files, one, lambda file: file.source) or code
 
 
 async def _tree(
-    fs: AsyncClient, shown: ReadHandle, source: str, target: str, files: list[_File]
+    fs: AsyncClient,
+    shown: ReadHandle,
+    source: str,
+    target: str,
+    files: list[_File],
+    *,
+    replace: bool,
 ) -> int:
     """Create the directories and links of a tree, and add its files to `files`."""
     top = posixpath.normpath(source)
@@ -121,7 +127,7 @@ async def _tree(
                 if not entry.is_symlink():
                     message = f"{entry.path} is a device, FIFO or socket"
                     raise NotSupported(message, hint="it was skipped")
-                await fs.symlink(await shown.readlink(entry.path), path)
+                await put_link(fs, await shown.readlink(entry.path), path, replace=replace)
             except NokvError as error:
                 complain(error, about=path)
                 code = EXIT_FAILED

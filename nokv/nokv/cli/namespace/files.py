@@ -96,7 +96,9 @@ def add_put(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-p", "--keep-times", action="store_true", help="keep the files' modification times"
     )
-    parser.add_argument("--parents", action="store_true", help="create missing parents of PATH")
+    parser.add_argument(
+        "--parents", action="store_true", help="create the missing directories of PATH"
+    )
     add_cluster(parser)
     parser.set_defaults(run=_run_put)
 
@@ -159,8 +161,8 @@ class _Upload(NamedTuple):
 
 async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
     sources: list[str] = options.sources
-    parent = options.target.rstrip("/").rpartition("/")[0]
-    if options.parents and parent:
+    tree = options.recursive and _place(sources[0])[1]
+    if options.parents and (parent := _parent(options.target, len(sources), tree=tree)):
         await fs.mkdir(parent, parents=True, exist_ok=True)
     if STANDARD in sources:
         with output.progress("standard input", None) as done:
@@ -172,7 +174,6 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
                 progress=done,
             )
         return 0
-    tree = options.recursive and _place(sources[0])[1]
     into = await is_target_directory(fs, options.target, len(sources), tree=tree)
     uploads: list[_Upload] = []
     code = 0
@@ -236,6 +237,13 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         return await in_parallel(_batches(uploads), store, _title) or code
 
 
+def _parent(target: str, sources: int, *, tree: bool) -> str:
+    """Return the directory that gets the sources. `tree`: the first one is a directory."""
+    if sources > 1:
+        return target
+    return (target.rstrip("/") if tree else target).rpartition("/")[0]
+
+
 def _title(batch: list[_Upload]) -> str:
     return batch[0].path if len(batch) == 1 else f"{batch[0].path} and others"
 
@@ -292,14 +300,14 @@ async def _make_tree(fs: AsyncClient, local: _Local, target: str, *, replace: bo
             if isinstance(made, int):
                 await fs.mkdir(path, made, exist_ok=True)
             else:
-                await _put_link(fs, made, path, replace=replace)
+                await put_link(fs, made, path, replace=replace)
         except NokvError as error:
             complain(error, about=path)
             failed.add(below)
     return failed
 
 
-async def _put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> None:
+async def put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> None:
     """Create a symbolic link, replacing a file or link atomically."""
     try:
         await fs.symlink(text, path)
@@ -426,6 +434,8 @@ class _Directory(NamedTuple):
 async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
     if options.local == STANDARD:
         return await each(options.paths, lambda path: copy_out(fs, path))
+    if not options.local:
+        raise UsageError("the local path is empty", hint="write . for the current directory")
     refuse_same_names(options.paths)
     base, into = _place(options.local)
     named = options.local.endswith("/") and not into

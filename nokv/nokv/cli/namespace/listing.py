@@ -20,7 +20,14 @@ from nokv.cli.client import (
     with_reader,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
-from nokv.errors import NokvError, NotADirectory, ResultTooLarge
+from nokv.errors import (
+    NameTooLong,
+    NokvError,
+    NotADirectory,
+    PermissionDenied,
+    ResultTooLarge,
+    TooManyLinks,
+)
 from nokv.types.shards import shard_of
 
 if TYPE_CHECKING:
@@ -104,12 +111,20 @@ async def _ls(fs: ReadHandle, options: argparse.Namespace) -> int:
 
     paths = options.paths or [await top(fs)]
     if len(paths) > 1:
-        found = [(path, await stat_or_none(fs, path)) for path in paths]
+        found = [(path, await _attr_or_none(fs, path)) for path in paths]
         paths = _sorted(options, found)
         directories = {path for path, attr in found if attr is not None and is_directory(attr)}
         if not options.directory:  # files come first, because the contents of directories follow
             paths.sort(key=directories.__contains__)
     return await each(paths, one) or code
+
+
+async def _attr_or_none(fs: ReadHandle, path: str) -> Attr | None:
+    """Return the attributes to sort a path by. Its errors are reported when it is listed."""
+    try:
+        return await stat_or_none(fs, path)
+    except (PermissionDenied, TooManyLinks, NameTooLong):
+        return None
 
 
 def _sorted(options: argparse.Namespace, found: list[tuple[T, Attr | None]]) -> list[T]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 
 def add_clone(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv clone`."""
+    parser.epilog = (
+        "The copy has the owners and modes of its source, so only the source's owner or root can"
+        " remove it. For a copy of your own: nokv cp -r."
+    )
     parser.add_argument("source", type=Existing, metavar="SOURCE", help="the directory to copy")
     parser.add_argument(
         "target", type=new_path, metavar="TARGET", help="the path of the copy, which must not exist"
@@ -42,7 +47,17 @@ def _add_snapshot(parser: argparse.ArgumentParser, flag: str) -> None:
 async def _clone(fs: AsyncClient, options: argparse.Namespace) -> int:
     made = await fs.clone(options.source, options.target, at=options.at)
     _tell(options, made, f"{output.shown(options.target)} is a copy of ", options.source)
+    await _note_owner(fs, options.target)
     return 0
+
+
+async def _note_owner(fs: AsyncClient, path: str) -> None:
+    """Warn if a new copy does not belong to the user who made it."""
+    if fs.core.caller.uid and (owner := (await fs.stat(path)).uid) != fs.core.caller.uid:
+        sys.stderr.write(
+            f"nokv: warning: the copy belongs to uid {owner}, as its source does, and only that"
+            " user or root can remove it\nhint: for a copy of your own: nokv cp -r\n"
+        )
 
 
 def _tell(options: argparse.Namespace, made: ViewMade, text: str, source: str) -> None:
@@ -114,6 +129,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         )
     made = await fs.clone(source, path, at=options.at)
     _tell(options, made, f"{output.shown(path)} is a copy of ", source)
+    await _note_owner(fs, path)
     return 0
 
 

@@ -98,3 +98,17 @@ def test_a_closed_local_directory(nokv: Callable[..., Done]) -> None:
         (source / "closed").chmod(0o700)
     assert (done.code, done.err) == (1, f"nokv: {source}/closed: permission denied\n")
     assert nokv("ls", "-R", "/home/source").out.endswith("open:\nlink\n")
+
+
+@pytest.mark.usefixtures("as_user")
+def test_ls_goes_on_after_a_path_that_it_may_not_search(nokv: Callable[..., Done]) -> None:
+    done = nokv("ls", "/t/closed/f.txt", "/t/open/f.txt")
+    assert (done.code, done.out, done.err.count("nokv: ")) == (1, "/t/open/f.txt\n", 1)
+
+
+@pytest.mark.usefixtures("as_user")
+def test_a_clone_that_belongs_to_another_user_is_reported(nokv: Callable[..., Done]) -> None:
+    assert nokv("mkdir", "/home/own").code == 0
+    for source, is_foreign in (("/t/open", True), ("/home/own", False)):
+        done = nokv("clone", source, f"/home/{is_foreign}")
+        assert (done.code, bool(done.err)) == (0, is_foreign)

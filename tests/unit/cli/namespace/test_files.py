@@ -290,3 +290,30 @@ def test_get_into_an_existing_tree(nokv: Callable[..., Done], tmp_path: Path) ->
     assert [(copy / name).readlink().name for name in ("file", "link")] == ["target"] * 2
     assert {folder.stat().st_mode & 0o7777 for folder in (copy, copy / "sub")} == {0o1770}
     assert len(list(copy.iterdir())) == 4
+
+
+def test_parents_include_the_directory_to_copy_into(
+    nokv: Callable[..., Done], tmp_path: Path
+) -> None:
+    (tmp_path / "d").mkdir()
+    for name in ("f", "g", "d/h"):
+        (tmp_path / name).write_text(name)
+    for sources, target, found in (
+        (["f"], "/p1/x/", "/p1/x/f"),
+        (["f"], "/p2/x", "/p2/x"),
+        (["f", "g"], "/p3/x", "/p3/x/g"),
+        (["d"], "/p4/x/", "/p4/x/h"),
+    ):
+        local = [tmp_path / name for name in sources]
+        assert nokv("put", "-r", "--parents", *local, target) == (0, "", "")
+        assert nokv("cat", found).code == 0
+    assert nokv("get", "/p2/x", "").code == 2
+
+
+def test_a_second_copy_replaces_links(nokv: Callable[..., Done]) -> None:
+    assert nokv("mkdir", "/linked").code == 0
+    for text in ("old", "new"):
+        assert nokv("ln", "-sf", text, "/linked/l").code == 0
+        assert nokv("cp", "-r", "/linked/.", "/relinked") == (0, "", "")
+        assert nokv("stat", "--json", "/relinked/l").json()[0]["target"] == text
+    assert nokv("cp", "-rn", "/linked/.", "/relinked").code == 1
