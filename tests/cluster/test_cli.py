@@ -314,7 +314,9 @@ def test_an_interrupted_put_leaves_nothing(
     assert nokv("ls", base) == (0, "", "")
 
 
-def test_status_and_doctor(nokv: Nokv, nokv_cluster: LocalCluster) -> None:
+def test_status_and_doctor(
+    nokv: Nokv, nokv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rows = nokv("status").out.splitlines()
     assert len(rows) == 4
     assert sum(" leader " in row for row in rows) == 1
@@ -325,7 +327,9 @@ def test_status_and_doctor(nokv: Nokv, nokv_cluster: LocalCluster) -> None:
     assert len(at) == len({index for index, _ in at})
     assert nokv("status", "--cluster", nokv_cluster.members[0].rpc_address).out.count("\n") == 4
     config = nokv_cluster.folder.node_path(1) / "node.toml"
-    done = nokv("doctor", "--json", "--config", config)
+    with monkeypatch.context() as patch:
+        patch.delenv("NOKV_CLUSTER")
+        done = nokv("doctor", "--json", "--config", config)
     subjects = {one["subject"]: one for one in done.json()}
     assert done.code == 0, done.out
     assert subjects["quorum"]["level"] == "ok"

@@ -216,6 +216,8 @@ async def create_backup(
             Unavailable, BackupGone, DeadlineExceeded or BackupDamaged.
         OSError: the file cannot be written.
     """
+    if to is not None and not to.parent.is_dir():
+        raise FileNotFoundError(errno.ENOENT, "No such directory", str(to.parent))
     if to is not None and not slot:
         check_absent(to)
 

@@ -160,29 +160,19 @@ def sync_cost_s(directory: Path) -> tuple[float, float]:
 # ---------------------------------------------------------------- configuration
 
 
-def data_directory(config_path: Path) -> Path | None:
-    """Return the data directory in a node's settings; None if they cannot be read."""
+def settings(config_path: Path) -> NodeConfig | None:
+    """Return a node's settings; None if they cannot be read."""
     from nokv.server.config import load
 
     try:
-        return Path(load(config_path).data_dir)
+        return load(config_path)
     except ConfigError:
         return None
 
 
-def backup_every_ms(config_path: Path) -> int:
-    """Return the interval of scheduled backups in ms; 0 without a schedule or a readable file."""
-    from nokv.server.config import load
-
-    try:
-        return load(config_path).backup.every_ms
-    except ConfigError:
-        return 0
-
-
 def configuration(config_path: Path) -> Iterator[Finding]:
     """Check a node's settings, its data directory and its ports."""
-    from nokv.server.config import load, reserve_warning
+    from nokv.server.config import load, warnings
     from nokv.server.datadir import read_identity
 
     subject = str(config_path)
@@ -192,7 +182,7 @@ def configuration(config_path: Path) -> Iterator[Finding]:
         yield Finding("failure", subject, error.message, error.hint)
         return
     yield Finding("ok", subject, "all settings are valid")
-    if warning := reserve_warning(config):
+    for warning in warnings(config):
         yield Finding("warning", subject, warning)
     data_dir = Path(config.data_dir)
     running = False

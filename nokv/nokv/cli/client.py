@@ -36,6 +36,8 @@ Reading = Callable[["ReadHandle", argparse.Namespace], Awaitable[int]]
 
 _CENTURY_S: Final = 100 * 365 * 86_400
 
+OWN_CONFIG: Final = Path("node.toml")
+
 MATCHES_MAX: Final = 1 << 20
 """Maximum number of paths that one pattern may match."""
 
@@ -49,7 +51,7 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """Return the addresses of the cluster to use and its id; an empty id accepts any cluster.
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the cluster started
-    by `nokv up`.
+    by `nokv up`, and for a command with --config the node of ./node.toml.
 
     Raises:
         ConfigError: no cluster is named.
@@ -60,6 +62,8 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
         _refuse_stopped(named)
         return named, getattr(options, "cluster_id", "")
     settings: Path | None = getattr(options, "config", None)
+    if "config" in options and settings is None and default_cluster.find() is None:
+        settings = OWN_CONFIG if OWN_CONFIG.exists() else None
     if settings is not None:
         from nokv.server.config import load
 
@@ -107,6 +111,14 @@ def add_config(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_node(parser: argparse.ArgumentParser) -> None:
+    """Add the same option for a command that needs no token."""
+    parser.add_argument(
+        "--config", type=Path, default=None, metavar="FILE",
+        help="settings of the node to connect to, without --cluster and NOKV_CLUSTER",
+    )  # fmt: skip
+
+
 def config_path(named: Path | None) -> Path:
     """Return a node's settings: the named ones, ./node.toml, or those of the `nokv up` cluster.
 
@@ -115,8 +127,8 @@ def config_path(named: Path | None) -> Path:
     need_extra("server")
     if named is not None:
         return named
-    if Path("node.toml").exists():
-        return Path("node.toml")
+    if OWN_CONFIG.exists():
+        return OWN_CONFIG
     from nokv.local.folder import ClusterFolder
 
     try:
@@ -131,8 +143,10 @@ def config_path(named: Path | None) -> Path:
     return folder.node_path(folder.members[0].node) / "node.toml"
 
 
-def cluster_token(named: Path | None) -> str:
+def cluster_token(options: argparse.Namespace) -> str:
     """Return the cluster's token, from the data directory of a node.
+
+    If that is the node of ./node.toml, it becomes the one of --config, so the command goes there.
 
     Raises:
         ConfigError, DataDirectoryError: the settings or the data directory cannot be read.
@@ -140,11 +154,13 @@ def cluster_token(named: Path | None) -> str:
     from nokv.server.config import load
     from nokv.server.datadir import read_identity
 
-    path = config_path(named)
+    path = config_path(options.config)
+    if path == OWN_CONFIG:
+        options.config = path
     try:
         return read_identity(Path(load(path).data_dir)).cluster.worker_token
     except DataDirectoryError as error:
-        if path != Path("node.toml"):
+        if path != OWN_CONFIG:
             raise
         message = f"./node.toml: {error.message}"
         hint = "use --config to name the settings of a node of this cluster"
@@ -165,7 +181,7 @@ def with_client(
 
     def run(options: argparse.Namespace) -> int:
         resolve(options, relative)
-        token = cluster_token(options.config) if operator else ""
+        token = cluster_token(options) if operator else ""
         return asyncio.run(_connected(work, options, token))
 
     return run

@@ -15,6 +15,7 @@ from nokv.cli.main import EXIT_FAILED, add_cluster
 
 if TYPE_CHECKING:
     from nokv.cli.checks import Finding
+    from nokv.server.config import NodeConfig
 
 MARKS: Final = {"ok": "ok  ", "warning": "WARN", "failure": "FAIL"}
 
@@ -27,7 +28,7 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
         type=Path,
         default=None,
         metavar="FILE",
-        help="also check the settings of this node",
+        help="also check the settings of this node, and its cluster if none is named",
     )
     parser.add_argument(
         "--dir", type=Path, default=None, metavar="DIR", help="measure the disk of this directory"
@@ -57,22 +58,40 @@ def _doctor(options: argparse.Namespace) -> int:
         for finding in checks.mounts():
             tell(finding)
     directory: Path | None = options.dir
+    config = None
     if options.config is not None:
         for finding in checks.configuration(options.config):
             tell(finding)
-        directory = directory or checks.data_directory(options.config)
+        config = checks.settings(options.config)
+    if directory is None and config is not None:
+        directory = Path(config.data_dir)
     for finding in checks.disk(directory or Path.cwd(), named=directory is not None):
         tell(finding)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
-    every_ms = 0 if options.config is None else checks.backup_every_ms(options.config)
     if named:
-        cluster_checks.run(named, tell, backup_every_ms=every_ms)
-    elif options.config is not None:
-        text = "not checked: no cluster is named"
-        tell(checks.Finding("ok", "cluster", text, "name it with --cluster or NOKV_CLUSTER"))
-    else:
+        cluster_checks.run(named, tell, backup_every_ms=config.backup.every_ms if config else 0)
+    elif options.config is None:
         _check_default_cluster(tell)
+    elif config is not None:
+        _check_cluster_of(config, tell)
     return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
+
+
+def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> None:
+    """Check the cluster of a node, if the node runs."""
+    from nokv.cli import cluster_checks
+    from nokv.cli.checks import Finding
+    from nokv.wire.tls import CERT_ENV
+
+    if not default_cluster.is_locked(Path(config.data_dir) / "lock"):
+        advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
+        tell(Finding("ok", "cluster", "not checked: this node does not run", advice))
+    elif config.tls.enabled and not os.environ.get(CERT_ENV):
+        advice = "set NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY to the files of a client"
+        tell(Finding("warning", "cluster", "not checked, nor its backups: it needs TLS", advice))
+    else:
+        address = config.rpc.advertise or config.rpc.listen
+        cluster_checks.run(address, tell, backup_every_ms=config.backup.every_ms)
 
 
 def _check_default_cluster(tell: Callable[[Finding], None]) -> None:

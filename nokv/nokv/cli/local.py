@@ -271,6 +271,7 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
         _check_ports(ports)
         return create(path, ports, store=store._replace(region=find_region(store)))
     folder = ClusterFolder(path)
+    folder.check_place()
     region = store.region or folder.store.region
     if options.store and folder.store != store._replace(region=region):
         message = f"the cluster in {path} uses another object store: {_place(folder.store)}"
@@ -502,7 +503,8 @@ def _down(options: argparse.Namespace) -> int:
     print(_stopped(len(stopped), len(folder.members), folder.path))
     if options.remove:
         remove(folder)
-        print(f"removed {folder.path}")
+        rest = "; other files remain in it" if folder.path.exists() else ""
+        print(f"removed {'the cluster in ' if rest else ''}{folder.path}{rest}")
         if not folder.owns_store:
             print(
                 f"its objects remain in {_place(folder.store)}: a new cluster needs another place;"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv import default_cluster
 from nokv.cli import output
-from nokv.cli.client import find_cluster
+from nokv.cli.client import add_node, find_cluster
 from nokv.cli.main import EXIT_FAILED, add_cluster
 from nokv.errors import UsageError
 
@@ -30,6 +30,7 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         help="directory of a cluster on this machine, as for `nokv up`",
     )  # fmt: skip
     add_cluster(parser)
+    add_node(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object per node")
     parser.set_defaults(run=_status)
 

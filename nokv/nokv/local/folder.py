@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, Unavailable
+from nokv.objects.layout import VOLUME_OBJECT
 
 FORMAT: Final = 1
 HOST: Final = "127.0.0.1"
@@ -140,6 +141,23 @@ class ClusterFolder:
     def owns_store(self) -> bool:
         """Whether the cluster's objects are in this folder."""
         return self.store.kind == "local" and self.store.bucket == str(self.path / "store")
+
+    def check_place(self) -> None:
+        """Raise ConfigError if the folder was moved or copied together with its own store.
+
+        The volume has the store's first path for ever, where nodes would begin an empty one.
+        """
+        from nokv.server.datadir import read_identity
+
+        own, first = self.path / "store", Path(self.store.bucket)
+        if self.store.kind != "local" or first.name != own.name or first.resolve() == own.resolve():
+            return
+        volume = read_identity(self._first_path / "data").cluster.volume.volume
+        mark = own / VOLUME_OBJECT
+        if mark.is_file() and volume.encode() in mark.read_bytes():
+            message = f"{self.path} was moved or copied from {first.parent}"
+            hint = f"its objects must be in {first}: move the folder back, or link to it there"
+            raise ConfigError(message, hint=hint)
 
     def claim_store(self) -> None:
         """Mark a store outside this folder as the cluster's.

@@ -267,6 +267,15 @@ def reserve_warning(config: NodeConfig) -> str:
     )
 
 
+def warnings(config: NodeConfig) -> list[str]:
+    """Return what is valid in the settings, but will not work as expected on this machine."""
+    found = [reserve_warning(config)]
+    to = config.backup.to
+    if config.backup.every_ms and to != "bucket" and not Path(to.removeprefix("file:")).is_dir():
+        found.append(f"backup.to: {to.removeprefix('file:')} is not a directory: create it")
+    return [one for one in found if one]
+
+
 def _with_absolute_paths(config: NodeConfig, folder: Path, where: str) -> NodeConfig:
     """Return the configuration with absolute paths."""
     tls, data_dir = config.tls, config.data_dir

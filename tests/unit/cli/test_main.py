@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.store import claim
 from nokv.cli.local import parse_store
 from nokv.cli.main import COMMANDS, EXIT_BROKEN_PIPE, EXIT_INTERRUPTED, main
 from nokv.client.cluster import routing
 from nokv.default_cluster import default_folder
-from nokv.local.folder import NodePorts, create
+from nokv.local.folder import ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports
 from nokv.server.config import load
+from nokv.server.datadir import read_identity
 
 CLIENT_COMMANDS = ["ls", "stat /a", "tree", "du", "cat /a", "get /a b", "put - /a", "mkdir /a"]
 CLIENT_COMMANDS += ["rm /a", "mv /a /b", "ln /a /b", "chmod 644 /a", "publish . /a", "status"]
@@ -283,6 +285,41 @@ def test_a_node_is_asked_where_its_settings_are_all_that_is_named(
     told = capsys.readouterr().err
     assert "127.0.0.1:3" in told
     assert "127.0.0.1:1:" not in told
+
+
+@pytest.mark.parametrize("line", ["gc status", "fsck", "member remove 2", "backup list"])
+def test_the_settings_in_the_working_directory_name_the_node(
+    line: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = create(tmp_path / "other", [NodePorts(1, *free_ports(3))])
+    if line != "backup list":  # it needs no token, so it prefers the cluster of `nokv up`
+        create(default_folder(), [NodePorts(1, *free_ports(3))])
+    monkeypatch.chdir(folder.node_path(1))
+    assert main([*line.split(), "--timeout", "0.1"]) == 1
+    assert folder.addresses in capsys.readouterr().err
+
+
+def test_a_moved_folder_does_not_start_on_an_empty_store(tmp_path: Path) -> None:
+    old = create(tmp_path / "old", [NodePorts(1, *free_ports(3))])
+    claim(read_identity(old.node_path(1) / "data").cluster.volume)
+    new = old.path.rename(tmp_path / "new")
+    assert main(["up", "--dir", str(new)]) == 2
+    assert not old.path.exists()
+    old.path.symlink_to(new)
+    ClusterFolder(new).check_place()
+
+
+def test_a_missing_directory_for_backups_is_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    settings = {"backup.every_ms": "1.5 h", "backup.to": f"file:{tmp_path}/backups"}
+    folder = create(tmp_path / "c", [NodePorts(1, *free_ports(3))], settings=settings)
+    config = folder.node_path(1) / "node.toml"
+    assert load(config).backup.every_ms == 5_400_000
+    for is_missing in (True, False):
+        assert main(["config", "check", str(config)]) == 0
+        assert (f"{tmp_path}/backups" in capsys.readouterr().err) == is_missing
+        (tmp_path / "backups").mkdir(exist_ok=True)
 
 
 def test_the_doctor_of_a_stopped_node_leaves_the_default_cluster_alone(

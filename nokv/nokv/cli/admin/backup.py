@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
 import tempfile
 import time
@@ -11,7 +12,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
-from nokv.cli.client import add_config, add_gone, cluster_of, duration_ns, own_cluster, with_client
+from nokv.cli.client import (
+    add_config,
+    add_gone,
+    add_node,
+    cluster_of,
+    duration_ns,
+    own_cluster,
+    with_client,
+)
 from nokv.cli.main import EXIT_FAILED, add_action, add_cluster
 from nokv.errors import BackupDamaged, BackupGone, ConfigError, UsageError
 
@@ -48,6 +57,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     create.set_defaults(run=with_client(_create, operator=True))
     listing = add_action(actions, "list", "list the backups of a cluster")
     add_cluster(listing)
+    add_node(listing)
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     listing.set_defaults(run=with_client(_list))
     verify = add_action(actions, "verify", "read a whole backup and verify its checksums")
@@ -221,7 +231,9 @@ async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 def _file_of(text: str) -> Path | None:
-    return Path(text.removeprefix("file:")).absolute() if text.startswith("file:") else None
+    if not text.startswith("file:"):
+        return None
+    return Path(os.path.expanduser(text.removeprefix("file:"))).absolute()  # noqa: PTH111 - never raises
 
 
 def _store_named(options: argparse.Namespace) -> Store:

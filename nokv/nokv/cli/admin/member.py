@@ -135,7 +135,7 @@ async def _connected(work: Work, options: argparse.Namespace) -> int:
     from nokv.client.cluster.routing import parse_cluster
     from nokv.wire.tls import connect_context
 
-    token = cluster_token(options.config) if work is not _list else ""
+    token = cluster_token(options) if work is not _list else ""
     addresses = parse_cluster(cluster_of(options))
     async with Admin(addresses, token, timeout_s=options.timeout, tls=connect_context()) as admin:
         return await work(admin, options)

@@ -196,14 +196,14 @@ def _print(name: str, package: str = "nokv.server") -> int:
 
 
 def _check(options: argparse.Namespace) -> int:
-    from nokv.server.config import load, reserve_warning
+    from nokv.server.config import load, warnings
     from nokv.wire.tls import TlsFiles, server_context
 
     path = options.file or options.config
     config = load(path, _overrides(options))
     if config.tls.enabled:
         server_context(TlsFiles(config.tls.ca, config.tls.cert, config.tls.key))
-    if warning := reserve_warning(config):
+    for warning in warnings(config):
         print(f"warning: {warning}", file=sys.stderr)
     print(f"{path} is valid: data in {config.data_dir}, clients at {config.rpc.listen}")
     return 0

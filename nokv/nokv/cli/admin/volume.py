@@ -104,7 +104,8 @@ def _confirm(original: str, gone: list[str]) -> None:
     """Let the operator declare the original gone, by its id. Raises UsageError."""
     if original in gone:
         return
-    print(f"The original is cluster {original}. From now on it refuses all writes.")
+    print(f"The original is cluster {original}. Stop it first.")
+    print("If it runs, it accepts writes for up to a minute more, which this volume will not have.")
     if sys.stdin.isatty():
         gone.append(input("If it is gone for good, type its id: ").strip())
     if original not in gone:

@@ -11,7 +11,7 @@ from nokv.backup.create import create_backup
 from nokv.backup.format import parse_hold, parse_place
 from nokv.backup.gone import stated
 from nokv.backup.manage import BACKUPS, clear, complete, marks_of, names_of, place_of_row
-from nokv.errors import AlreadyExists, NokvError, Unavailable
+from nokv.errors import AlreadyExists, ConfigError, NokvError
 from nokv.objects.port import ObjectStore
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
@@ -122,7 +122,7 @@ async def make_scheduled(
 ) -> None:
     """Create the backup of a slot, the start of its period in ms since 1970.
 
-    Raises the errors of `create_backup`, and Unavailable for errors of the file system.
+    Raises the errors of `create_backup`, and ConfigError for errors of the file system.
     """
     schedule = config.backup
     cluster = identity.cluster.cluster
@@ -142,7 +142,7 @@ async def make_scheduled(
         except NokvError:
             raise
         except OSError as error:
-            raise Unavailable(
-                f"cannot write the scheduled backup to {schedule.to}: {error}"
-            ) from error
+            message = f"cannot write the scheduled backup to {schedule.to}: {error.strerror}"
+            hint = "check the directory of backup.to on this node"
+            raise ConfigError(message, hint=hint) from error
     log.info("created backup %s at version %d", name, made.head.version)

@@ -295,7 +295,8 @@ class Worker:
                     await work()
             except NokvError as error:
                 starting = not self._seen_node and self._now_s() < self._started_s + QUIET_S
-                level = logging.WARNING if isinstance(error, NotSupported) else logging.INFO
+                remains = isinstance(error, ConfigError | NotSupported)
+                level = logging.WARNING if remains else logging.INFO
                 if starting or str(error) == told:
                     level = logging.DEBUG
                 log.log(level, "%s: %s", name, error)

@@ -114,7 +114,7 @@ def test_sizes(text: str, n_bytes: int) -> None:
     assert quota.size_bytes(text) == n_bytes
 
 
-@pytest.mark.parametrize("text", ["", "x", "-1", "1.5G", "iB", "1X"])
+@pytest.mark.parametrize("text", ["", "x", "-1", "1.5", "1.G", "iB", "1X"])
 def test_no_sizes(text: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError):
         quota.size_bytes(text)
