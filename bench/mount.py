@@ -1,7 +1,7 @@
 """A mount beside the client's same commits and reads, and beside the local filesystem.
 
-Each work runs in turns in all three places, with the same number of callers. The CPU time shows
-which process the rest of a call's time belongs to.
+Each work runs in turns in all three places, with the same number of callers. `mount / client` is
+the median of the turns' ratios. The CPU time shows which process a call's time belongs to.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -43,6 +43,8 @@ class Work(NamedTuple):
     """The same commits and reads; None: compare with the local filesystem only."""
     many: bool = True
     """Whether to measure it with four programs, too."""
+    cold: bool = False
+    """Whether mount and client use each other's files, of which they know nothing."""
 
 
 # ---------------------------------------------------------------- the same through the client
@@ -68,8 +70,7 @@ async def _mkdir(fs: AsyncClient, top: str, seconds: float) -> float:
 async def _rename(fs: AsyncClient, top: str, seconds: float) -> float:
     names = f"{top}/0", f"{top}/renamed"
     for number in turns(seconds):
-        await fs.exists(names[0])
-        await fs.exists(names[1])
+        await fs.exists(names[1 - number % 2])
         await fs.rename(names[number % 2], names[1 - number % 2])
     if number % 2 == 0:
         await fs.rename(names[1], names[0])
@@ -83,8 +84,9 @@ async def _stat(fs: AsyncClient, top: str, seconds: float) -> float:
 async def _unlink(fs: AsyncClient, top: str, seconds: float) -> float:
     for number in turns(seconds):
         path = f"{top}/{number}"
-        await fs.exists(path)
-        await fs.unlink(path, missing_ok=True)
+        if not await fs.exists(path):  # all are removed
+            return number
+        await fs.unlink(path)
     return number + 1
 
 
@@ -106,12 +108,10 @@ def _write(size_bytes: int) -> Call:
 def _read(size_bytes: int) -> Call:
     async def read(fs: AsyncClient, top: str, seconds: float) -> float:
         count = 0
-        for number in turns(seconds):
-            path = f"{top}/{size_bytes}-{number}"
-            if not await fs.exists(path):
-                break
-            assert len(await fs.read_bytes(path)) == size_bytes
-            count += 1
+        with suppress(FileNotFoundError):  # all were read
+            for number in turns(seconds):
+                assert len(await fs.read_bytes(f"{top}/{size_bytes}-{number}")) == size_bytes
+                count += 1
         return count
 
     return read
@@ -153,14 +153,14 @@ WORK: Final = (
     Work("create", "create and close", "1/s", _create),
     Work("stat", "stat again within a second", "1/s", _stat),
     Work("rename", "rename", "1/s", _rename),
-    Work("unlink", "unlink", "1/s", _unlink),
+    Work("unlink", "unlink", "1/s", _unlink, cold=True),
     Work("mkdir", "mkdir", "1/s", _mkdir),
     Work("write-4k", "new file of 4 KiB", "1/s", _write(4096)),
-    Work("read-4k", "cold read of 4 KiB", "1/s", _read(4096)),
+    Work("read-4k", "cold read of 4 KiB", "1/s", _read(4096), cold=True),
     Work("write-100k", "new file of 100 KiB", "1/s", _write(100 * 1024)),
-    Work("read-100k", "cold read of 100 KiB", "1/s", _read(100 * 1024)),
+    Work("read-100k", "cold read of 100 KiB", "1/s", _read(100 * 1024), cold=True),
     Work("large-write", "one large file written, with fsync", "MiB/s", _large_write),
-    Work("large-read", "the same file read cold", "MiB/s", _large_read),
+    Work("large-read", "the same file read cold", "MiB/s", _large_read, cold=True),
     Work("list-first", "first of 100,000 entries", "s", None, many=False),
     Work("list-names", "names of 100,000 entries", "1/s", _list(attrs=False), many=False),
     Work("list-attributes", "the same with attributes", "1/s", _list(attrs=True), many=False),
@@ -200,10 +200,9 @@ class Measured(NamedTuple):
         """Return the cells of the line."""
         rates = [row.median for row in (self.local, self.client, self.mount)]
         shown = ["" if rate is None else f"{rate:,.{0 if rate >= 10 else 2}f}" for rate in rates]
-        _, client, mount = rates
-        share = ""
-        if mount and client:
-            share = f"{client / mount if self.work.unit == 's' else mount / client:.2f}"
+        pairs = list(zip(self.mount.values, self.client.values, strict=False))
+        shares = [two / one if self.work.unit == "s" else one / two for one, two in pairs]
+        share = f"{statistics.median(shares):.2f}" if shares else ""
         cpu = [f"{statistics.median(spent):,.0f}" for spent in self.cpu_us.values()]
         return [self.work.label, str(self.callers), self.work.unit, *shown, share, *cpu]
 
@@ -269,17 +268,20 @@ def _line(places: Places, work: Work, callers: int) -> Measured:
 
 async def _measure(places: Places, one: Measured, turn: str, amount: float) -> None:
     work, callers = one.work, one.callers
+    clients, mounts = f"client-{turn}", f"mount-{turn}"
+    if work.cold:
+        clients, mounts = mounts, clients
     if work.name != "crossing":
         _, rate = await _program(work.name, places.local / f"local-{turn}", callers, amount)
         one.local.values.append(_value(work, rate))
         # The nodes' syncs would wait for all that this run left in the page cache.
         await asyncio.to_thread(os.sync)
     if work.client is not None:
-        rate = await _through_client(places.fs, work.client, turn, callers, amount)
+        rate = await _through_client(places.fs, work.client, clients, callers, amount)
         one.client.values.append(_value(work, rate))
         await asyncio.to_thread(os.sync)
     before = {name: cpu_s(pids) for name, pids in places.processes.items()}
-    done, rate = await _program(work.name, places.mount / f"mount-{turn}", callers, amount)
+    done, rate = await _program(work.name, places.mount / mounts, callers, amount)
     one.mount.values.append(_value(work, rate))
     for name, pids in places.processes.items():
         one.cpu_us[name].append((cpu_s(pids) - before[name]) / done * 1e6)
@@ -303,9 +305,9 @@ async def _program(work: str, directory: Path, callers: int, amount: float) -> t
 
 
 async def _through_client(
-    fs: AsyncClient, call: Call, turn: str, callers: int, amount: float
+    fs: AsyncClient, call: Call, directory: str, callers: int, amount: float
 ) -> float:
-    tops = [f"/client-{turn}/{number}" for number in range(callers)]
+    tops = [f"/{directory}/{number}" for number in range(callers)]
     for top in tops:
         await fs.mkdir(top, parents=True, exist_ok=True)
     start_s = time.perf_counter()
