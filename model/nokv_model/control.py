@@ -35,7 +35,7 @@ def check_predicates(step: Step, predicates: tuple[c.Predicate, ...]) -> None:
         message = "too many predicates"
         raise TooLarge(message)
     for predicate in predicates:
-        inode = step.resolver.exists(predicate.at)
+        inode = step.source_resolver(predicate.at).exists(predicate.at)
         if isinstance(predicate, c.Absent):
             holds = inode is None
         elif inode is None:

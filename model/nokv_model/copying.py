@@ -84,7 +84,7 @@ def copy_range(step: Step, op: CopyRange) -> Copied:
 
 def _source(step: Step, at: At, version: int) -> Inode:
     """Return the regular file to copy from."""
-    resolver = step.resolver
+    resolver = step.source_resolver(at)
     if version:
         forest = reads.forest_at(step.state, step.cluster_ns, at.view, version)
         resolver = Resolver(forest, step.caller)

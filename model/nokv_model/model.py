@@ -70,6 +70,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     v.SnapshotRenew: views.snapshot_renew,
     v.SnapshotDelete: views.snapshot_delete,
     v.Clone: views.clone,
+    v.CloneFirst: views.clone,
     v.WorkspaceCreate: views.workspace_create,
     v.Rollback: views.rollback,
     v.Accept: views.accept,
@@ -190,7 +191,10 @@ class Model:
         if len(op.ops) > ATOMIC_MAX:
             message = "an Atomic over its limit"
             raise TooLarge(message)
-        for inner in op.ops:
+        for number, inner in enumerate(op.ops):
+            if number and isinstance(inner, v.CloneFirst):
+                message = "a clone after another operation"
+                raise InvalidArgument(message)
             check_arguments(inner)
         check_predicates(step, command.predicates)
         values: list[InnerValue] = []

@@ -11,7 +11,7 @@ from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.locks import LockKind
 from nokv.types.reads import Event
-from nokv.types.values import ROOT_VIEW, Caller, FileType
+from nokv.types.values import ROOT_VIEW, At, Caller, FileType
 from nokv_model import acls
 from nokv_model.access import SETGID, SETUID, Resolver, in_group, is_root, require_depth
 from nokv_model.body import EMPTY, Content
@@ -57,6 +57,13 @@ class Step:
     def resolver(self) -> Resolver:
         """Return a resolver with the rights of this command."""
         return Resolver(self.forest, self.caller, self.session_number)
+
+    def source_resolver(self, at: At) -> Resolver:
+        """Return a resolver for a copy's source or a predicate, which may lie in the trash."""
+        if at.inode or self.state.format == FIRST_STATE_FORMAT:
+            return self.resolver
+        trash = {key: entry.uid for key, entry in self.state.trash.items()}
+        return Resolver(self.forest, self.caller, trash=trash)
 
     def touch(self, inode: Inode, *, modified: bool = False) -> None:
         """Set ctime and the record's version, and mtime if the content changed."""
@@ -160,10 +167,15 @@ class Step:
         for view in self.state.live_views():
             if self.state.root_of(view.number) not in self.forest.inodes:
                 self.state.views[view.number] = replace(view, dead=self.version)
-                for entry in [entry for entry in self.state.trash if entry[0] == view.number]:
-                    del self.state.trash[entry]
+                kept = None
+                if self.state.format > FIRST_STATE_FORMAT:
+                    kept = self.forest.hidden(view.number)
+                else:
+                    for entry in [entry for entry in self.state.trash if entry[0] == view.number]:
+                        del self.state.trash[entry]
                 for key in [key for key in self.forest.staged if key[0] == view.number]:
-                    self.drop(self.forest.inodes[key])
+                    if self.forest.inodes[key] is not kept:
+                        self.drop(self.forest.inodes[key])
 
     def set_content(self, inode: Inode, content: Content, *, body: int) -> None:
         """Set an inode's content and body id; a different old body ends here."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from nokv.errors import CrossesView, NotFound, NotPermitted, Stale
 from nokv.types.events import EventKind
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import DEPTH_MAX, PAGE_MAX
 from nokv.types.results import Done, Made, Published, Reaped
 from nokv.types.trash import (
@@ -24,6 +25,7 @@ from nokv_model.state import Discarded, State
 from nokv_model.step import Step
 from nokv_model.tree import NOBODY, ROOT, Forest, Inode, file_type
 from nokv_model.views import require_room
+from nokv_model.visiting import may_reach
 
 PRIVATE = FileType.DIRECTORY << 12 | 0o700
 
@@ -117,10 +119,13 @@ def restore(step: Step, op: RestoreTrash) -> Made | Published:
 def _target(step: Step, at: At | None, entry: Discarded) -> Inode:
     if at is not None:
         return step.resolver.parent(at)
+    message = "the directory that contained it is gone"
+    root = step.state.root_of(entry.directory[0])
+    if step.state.format > FIRST_STATE_FORMAT and not may_reach(step.forest, Caller(), root):
+        raise NotFound(message)
     try:
         return step.resolver.parent(At(*entry.directory))
     except Stale:
-        message = "the directory that contained it is gone"
         raise NotFound(message) from None
 
 

@@ -252,9 +252,9 @@ def clone(step: Step, op: Clone) -> ViewMade:
         source = shown.inodes[snapshot.root]
     else:
         shown, version = step.forest, step.version - 1
-        source = step.resolver.parent(op.source)
+        source = step.source_resolver(op.source).parent(op.source)
     access.require(step.caller, source, R | X)
-    if not op.snapshot:
+    if not op.snapshot and op.source.inode:
         access.require_depth(step.forest, source)
         access.require_unstaged(step.forest, source)
     access.require_unstaged(step.forest, parent)

@@ -48,6 +48,7 @@ from nokv.types.values import At, FileType
 from nokv.types.views import (
     Accept,
     Clone,
+    CloneFirst,
     Rollback,
     SnapshotCreate,
     SnapshotDelete,
@@ -401,6 +402,29 @@ def trash(d: Drawing, s: int) -> c.InnerOp:
 def restore_trash(d: Drawing, s: int) -> c.InnerOp:
     parent, name = d.place(s) if d.chance(2) else (None, d.one((b"", b"", d.name())))
     return RestoreTrash(*d.trash(), parent, name, d.newer and d.chance(2))
+
+
+def copy_from_trash(d: Drawing, s: int) -> c.Op:
+    view, number = d.trash()
+    source = At(view, 0, (b"%016x" % number,), follow=False)
+    if d.crowded() or d.chance(2):
+        return Copy(source, *d.place(s), 0, d.mode())
+    return Clone(source, *d.place())
+
+
+def remove_view_with_trash(d: Drawing, s: int) -> c.Op:
+    parent, name = d.entry(s, kind=view_root)
+    root = msgspec.structs.replace(parent, path=(*parent.path, name))
+    made = d.one((c.Mkdir(root, b"t", 0o777), c.Link(d.at(s, kind=regular), root, b"t")))
+    trashed = d.one(((made, Trash(root, b"t")), (Trash(root, d.name()),)))
+    return c.Atomic((*trashed, c.RemoveTree(parent, name)))
+
+
+def move_tree(d: Drawing, s: int) -> c.Op:
+    parent, name = d.entry(s, kind=directory)
+    source = msgspec.structs.replace(parent, path=(*parent.path, name))
+    ops = CloneFirst(source, *d.place()), c.RemoveTree(parent, name)
+    return c.Atomic(d.often((ops,), (ops[::-1],)) if d.newer else ops[1:])
 
 
 def empty_trash(d: Drawing, s: int) -> c.Op:

@@ -283,6 +283,9 @@ class NamespaceMachine:
         pending, self.pending = self.pending, []
         if pending:
             step = draw.often((0, 1, 1, SECOND_NS, DAY_NS), (LEAP_NS,))
+            ops = [op for _, one in pending for op in getattr(one.op, "ops", (one.op,))]
+            if any(getattr(op, "at_version", 0) for op in ops):
+                step = 0  # it is open whether a version that only a clone holds can be copied
             results = self.world.apply(
                 [command for _, command in pending], wall_step=step, cluster_step=step
             )
@@ -368,6 +371,9 @@ class NamespaceMachine:
     trash = _command(building.trash)
     restore_trash = _owned(building.restore_trash, _discarders, building.trash)
     empty_trash = _owned(building.empty_trash, _discarders, building.trash)
+    copy_from_trash = _owned(building.copy_from_trash, _discarders, building.trash)
+    remove_view_with_trash = _owned(building.remove_view_with_trash, _grafts, building.clone)
+    move_tree = _command(building.move_tree)
     keep_trash = _command(building.keep_trash)
     remove_view = _owned(building.remove_view, _grafts, building.clone)
     change_shards = _command(building.change_shards)

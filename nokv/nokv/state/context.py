@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from msgspec import structs
 
@@ -45,6 +45,9 @@ SYMLINK = FileType.SYMLINK << 12
 _INODE = Family.INODE
 _DENTRY = Family.DENTRY
 _USAGE = Family.USAGE
+
+READER = -1
+"""In place of a session's id: a reader, which can also address the caller's trash."""
 
 JOB_ORPHAN = 1
 """Take apart a detached directory or file, from the top down."""
@@ -125,6 +128,11 @@ class Context:
     def version(self) -> int:
         """The version of the running operation."""
         return self.txn.version
+
+    def source_session(self, at: At) -> int:
+        """Return the session to resolve a copy's source with, which may lie in the trash."""
+        newer = self.counters.format > FIRST_STATE_FORMAT
+        return READER if newer and not at.inode else self.session_id
 
     # ------------------------------------------------------------------ inodes and names
 
@@ -223,34 +231,54 @@ class Context:
 
     def settle_usage(self) -> None:
         """Apply the additions to usage. Call it before a directory disappears or moves."""
-        while self.unsettled:
-            place, (entries, size, grafts) = self.unsettled.popitem()
-            self._add_above(place, entries, size, grafts)
+        if len(self.unsettled) == 1:
+            place, more = self.unsettled.popitem()
+            self._add_above(place, *more)
+        elif self.unsettled:
+            self._settle_together()
+
+    def _settle_together(self) -> None:
+        """Apply additions to several directories, and write each common ancestor only once."""
+        sums = {place: more for place, more in self.unsettled.items() if any(more)}
+        self.unsettled.clear()
+        parents: dict[tuple[int, int], tuple[int, int] | None] = {}
+        """Each directory comes after its parent."""
+        for place in sums:
+            new, joined = self._new_ancestors(place, parents)
+            for one in reversed(new):
+                parents[one], joined = joined, one
+        for (view, ino), parent in reversed(parents.items()):
+            entries, size, grafts = sums[view, ino]
+            self.add_usage_to(view, (ino,), entries, size, grafts)
+            if parent is not None:
+                known = sums.get(parent, (0, 0, 0))
+                sums[parent] = known[0] + entries, known[1] + size, known[2] + grafts
+
+    def _new_ancestors(
+        self, place: tuple[int, int], known: Container[tuple[int, int]]
+    ) -> tuple[list[tuple[int, int]], tuple[int, int] | None]:
+        """Return a directory and its ancestors below the first known one, and that one."""
+        new: list[tuple[int, int]] = []
+        for view, up in chains_above(self.txn, *place):
+            for ino in up:
+                if (view, ino) in known:
+                    return new, (view, ino)
+                new.append((view, ino))
+        return new, None
 
     def check_quotas(self) -> None:
         """Raise QuotaExceeded if this command makes usage grow beyond a quota."""
         self.settle_usage()
         for (view, ino), before in self.limited.items():
             alive = is_alive(self.txn, view) and load_inode(self.txn, view, ino) is not None
-            if alive and self._is_shown(view, ino):
+            if alive and self._is_shown(view, upwards(self.txn, view, ino)):
                 check_quota(self.txn, view, ino, before, self.usage(view, ino))
 
-    def _add_above(
-        self, place: tuple[int, int] | None, entries: int, size: int, grafts: int
-    ) -> None:
-        """Add to the usage of a directory and its ancestors.
-
-        This continues above the root of a view, through the graft that leads to the view.
-        """
-        if not entries and not size and not grafts:
-            return
-        while place is not None:
-            view, directory = place
-            up = chain(self.txn, view, directory)
-            self.add_usage_to(view, up, entries, size, grafts)
-            holder = above(self.txn, view)
-            inside = holder is not None and up[-1] == root_of(self.txn, view)
-            place = (holder[0], holder[1]) if holder is not None and inside else None
+    def _add_above(self, place: tuple[int, int], entries: int, size: int, grafts: int) -> None:
+        """Add to the usage of a directory and its ancestors, also in the views above."""
+        if entries or size or grafts:
+            for view, up in chains_above(self.txn, *place):
+                self.add_usage_to(view, up, entries, size, grafts)
 
     def add_usage_to(
         self, view: int, directories: Iterable[int], entries: int, size: int, grafts: int = 0
@@ -278,16 +306,16 @@ class Context:
                 if old.entries_max or old.size_bytes_max:
                     if self.counters.format > FIRST_STATE_FORMAT:
                         self.limited.setdefault((view, ino), old)
-                    elif self._is_shown(view, ino):
+                    elif self._is_shown(view, chain(self.txn, view, ino)):
                         check_quota(self.txn, view, ino, old, new)
             assert new.entries >= 0, f"entries below inode {ino}: {new.entries}"
             assert new.size_bytes >= 0, f"bytes below inode {ino}: {new.size_bytes}"
             assert new.grafts >= 0, f"views below inode {ino}: {new.grafts}"
             put(_USAGE, key, self.txn.encode(new))
 
-    def _is_shown(self, view: int, directory: int) -> bool:
-        """Whether a directory lies in its view or in a staged tree, and not in a removed one."""
-        top = chain(self.txn, view, directory)[-1]
+    def _is_shown(self, view: int, ancestors: Iterable[int]) -> bool:
+        """Whether ancestors lead to the root of the view or of a staged tree, not a removed one."""
+        *_, top = ancestors
         return top == root_of(self.txn, view) or need_inode(self.txn, view, top).stage > 0
 
     def usage(self, view: int, directory: int) -> Usage:
@@ -365,7 +393,7 @@ class Context:
         found: tuple[int, ...] = ()
         while True:
             up = chain(self.txn, view, directory)
-            if up[-1] != root_of(self.txn, view):
+            if up[-1] != root_of(self.txn, view, in_trash=True):
                 return -1
             found += up
             holder = above(self.txn, view)
@@ -389,7 +417,7 @@ class Context:
     def view_may_end(self, number: int) -> None:
         """Re-queue the cleanup of a dead view after one of its dependencies is gone."""
         view = self.txn.view(number)
-        if view is not None and view.dead:
+        if view is not None and view.dead and not view.trash:
             self.add_job(JOB_VIEW, number, view.dead)
 
     # ------------------------------------------------------------------ background work
@@ -412,18 +440,16 @@ class Context:
             self.store_view(drop.view, structs.replace(record, drops=record.drops + 1))
 
 
-def root_of(source: Source, view: int) -> int:
+def root_of(source: Source, view: int, *, in_trash: bool = False) -> int:
     """Return the root inode of a view.
 
-    Raises Stale if the view is unknown, or if it is dead and `source` is the current state.
+    Raises Stale if the view is unknown, or if it is dead and `source` is the current state. With
+    `in_trash`, a dead view that still has its trash is accepted.
     """
     if view == 0:
         return ROOT_INODE
-    record = source.view(view) if 0 < view < 2**64 else None
-    if record is None:
-        message = f"no view {view}"
-        raise Stale(message)
-    if source.at_version == PRESENT and ended_at(source, view):
+    record = view_of(source, view)
+    if source.at_version == PRESENT and not (is_kept if in_trash else is_alive)(source, view):
         message = f"view {view} was removed"
         raise Stale(message)
     return record.root
@@ -441,13 +467,15 @@ def view_of(source: Source, view: int) -> View:
 def ended_at(source: Source, view: int) -> int:
     """Return the version at which a view, or a view around it, was removed; 0 while it lives.
 
-    A later step (`reap_view`) marks the views in the trash of a removed view as dead.
+    The views in the trash of a removed view live on with that trash. Under state format 1 they end
+    with the view, and a later step (`reap_view`) marks them as dead.
     """
+    first = view
     while view:
         record = source.view(view)
         assert record is not None, f"view {view} holds others and does not exist"
         if record.dead:
-            return record.dead
+            return 0 if record.trash and view != first else record.dead
         view = 0 if record.holder is None else record.holder[0]
     return 0
 
@@ -455,6 +483,12 @@ def ended_at(source: Source, view: int) -> int:
 def is_alive(source: Source, view: int) -> bool:
     """Whether the view exists and was not removed."""
     return source.view(view) is not None and not ended_at(source, view)
+
+
+def is_kept(source: Source, view: int) -> bool:
+    """Whether the view is alive, or was removed and still has its trash."""
+    record = source.view(view)
+    return record is not None and (bool(record.dead and record.trash) or not ended_at(source, view))
 
 
 def above(source: Source, view: int) -> tuple[int, int, bytes] | None:
@@ -538,7 +572,8 @@ def _is_inside(
 
 def _is_shown_root(source: Source, view: int, top: int, record: View) -> bool:
     if top in (record.root, record.trash):
-        return True
+        removed = record.dead and record.trash and source.at_version == PRESENT
+        return top == record.trash or not removed
     value = source.get(_INODE, keys.inode(view, top))
     return value is not None and decode_inode(body_of(value)).stage > 0
 
@@ -591,6 +626,19 @@ def chain(source: Source, view: int, directory: int) -> tuple[int, ...]:
             message = f"inode {view}:{directory} lies more than {DEPTH_MAX} directories deep"
             raise NameTooLong(message, hint="move the tree up")
     return tuple(found)
+
+
+def chains_above(
+    source: Source, view: int, directory: int
+) -> Iterator[tuple[int, tuple[int, ...]]]:
+    """Yield (view, `chain`) of a directory, and of each graft above it that is reachable."""
+    while True:
+        up = chain(source, view, directory)
+        yield view, up
+        holder = above(source, view)
+        if holder is None or up[-1] != root_of(source, view, in_trash=True):
+            return
+        view, directory, _ = holder
 
 
 def upwards(source: Source, view: int, directory: int) -> Iterator[int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from nokv.errors import InvalidArgument
 from nokv.state import arguments
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
@@ -39,6 +40,7 @@ from nokv.types.commands import (
 )
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
+from nokv.types.views import CloneFirst
 
 __all__ = ["SESSIONLESS", "check_arguments", "check_caller", "run"]
 
@@ -96,8 +98,14 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
 }
 
 
-def check_arguments(op: Op | InnerOp) -> None:
-    """Raise the typed error of an argument that is invalid in any state."""
+def check_arguments(op: Op | InnerOp, *, first: bool = True) -> None:
+    """Raise the typed error of an argument that is invalid in any state.
+
+    `first`: no operation of the command comes before it.
+    """
+    if not first and isinstance(op, CloneFirst):  # its pins must precede all writes
+        message = "a clone must be the first operation of an Atomic"
+        raise InvalidArgument(message)
     check = _CHECKS.get(type(op))
     if check is not None:
         check(op)

@@ -103,6 +103,10 @@ TEXTS: Final[dict[str, tuple[str, str]]] = {
         "no entry {}-{} in the trash",
         "see what there is: nokv trash list",
     ),
+    "entry {}-{} is in the trash of another view": (
+        "the entry lies in the trash of another view",
+        "restore it where it was, then copy it",
+    ),
 }
 """Today's template -> message and hint under format 1, with the same values."""
 

@@ -25,7 +25,7 @@ def check_predicates(ctx: Context, predicates: tuple[Predicate, ...]) -> None:
 def _look(ctx: Context, predicate: Predicate) -> Found | None:
     check_at(predicate.at)
     try:
-        return resolve(ctx.txn, ctx.caller, ctx.session_id, predicate.at)
+        return resolve(ctx.txn, ctx.caller, ctx.source_session(predicate.at), predicate.at)
     except (NotFound, NotADirectory):
         return None
 

@@ -28,6 +28,7 @@ from nokv.types.values import At, Caller, ChunkMap, Marks, Strict, Volume
 from nokv.types.views import (
     Accept,
     Clone,
+    CloneFirst,
     ExpireSnapshots,
     Flatten,
     Rollback,
@@ -341,6 +342,7 @@ InnerOp = (
     | SetQuota
     | Trash
     | RestoreTrash
+    | CloneFirst
 )
 
 
@@ -580,6 +582,7 @@ Op = (
     | SnapshotRenew
     | SnapshotDelete
     | Clone
+    | CloneFirst
     | WorkspaceCreate
     | Rollback
     | Accept

@@ -91,7 +91,7 @@ class Checkpointed(Lenient, frozen=True, tag=9):
     number: int
 
 
-InnerValue = Done | Made | MadeMany | Published | Copied | Trashed
+InnerValue = Done | Made | MadeMany | Published | Copied | Trashed | ViewMade
 
 
 class AtomicDone(Lenient, frozen=True, tag=32):

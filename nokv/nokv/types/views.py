@@ -54,6 +54,12 @@ class Clone(Strict, frozen=True, tag=47):
     if the name now belongs to another one."""
 
 
+class CloneFirst(Clone, frozen=True, tag=24):
+    """A Clone as the first operation of an Atomic. With a removal of the source, it is a move."""
+
+    SINCE: ClassVar[int] = 7
+
+
 class WorkspaceCreate(Strict, frozen=True, tag=48):
     """Create an empty directory with a view of its own. Result: ViewMade."""
 

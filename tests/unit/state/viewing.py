@@ -8,6 +8,7 @@ from tests.unit.state.shard import at
 from nokv.types.commands import (
     Op,
 )
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import (
     AttrReply,
     Event,
@@ -91,9 +92,9 @@ class Views(Files):
         assert isinstance(self.do(op), Done)
 
 
-def tree() -> Views:
+def tree(state_format: int = STATE_FORMAT) -> Views:
     """Return a shard with /a: /a/x of 10 bytes, /a/d, /a/d/y."""
-    shard = Views()
+    shard = Views(state_format=state_format)
     shard.mkdir("a")
     shard.publish("a/x", stored(10))
     shard.mkdir("a/d")

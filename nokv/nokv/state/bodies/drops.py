@@ -56,15 +56,15 @@ def drop_body(ctx: Context, view: int, ino: int, inode: Inode, *, death: int | N
     ctx.add_drop(drop)
 
 
-def drop_view(ctx: Context, number: int, view: View) -> None:
+def drop_view(ctx: Context, number: int, view: View, death: int) -> None:
     """Write the record of a dead view and queue everything that it shows.
 
     Readers of the view may still need data of its origin. `view.drops` counts this row, so the view
     keeps its pin on the origin until the collector has processed the row.
     """
-    assert 0 < view.dead <= ctx.version, "a view is queued when it dies"
+    assert 0 < view.dead <= death <= ctx.version, "only a dead view is queued"
     ctx.store_view(number, view)
-    ctx.add_drop(Drop(number, view.root, 0, view.created, view.dead, ctx.cluster_ns))
+    ctx.add_drop(Drop(number, view.root, 0, view.created, death, ctx.cluster_ns))
 
 
 def load_chunk(ctx: Context, key: bytes) -> StoredChunk:

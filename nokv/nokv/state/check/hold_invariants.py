@@ -82,7 +82,7 @@ class _State:
     def is_live(self, key: ChunkKey) -> bool:
         """Whether the chunk belongs to the current body of its file, in a living view."""
         view, owner = self.present.view(key[0]), self.inode(key[0], key[1])
-        dead = view is not None and view.dead
+        dead = view is not None and view.dead and not view.trash
         return not dead and owner is not None and owner.body == key[2]
 
 

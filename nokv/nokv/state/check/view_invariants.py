@@ -14,6 +14,7 @@ from nokv.state.context import (
     ended_at,
     enter,
     is_directory,
+    is_kept,
     load_usage,
     local,
     names_inside,
@@ -107,9 +108,9 @@ def _check_shown(shard: _Shard) -> set[int]:
     above.update(dict.fromkeys(shard.stages))
     trashes = {(number, view.trash): None for number, view in shard.views.items() if view.trash}
     assert shard.counters.trashes == len(trashes), f"{shard.counters.trashes} trashes: {trashes}"
-    above.update(trashes)
     live = {number for number in shard.views if not ended_at(shard.present, number)}
     above = {node: None for node in above if node[0] in live}
+    above.update({node: None for node in trashes if is_kept(shard.present, node[0])})
     todo = list(above)
     totals: dict[Node, list[int]] = {}
     names: dict[Node, list[int]] = defaultdict(list)
@@ -127,7 +128,8 @@ def _check_shown(shard: _Shard) -> set[int]:
             assert child not in above, f"directory {child} is entered twice"
             above[child] = node
             todo.append(child)
-            views.add(child[0])
+            if dentry.view is not None:
+                views.add(dentry.view)
     _check_totals(shard, above, totals)
     for child, directories in names.items():
         _check_names(shard, child, directories)
@@ -331,10 +333,12 @@ def _check_dead(shard: _Shard) -> None:
     for number, view in shard.views.items():
         if not view.dead:
             holder = shard.views[view.holder[0]] if view.holder is not None else view
-            ends = not holder.dead or view.holder is None or view.holder[0] in queued
+            ends = (
+                not holder.dead or holder.trash or view.holder is None or view.holder[0] in queued
+            )
             assert ends, f"view {number} is held by a dead one, of which no job is left"
             continue
-        if number in queued or number in pinned or view.drops:
+        if number in queued or number in pinned or view.drops or view.trash:
             continue
         families = (Family.HISTORY, *VERSIONED)
         kept = [family.name for family in families if shard.own(family, number)]

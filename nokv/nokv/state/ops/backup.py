@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, ResultTooLarge
-from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_alive
+from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -126,7 +126,7 @@ def seal(txn: Txn, number: int) -> None:
         return
     version = txn.counters.version
     _save(txn, number, msgspec.structs.replace(decode_backup(value), version=version))
-    present = {(view, version) for view in txn.views() if is_alive(txn, view)}
+    present = {(view, version) for view in txn.views() if is_kept(txn, view)}
     for view, at in sorted(present.union(txn.versions_held())):
         txn.put_pin(view, at, number, Pin(0))
 

@@ -126,7 +126,7 @@ def _open(ctx: Context, at: At, version: int) -> _Body:
         source = visit(ctx.txn, ctx.caller, at.view, version)
     elif version:
         source = PinnedSource(ctx.txn, version)
-    found = resolve(source, ctx.caller, 0 if version else ctx.session_id, at)
+    found = resolve(source, ctx.caller, 0 if version else ctx.source_session(at), at)
     _need_regular(found.inode)
     access.need(found.inode, ctx.caller, access.R)
     return _Body(source, found)

@@ -23,6 +23,7 @@ from nokv.state.context import (
     load_dentry,
     need_inode,
     root_of,
+    view_of,
 )
 from nokv.state.ops.create import place
 from nokv.state.ops.remove import deletable
@@ -33,6 +34,7 @@ from nokv.state.store.naming import told
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.access import X, may_create, need, need_owner
 from nokv.state.tree.inodes import announce, touch_directory
+from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.state.tree.trash import (
     Entry,
@@ -52,6 +54,7 @@ from nokv.state.tree.trash import (
 from nokv.state.views.lifecycle import need_room
 from nokv.types.commands import RemoveTree
 from nokv.types.events import EventKind
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.results import Done, Made, Published, Reaped
 from nokv.types.trash import (
     TRASH_EMPTY_MAX,
@@ -63,7 +66,7 @@ from nokv.types.trash import (
     Trash,
     Trashed,
 )
-from nokv.types.values import At
+from nokv.types.values import At, Caller
 
 STEP_MAX = 65_536
 """Limit of entries that one `ExpireTrash` may remove."""
@@ -221,14 +224,19 @@ def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], F
     if op.parent is not None:
         parent = find(op.parent)
     else:
+        message = f"the directory of {told(entry.record.path)} is gone"
+        gone = NotFound(message, hint="say where to restore it to")
+        newer, root = ctx.counters.format > FIRST_STATE_FORMAT, view_of(ctx.txn, entry.view).root
+        if newer and not may_reach(ctx.txn, Caller(), entry.view, root):
+            raise gone
         try:
             parent = find(At(entry.view, entry.record.directory))
         except Stale:
-            message = f"the directory of {told(entry.record.path)} is gone"
-            raise NotFound(message, hint="say where to restore it to") from None
+            raise gone from None
     if parent.view != entry.view:
-        message = "the entry lies in the trash of another view"
-        raise CrossesView(message, hint="restore it where it was, then copy it")
+        message = "entry {}-{} is in the trash of another view"
+        hint = f"restore it with: nokv trash restore {entry.view}-{entry.trash}"
+        raise CrossesView(message, entry.view, entry.trash, hint=hint)
     _need_reachable(ctx, parent)
     return parent
 

@@ -97,7 +97,7 @@ def _orphan(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
     """
     view, ino, death = job.view, job.a, job.b
     record = ctx.txn.view(view)
-    if record is None or record.dead:
+    if record is None or (record.dead and not record.trash):
         return 0, True  # the job of the view deletes all its records
     if record.origin is not None:
         return reap_inherited(ctx, job, limit)

@@ -154,8 +154,8 @@ def reap_view(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
     number = job.view
     if ctx.txn.view(number) is None:
         return 0, True
-    death = view_of(ctx.txn, number).dead
-    assert death == job.a, f"view {number} died at {death}, not at {job.a}"
+    death = job.a  # later than the view's own, if its trash outlived it
+    assert 0 < view_of(ctx.txn, number).dead <= death, f"view {number} was alive at {death}"
     start, end = keys.pack(number), keys.pack(number + 1)
     done = kill_held(ctx, number, limit)
     for family in _OWN:

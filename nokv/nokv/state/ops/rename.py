@@ -29,8 +29,8 @@ from nokv.state.context import (
     is_directory,
     load_dentry,
     need_inode,
-    root_of,
     upwards,
+    view_of,
 )
 from nokv.state.ops.remove import end_empty, removed
 from nokv.state.store.naming import told, told_at
@@ -161,7 +161,7 @@ def _contains(ctx: Context, node: tuple[int, int], directory: Found) -> bool:
             return True
         graft = above(ctx.txn, view)
         # A staged tree has no place in the namespace.
-        place = None if graft is None or up[-1] != root_of(ctx.txn, view) else graft[:2]
+        place = None if graft is None or up[-1] != view_of(ctx.txn, view).root else graft[:2]
     return False
 
 

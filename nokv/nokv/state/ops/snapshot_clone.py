@@ -52,6 +52,7 @@ from nokv.types.results import Done, Reaped
 from nokv.types.values import At
 from nokv.types.views import (
     Clone,
+    CloneFirst,
     ExpireSnapshots,
     SnapshotCreate,
     SnapshotDelete,
@@ -180,8 +181,9 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
         need(need_inode(then, shown.view, shown.ino), ctx.caller, R | X)
         _need_reachable(ctx, parent)
     else:
-        source = _readable(ctx, op.source, session=ctx.session_id)
-        _need_reachable(ctx, source)
+        source = _readable(ctx, op.source, session=ctx.source_session(op.source))
+        if op.source.inode:  # otherwise it lies in the trash
+            _need_reachable(ctx, source)
         _need_reachable(ctx, parent)
         nested = nested_below(ctx, source.view, source.ino)
         shown = Shown(source.view, source.ino, ctx.version - 1, nested)
@@ -253,6 +255,7 @@ CHECKS: dict[type, Callable[[Any], None]] = {
     SnapshotCreate: check_snapshot_create,
     SnapshotRenew: check_snapshot_renew,
     Clone: check_clone,
+    CloneFirst: check_clone,
     WorkspaceCreate: check_workspace,
     ExpireSnapshots: check_expire,
 }
@@ -262,5 +265,6 @@ HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     SnapshotDelete: snapshot_delete,
     ExpireSnapshots: expire_snapshots,
     Clone: clone,
+    CloneFirst: clone,
     WorkspaceCreate: workspace_create,
 }

@@ -7,14 +7,14 @@ from typing import Any
 
 from nokv.errors import BodyGone, InvalidArgument, IsADirectory, Stale
 from nokv.state.bodies.packs import with_sums
-from nokv.state.context import REGULAR, is_directory, is_regular, make_attr
+from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import access
-from nokv.state.tree.resolve import READER, resolve
+from nokv.state.tree.resolve import resolve
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, UINT63_MAX
 from nokv.types.reads import BodyMap, BodyMapReply, ChunkAt
 from nokv.types.values import Attr, Caller, Lease, StoredChunk

@@ -18,6 +18,7 @@ from nokv.errors import (
 )
 from nokv.state.arguments import check_at, check_name, check_xattr_name
 from nokv.state.context import (
+    READER,
     enter,
     is_symlink,
     load_attr,
@@ -55,7 +56,7 @@ from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
 from nokv.state.tree.access import R, X, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
-from nokv.state.tree.resolve import READER, Found, resolve, resolve_parent
+from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.visiting import visit
 from nokv.types.copies import GetQuota
 from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX

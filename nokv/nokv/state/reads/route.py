@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nokv.errors import NokvError, NotReady, Stale
 from nokv.state.arguments import check_at
-from nokv.state.context import enter, load_dentry, need_inode, view_of
+from nokv.state.context import READER, enter, load_dentry, need_inode, view_of
 from nokv.state.ops.collect import counters_of
 from nokv.state.ops.place import shards_of
 from nokv.state.store.naming import told
@@ -17,7 +17,7 @@ from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Shard
 from nokv.state.tree.border import Border
 from nokv.state.tree.reach import may_reach
-from nokv.state.tree.resolve import READER, resolve
+from nokv.state.tree.resolve import resolve
 from nokv.state.tree.ways import placed_of
 from nokv.types.shards import ListPlaced, Placed, PlacedReply, Route, Routed
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller, FileType

@@ -177,7 +177,7 @@ class View(Strict, frozen=True):
     """(view, directory, name) of the directory entry that leads to it."""
     replaces: int | None = None
     dead: int = 0
-    """Version of its deletion; 0 while it lives."""
+    """Version of its deletion; 0 while it lives. A dead view remains until its trash is empty."""
     created_wall_ns: int = 0
     identity: tuple[int, int] = (0, 0)
     """A rollback requires that the snapshot has the same identity as the root. Only rollbacks pass

@@ -160,6 +160,8 @@ class Txn:
         self._branched = False
         """Whether there are any, including those of the running command."""
         self.shown: dict[tuple[Family, bytes], bytes | None] = {}
+        self.trail: object = None
+        """The `Trail` that path lookups of the running operation may use."""
         self.parents: dict[tuple[int, int], int] = {}
         """(view, directory) -> parent, as the running command sees it, because walks to the root
         are frequent. At most PARENTS_MAX after an entry."""

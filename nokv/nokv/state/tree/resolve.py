@@ -22,6 +22,7 @@ from nokv.errors import (
 )
 from nokv.state.context import (
     DIRECTORY,
+    READER,
     S_IFMT,
     SYMLINK,
     above,
@@ -52,12 +53,10 @@ from nokv.state.store.records import (
 from nokv.state.tree.access import X, may
 from nokv.state.tree.border import Border
 from nokv.state.tree.parents import home
+from nokv.state.tree.trail import Trail
 from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import Routed, entry_at, tree_at
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller
-
-READER = -1
-"""As `session_id`: a read without a session, which can also address the caller's trash."""
 
 _INODE = Family.INODE
 _DENTRY = Family.DENTRY
@@ -86,7 +85,7 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
         at = _trashed(source, caller, at)
     view, ino = at.view, at.inode
     source.enter(view)
-    root = root_of(source, view)
+    root = root_of(source, view, in_trash=bool(in_trash))
     value = source.get(_INODE, keys.pack2(view, ino)) if 0 < ino < 2**64 else None
     if value is None:
         message = "inode {}:{} does not exist"
@@ -176,15 +175,20 @@ def _walk(
     source: Source, caller: Caller, at: At, root: int, value: bytes
 ) -> tuple[int, int, bytes]:
     """Walk the path of `at` from its inode, and return the last view, inode and record."""
-    get, view, ino = source.get, at.view, at.inode
-    todo = list(reversed(at.path))
-    hops = 0
+    view, ino, names_left = at.view, at.inode, at.path
+    top: tuple[int, int] | None = None
+    """The directory that the rest of the path cannot leave."""
+    trail: Trail | None = getattr(source, "trail", None)
+    if trail is not None and len(at.path) > 1:
+        places = trail.follow(source, caller, at)
+        names_left, (view, ino) = at.path[len(places) - 1 :], places[-1]
+        top = places[at.top] if 0 <= at.top < len(places) else None
+        root, value = root_of(source, view, in_trash=True), _record(source, view, ino)
+    todo, hops = list(reversed(names_left)), 0
     inode = decode_inode(body_of(value))
     entered: dict[int, tuple[int, int]] = {}
     """The directory of the graft through which the walk entered each view."""
     n_confined = len(at.path) - at.top if at.top >= 0 else 0
-    top: tuple[int, int] | None = None
-    """The directory that the rest of the path cannot leave."""
     while True:
         if len(todo) == n_confined and top is None:
             top = view, ino
@@ -203,9 +207,7 @@ def _walk(
                     entered[view] = directory
                 source.enter(view)
                 root = root_of(source, view)
-            row = get(_INODE, keys.pack2(view, ino))
-            assert row is not None, f"inode {view}:{ino} is named and does not exist"
-            value = row
+            value = _record(source, view, ino)
             if not todo and not at.follow:
                 return view, ino, value
             inode = decode_inode(body_of(value))
@@ -219,13 +221,17 @@ def _walk(
                 view, ino = _base(source, at, names, top, todo) if absolute else directory
                 todo += names
                 source.enter(view)
-                root = root_of(source, view)
-                row = get(_INODE, keys.pack2(view, ino))
-                assert row is not None, "the directory of a link does not exist"
-                value = row
+                root = root_of(source, view, in_trash=True)
+                value = _record(source, view, ino)
                 inode = decode_inode(body_of(value))
         if not todo:
             return view, ino, value
+
+
+def _record(source: Source, view: int, ino: int) -> bytes:
+    value = source.get(_INODE, keys.pack2(view, ino))
+    assert value is not None, f"inode {view}:{ino} is named and does not exist"
+    return value
 
 
 def _unsearchable(at: At, inode: Inode, caller: Caller, name: bytes) -> NokvError:
@@ -260,7 +266,7 @@ def _check_up(
 
 def _directory_of(source: Source, view: int, ino: int) -> tuple[int, int]:
     """Return the (view, directory) that has the name of a directory."""
-    holder = above(source, view) if ino == root_of(source, view) else None
+    holder = above(source, view) if ino == view_of(source, view).root else None
     return (view, need_inode(source, view, ino).parent) if holder is None else holder[:2]
 
 
@@ -298,7 +304,7 @@ def _up(
 
 def _is_shown(source: Source, view: int, directory: int) -> bool:
     """Whether a directory lies below its view's root, at any depth, and not in the view's trash."""
-    root = root_of(source, view)
+    root = root_of(source, view, in_trash=True)
     while directory not in (root, 0):
         directory = need_inode(source, view, directory).parent
     return directory == root

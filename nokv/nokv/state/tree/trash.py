@@ -3,6 +3,8 @@
 It is the root of its own tree, like a staged one. So its contents appear in no usage or event
 outside, and addresses in it are Stale. Entries are named by the version that put them there, which
 orders them by age. An attribute of the directory records where each entry came from.
+
+The trash outlives its view: a dead view keeps the trash's records until the last entry is gone.
 """
 
 from __future__ import annotations
@@ -16,9 +18,9 @@ from nokv.errors import NotFound, ResultTooLarge
 from nokv.state.context import (
     DIRECTORY,
     Context,
-    ended_at,
     enter,
     is_directory,
+    is_kept,
     load_dentry,
     load_usage,
     need_inode,
@@ -41,7 +43,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.tree.inodes import destroy, drop_name, move_name, touch_directory
 from nokv.state.tree.resolve import Found
-from nokv.state.views.lifecycle import detach, move_graft, need_all_here, need_here
+from nokv.state.views.lifecycle import delete_records, detach, move_graft, need_all_here, need_here
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import At
@@ -87,7 +89,7 @@ def trashes_of(source: Source, first: int = 0) -> Iterator[int]:
     """Yield the views from number `first` on that have entries in their trash, in order."""
     for key, _ in source.scan(Family.VIEW, keys.pack(first), b"\xff" * 9):
         number = int.from_bytes(key, "big")
-        if view_of(source, number).trash and not ended_at(source, number):
+        if view_of(source, number).trash and is_kept(source, number):
             yield number
 
 
@@ -96,7 +98,7 @@ def due_trashes(source: Source, cluster_ns: int) -> Iterator[int]:
     end = keys.trash_of(max(0, cluster_ns + 1), 0)
     for key, _ in source.scan(Family.META, keys.TRASH_OF_PREFIX, end):
         number = int.from_bytes(key[-keys.VIEW_BYTES :], "big")
-        if not ended_at(source, number):
+        if is_kept(source, number):
             yield number
 
 
@@ -112,7 +114,7 @@ def entries_of(source: Source, view: int, after: int = 0) -> Iterator[Entry]:
 def load_entry(source: Source, view: int, trash: int) -> Entry | None:
     """Return an entry by its id, or None if it does not exist."""
     record = source.view(view) if 0 <= view < 2**64 else None
-    if record is None or not record.trash or not 0 < trash < 2**64 or ended_at(source, view):
+    if record is None or not record.trash or not 0 < trash < 2**64 or not is_kept(source, view):
         return None
     name = name_of(trash)
     dentry = load_dentry(source, view, record.trash, name)
@@ -247,10 +249,10 @@ def views_ending(ctx: Context, entry: Entry) -> int:
 def settle(ctx: Context, view: int) -> None:
     """After entries were removed, update the age of the oldest one or delete the empty trash.
 
-    Does nothing if the view ended together with an entry.
+    A dead view ends with its trash. Does nothing if the view ended together with an entry.
     """
     record = ctx.txn.view(view)
-    if record is None or not record.trash or ended_at(ctx.txn, view):
+    if record is None or not record.trash or not is_kept(ctx.txn, view):
         return
     inode = need_inode(ctx.txn, view, record.trash)
     if inode.children:
@@ -258,8 +260,12 @@ def settle(ctx: Context, view: int) -> None:
         return
     _set_oldest(ctx, view, None)
     destroy(ctx, view, record.trash, inode)
-    ctx.store_view(view, replace(view_of(ctx.txn, view), trash=0))
     ctx.counters.trashes -= 1
+    record = replace(view_of(ctx.txn, view), trash=0)
+    if record.dead:
+        delete_records(ctx, view, record, ctx.version)
+    else:
+        ctx.store_view(view, record)
 
 
 def _set_oldest(ctx: Context, view: int, cluster_ns: int | None) -> None:

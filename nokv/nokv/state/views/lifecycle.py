@@ -19,8 +19,7 @@ from nokv.state.context import (
     JOB_UNPIN,
     JOB_VIEW,
     Context,
-    above,
-    chain,
+    chains_above,
     is_directory,
     load_inode,
     need_inode,
@@ -34,6 +33,7 @@ from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Dentry, Inode, Nested, Pin, View
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX, PINS_MAX, VIEW_DEPTH_MAX
 from nokv.types.values import FileType
 
@@ -108,8 +108,8 @@ def need_room(ctx: Context, view: int, directory: int, more: int) -> None:
     entry that contains it. A plain directory may contain any number, because its entries can be
     removed one by one.
     """
-    for number, up in _upwards(ctx, view, directory) if more > 0 else ():
-        if up[-1] == root_of(ctx.txn, number):
+    for number, up in chains_above(ctx.txn, view, directory) if more > 0 else ():
+        if up[-1] == root_of(ctx.txn, number, in_trash=True):
             if number:
                 _need_room_in(ctx, number, up[-1], more)
         elif up[-1] == view_of(ctx.txn, number).trash and len(up) > 1:
@@ -120,20 +120,9 @@ def need_room_in_itself(
     ctx: Context, source: tuple[int, int], view: int, directory: int, more: int
 ) -> None:
     """Raise ResultTooLarge if copies into itself would give a directory too many views."""
-    places = _upwards(ctx, view, directory)
+    places = chains_above(ctx.txn, view, directory)
     if any(number == source[0] and source[1] in up for number, up in places):
         _need_room_in(ctx, *source, more)
-
-
-def _upwards(ctx: Context, view: int, directory: int) -> Iterator[tuple[int, tuple[int, ...]]]:
-    """Yield (view, ancestors) of a directory, and of each graft above it that is reachable."""
-    place: tuple[int, int] | None = (view, directory)
-    while place is not None:
-        number, up = place[0], chain(ctx.txn, *place)
-        yield number, up
-        holder = above(ctx.txn, number)
-        inside = holder is not None and up[-1] == root_of(ctx.txn, number)
-        place = holder[:2] if holder is not None and inside else None
 
 
 def _need_room_in(ctx: Context, view: int, ino: int, more: int) -> None:
@@ -160,7 +149,7 @@ def _grafts_below(ctx: Context, view: int, top: int) -> list[tuple[int, bytes, i
     found: list[tuple[int, bytes, int]] = []
     left = ctx.usage(view, top).grafts
     # The trash also contains views. Its root has no parent (0).
-    below = {0: False, root_of(ctx.txn, view): False, top: True}
+    below = {0: False, root_of(ctx.txn, view, in_trash=True): False, top: True}
     younger, older = grafts_of(ctx.txn, view, top), grafts_of(ctx.txn, view, 0, top)
     for directory, name, number in iter_chain(younger, older):
         if not left:
@@ -349,14 +338,11 @@ def detach(ctx: Context, holder: int, view: int, ino: int, inode: Inode) -> None
 
 
 def kill(ctx: Context, number: int) -> None:
-    """Mark a view and all views nested in it as dead. The caller removes its directory entry.
-
-    The views in their trashes end in a later step (`kill_held`). Until then, nothing leads to them.
-    """
+    """Mark a view and all views nested in it as dead. The caller removes its directory entry."""
     record = view_of(ctx.txn, number)
     for one in nested_below(ctx, number, record.root):
-        _kill_one(ctx, one.view, ctx.version)
-    _kill_one(ctx, number, ctx.version)
+        _kill_one(ctx, one.view)
+    _kill_one(ctx, number)
 
 
 def kill_below(ctx: Context, view: int, ino: int) -> None:
@@ -365,18 +351,20 @@ def kill_below(ctx: Context, view: int, ino: int) -> None:
     Raises ResultTooLarge for more views than one command may end.
     """
     for one in nested_below(ctx, view, ino):
-        _kill_one(ctx, one.view, ctx.version)
+        _kill_one(ctx, one.view)
 
 
 def kill_held(ctx: Context, number: int, limit: int) -> int:
     """Mark up to `limit` views that a dead view still contains as dead, and return how many.
 
-    These were in its trash, and they die at the same version. Their own jobs end the views in them.
+    These were in its trash, which ended with it under state format 1. They die at the same version,
+    and their own jobs end the views in them.
     """
     death = view_of(ctx.txn, number).dead
     held = [view for _, _, view in islice(grafts_of(ctx.txn, number), limit)]
     for view in held:
-        _kill_one(ctx, view, death)
+        need_here(ctx, view)
+        _end(ctx, view, death)
     return len(held)
 
 
@@ -405,9 +393,17 @@ def need_all_here(ctx: Context, view: int, ino: int) -> None:
             need_here(ctx, one.view)
 
 
-def _kill_one(ctx: Context, number: int, death: int) -> None:
+def _kill_one(ctx: Context, number: int) -> None:
+    """Mark a view as dead. If its trash has entries, delete only the tree below its root."""
     need_here(ctx, number)
-    _end(ctx, number, death)
+    record = view_of(ctx.txn, number)
+    if not record.trash or ctx.counters.format == FIRST_STATE_FORMAT:
+        _end(ctx, number, ctx.version)
+        return
+    root = need_inode(ctx.txn, number, record.root)
+    detach_tree(ctx, number, record.root, root, death=ctx.version)
+    _forget_graft(ctx, number, record)
+    ctx.store_view(number, msgspec.structs.replace(view_of(ctx.txn, number), dead=ctx.version))
 
 
 def _end(ctx: Context, number: int, death: int) -> None:
@@ -419,7 +415,12 @@ def _end(ctx: Context, number: int, death: int) -> None:
         ctx.txn.delete_row(Family.META, keys.trash_of(record.trash_cluster_ns, number))
     _forget_graft(ctx, number, record)
     ended = msgspec.structs.replace(record, dead=death, trash=0, trash_cluster_ns=None)
-    drop_view(ctx, number, ended)
+    delete_records(ctx, number, ended, death)
+
+
+def delete_records(ctx: Context, number: int, record: View, death: int) -> None:
+    """Write a dead view that has no trash, and queue the deletion of its records at `death`."""
+    drop_view(ctx, number, record, death)
     ctx.add_job(JOB_VIEW, number, death)
 
 

@@ -320,7 +320,7 @@ def test_nothing_leads_up_from_a_view_in_the_trash(files: Files) -> None:
         files.read(ReadDir(At(found.view, found.inode, (b"..",))))
 
 
-def test_a_view_s_trash_is_its_own_and_goes_with_it(files: Files) -> None:
+def test_a_view_s_trash_is_its_own_and_outlives_it(files: Files) -> None:
     files.do(WorkspaceCreate(at(), b"w", 0o777))
     files.do(WorkspaceCreate(at("w"), b"inner", 0o777))
     files.create("w/x")
@@ -331,10 +331,12 @@ def test_a_view_s_trash_is_its_own_and_goes_with_it(files: Files) -> None:
     assert len(listed(files)) == 2
     files.do(RemoveTree(at(), b"w"))
     files.check()
-    assert listed(files) == ()
     assert files.fails(RestoreTrash(*key)) is NotFound
+    files.do(KeepTrash(0))
     files.quiesce()
+    assert len(listed(files)) == 2
     files.internal(ExpireTrash(5))
+    files.quiesce()
     assert files.count(Family.VIEW) == 1
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.unit.state.files import stored
 from tests.unit.state.shard import at
 from tests.unit.state.viewing import Views, tree
 
@@ -10,6 +11,7 @@ from nokv.errors import Stale
 from nokv.state.ops import move_to_trash
 from nokv.state.views import lifecycle
 from nokv.types.commands import CreateBackup, Mkdir, PinView, Reap, RemoveTree
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Reaped
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, ListTrash, Trash, TrashPage
 from nokv.types.values import At
@@ -28,9 +30,9 @@ def over(shard: Views) -> Views:
     return shard
 
 
-def with_full_trash() -> tuple[Views, list[ViewMade]]:
+def with_full_trash(state_format: int) -> tuple[Views, list[ViewMade]]:
     """Return a shard with the view /w, in whose trash are three others, one with a view in it."""
-    shard = tree()
+    shard = tree(state_format)
     made = [shard.workspace("w")]
     for name in ("one", "two", "three"):
         made.append(shard.workspace(f"w/{name}"))
@@ -42,11 +44,11 @@ def with_full_trash() -> tuple[Views, list[ViewMade]]:
     return shard, made
 
 
-def test_what_a_view_has_in_its_trash_ends_with_it_step_by_step(
+def test_under_format_1_the_trash_ends_with_its_view_step_by_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(lifecycle, "NESTED_VIEWS_MAX", 3)
-    shard, made = with_full_trash()
+    shard, made = with_full_trash(1)
     for one in made[1:]:
         assert shard.attr(At(one.view, one.inode)).view == one.view, "a handle of it is good"
     before = shard.machine.counters.drops
@@ -70,12 +72,30 @@ def test_what_a_view_has_in_its_trash_ends_with_it_step_by_step(
     assert not shard.views()
 
 
-def test_a_backup_holds_none_of_them() -> None:
-    shard, made = with_full_trash()
+@pytest.mark.parametrize("state_format", [1, STATE_FORMAT])
+def test_a_backup_holds_them_if_the_trash_remains(state_format: int) -> None:
+    shard, made = with_full_trash(state_format)
     shard.do(RemoveTree(at(), b"w"))
     shard.do(CreateBackup("b", 1, 10**15, "bucket", "c" * 32))
-    assert not any(shard.machine._txn.pins(one.view) for one in made)
+    assert {bool(shard.machine._txn.pins(one.view)) for one in made} == {state_format > 1}
     shard.settle()
+
+
+def test_only_the_trash_of_a_removed_view_remains() -> None:
+    shard = tree()
+    before = shard.machine.counters.size_bytes
+    made = shard.workspace("w")
+    shard.publish("w/kept", stored(100))
+    shard.publish("w/other", stored(1000))
+    trash(shard, "w/kept")
+    shard.do(RemoveTree(at(), b"w"))
+    assert shard.fails(Mkdir(At(made.view, made.inode), b"d", 0o755)) is Stale
+    shard.settle()
+    assert shard.machine.counters.size_bytes == before + 100
+    assert over(shard).internal(ExpireTrash(10)) == Reaped(1, more=False)
+    shard.settle()
+    assert shard.machine.counters.size_bytes == before
+    assert not shard.views()
 
 
 def test_entries_go_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
