@@ -6,12 +6,13 @@ A copy refers to the same objects as its source (docs/namespace.md: Copies).
 from __future__ import annotations
 
 import asyncio
+import os
 import stat
 from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.options import Options, expect, query, reading_snapshots, routed
+from nokv.client.cluster.options import Options, change, expect, query, reading_snapshots, routed
 from nokv.client.cluster.session import Session
 from nokv.client.entries import file_type
 from nokv.client.files.stage import staged
@@ -23,6 +24,7 @@ from nokv.client.views import ViewHandle
 from nokv.errors import (
     AlreadyExists,
     CopyTooLarge,
+    CrossesShard,
     CrossesView,
     GenerationMismatch,
     InvalidArgument,
@@ -40,7 +42,10 @@ from nokv.types.commands import (
     Mknod,
     Op,
     Predicate,
+    RemoveTree,
     RemoveXattr,
+    Rename,
+    RenameFlag,
     SetAttr,
     SetXattr,
     StageBegin,
@@ -61,15 +66,30 @@ from nokv.types.copies import (
     SetQuota,
 )
 from nokv.types.limits import FILE_BYTES_MAX
-from nokv.types.reads import AttrReply, GetAttr, Read
+from nokv.types.reads import (
+    AttrReply,
+    BytesReply,
+    GetAttr,
+    GetXattr,
+    ListXattr,
+    NamesReply,
+    Read,
+    ReadLink,
+    ReadValue,
+)
 from nokv.types.results import AtomicDone, Published, Result
+from nokv.types.trash import Trash, Trashed
 from nokv.types.values import At, Attr, Caller, FileType
+from nokv.types.views import CloneFirst
 
 ROOM_BYTES: Final = 16 * 1024 * 1024
 """Uploads of at least this size check the quotas first."""
 
 TRIES: Final = 8
 """Attempts of a move between views if the source or target changes meanwhile."""
+
+EARLY_LEVELS: Final = 32
+"""Directories whose quotas are read before an upload. Each costs one read."""
 
 ACCESS_LIST: Final = b"system.posix_acl_access"
 
@@ -194,10 +214,10 @@ async def check_room(core: Core, options: Options, path: AnyPath, n_bytes: int) 
     """Raise QuotaExceeded early if a body would not fit into a quota above its path.
 
     This saves a useless upload. The publish checks again, because usage and quotas may change and
-    quotas above the target of a symbolic link are not checked here.
+    some are not checked here: those deeper than EARLY_LEVELS, or above a symbolic link's target.
     """
     parts = components(path)
-    places = [At(0, 1, parts[:depth]) for depth in range(len(parts))]
+    places = [At(0, 1, parts[:depth]) for depth in range(min(len(parts), EARLY_LEVELS))]
     reads: list[Read] = [GetAttr(address(path)), *(GetQuota(place) for place in places)]
     attr, *quotas = await asyncio.gather(
         *(query(core, options, read) for read in reads), return_exceptions=True
@@ -270,16 +290,20 @@ class _Change(NamedTuple):
     predicates: tuple[Predicate, ...] = ()
 
     async def run(self) -> Published:
+        """Run everything as one change, and return the result of the copy."""
+        return expect((await self.run_all()).values[len(self.before)], Published)
+
+    async def run_all(self) -> AtomicDone:
         """Run everything as one change. A body too large for one command is staged first."""
         ops = (*self.before, self.copy, *self.after)
         deadline_s = self.options.deadline_s
         try:
             result = await self.core.propose(Atomic(ops), self.predicates, deadline_s)
         except CopyTooLarge:
-            return await self._staged()
-        return expect(expect(result.value, AtomicDone).values[len(self.before)], Published)
+            result = await self._staged()
+        return expect(result.value, AtomicDone)
 
-    async def _staged(self) -> Published:
+    async def _staged(self) -> Result:
         copy = self.copy
         _, value = await query(self.core, self.options, GetAttr(copy.parent))
         view = expect(value, AttrReply).attr.view  # the stage must lie in the target's view
@@ -292,10 +316,9 @@ class _Change(NamedTuple):
             await self._fill(session, root)
             swap = StageSwap(root.view, root.inode, copy.parent, copy.name, int(mode))
             op = Atomic((*self.before, swap, *self.after))
-            result = checked(
+            return checked(
                 await propose_uploads(self.core, session, op, [stage], self.predicates, deadline_s)
             )
-        return expect(expect(result.value, AtomicDone).values[len(self.before)], Published)
 
     async def _fill(self, session: Session, stage: At) -> None:
         """Copy the body into the staged file, as many bytes per command as the leader accepts."""
@@ -357,8 +380,7 @@ class _Move:
             raise IsADirectory(message)
         old_parent, old_name = split(source)
         new_parent, new_name = split(target)
-        parent = At(0, 1, new_parent)
-        before = () if there is None else (Unlink(parent, new_name),)
+        before = () if there is None else (Unlink(At(0, 1, new_parent), new_name),)
         kept = await attributes_of(self._fs, source, attr, self._places[1], core.caller)
         after = (*kept, Unlink(At(0, 1, old_parent), old_name))
         unchanged = tuple(
@@ -367,19 +389,8 @@ class _Move:
             if one is not None
         )
         predicates = (*self._predicates, *unchanged)
-        if file_type(attr) == FileType.REGULAR:
-            origin = Origin(self._places[0], 0, attr)
-            copy = Copy(origin.where, parent, new_name, int(CopyMode.CREATE), attr.mode & 0o7777)
-            change = _Change(core, options, origin, copy, before, after, predicates)
-            await change.run()
-            return
-        make: InnerOp
-        if file_type(attr) == FileType.SYMLINK:
-            text = await self._fs.readlink(source)
-            make = Symlink(parent, new_name, encode_name(text))
-        else:
-            make = Mknod(parent, new_name, attr.mode, attr.rdev)
-        await core.propose(Atomic((*before, make, *after)), predicates, options.deadline_s)
+        origin = Origin(self._places[0], 0, attr)
+        await _recreate(core, options, origin, self._places[1], before, after, predicates)
 
     async def outdated(self) -> bool:
         """Return whether the source or the target changed since `run` read them."""
@@ -395,10 +406,92 @@ class _Move:
         return found
 
 
+async def move_tree(
+    core: Core, options: Options, source: AnyPath, target: AnyPath, *, replace: bool
+) -> bool:
+    """Move a directory to another view in one change: clone it, and remove the original.
+
+    Returns False, with nothing changed, for two shards or a cluster that is too old.
+    """
+    if not await core.speaks(CloneFirst.SINCE):
+        return False
+    (old_parent, old_name), (new_parent, new_name) = split(source), split(target)
+    parent, aside = At(0, 1, new_parent), hidden_name()
+    flags = 0 if replace else int(RenameFlag.NOREPLACE)
+    ops = (
+        CloneFirst(address(source, follow=False), parent, aside),
+        RemoveTree(At(0, 1, old_parent), old_name),
+        Rename(parent, aside, parent, new_name, flags),  # fails if the target was in the source
+    )
+    try:
+        await change(core, options, Atomic(ops))
+    except CrossesShard:
+        return False
+    return True
+
+
+async def copy_to_trash(core: Core, options: Options, source: At, parent: At) -> Trashed:
+    """Copy a file or directory with its attributes to the trash of the view that has `parent`."""
+
+    async def read(request: Read) -> ReadValue:
+        return (await query(core, options, request))[1]
+
+    attr, name = expect(await read(GetAttr(source)), AttrReply).attr, hidden_name()
+    place = At(parent.view, parent.inode, (*parent.path, name), follow=False)
+    after: list[InnerOp] = []
+    if file_type(attr) != FileType.DIRECTORY:
+        names = expect(await read(ListXattr(source)), NamesReply).names
+        xattrs = {one: expect(await read(GetXattr(source, one)), BytesReply).data for one in names}
+        after = _attribute_ops(attr, xattrs, place, core.caller)
+    after.append(Trash(parent, name))
+    done = await _recreate(core, options, Origin(source, 0, attr), place, (), tuple(after), ())
+    return expect(done.values[-1], Trashed)
+
+
+def hidden_name() -> bytes:
+    """Return a name for something that exists only during one atomic change."""
+    return b".%s" % os.urandom(8).hex().encode()
+
+
+async def _recreate(
+    core: Core,
+    options: Options,
+    origin: Origin,
+    place: At,
+    before: tuple[InnerOp, ...],
+    after: tuple[InnerOp, ...],
+    predicates: tuple[Predicate, ...],
+) -> AtomicDone:
+    """Copy an inode of any type to a free name, in one change with other operations."""
+    parent, name = At(place.view, place.inode, place.path[:-1]), place.path[-1]
+    attr, kind = origin.attr, file_type(origin.attr)
+    if kind == FileType.REGULAR:
+        copy = Copy(origin.where, parent, name, int(CopyMode.CREATE), attr.mode & 0o7777)
+        return await _Change(core, options, origin, copy, before, after, predicates).run_all()
+    make: InnerOp
+    if kind == FileType.DIRECTORY:
+        make = CloneFirst(origin.where, parent, name)
+    elif kind == FileType.SYMLINK:
+        _, value = await query(core, options, ReadLink(origin.where))
+        make = Symlink(parent, name, expect(value, BytesReply).data)
+    else:
+        make = Mknod(parent, name, attr.mode, attr.rdev)
+    result = await core.propose(Atomic((*before, make, *after)), predicates, options.deadline_s)
+    return expect(result.value, AtomicDone)
+
+
 async def attributes_of(
     shown: ReadHandle, source: AnyPath, attr: Attr, place: At, caller: Caller
 ) -> list[InnerOp]:
     """Return the commands that give the inode at `place` the attributes of another one."""
+    names = [] if file_type(attr) == FileType.SYMLINK else await shown.listxattr(source)
+    xattrs = {encode_name(name): await shown.getxattr(source, name) for name in names}
+    return _attribute_ops(attr, xattrs, place, caller)
+
+
+def _attribute_ops(
+    attr: Attr, xattrs: dict[bytes, bytes], place: At, caller: Caller
+) -> list[InnerOp]:
     is_root = caller.uid == 0
     owner = (attr.uid, attr.gid) if is_root else (None, None)
     times = {"atime_ns": attr.atime_ns, "mtime_ns": attr.mtime_ns}
@@ -408,7 +501,5 @@ async def attributes_of(
     if not is_root and (attr.uid, attr.gid) != (caller.uid, caller.gid):
         mode &= ~SET_ID  # the caller becomes the owner
     ops: list[InnerOp] = [RemoveXattr(place, ACCESS_LIST)]  # inherited from the new parent
-    for name in await shown.listxattr(source):
-        value = await shown.getxattr(source, name)
-        ops.append(SetXattr(place, encode_name(name), value))
+    ops += [SetXattr(place, name, value) for name, value in xattrs.items()]
     return [*ops, SetAttr(place, mode=mode, uid=owner[0], gid=owner[1], **times)]

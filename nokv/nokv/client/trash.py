@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.options import expect, query
+from nokv.client.copies import copy_to_trash
 from nokv.client.paths import AnyPath, split
 from nokv.client.reads import ChangeHandle, Part
-from nokv.errors import CrossesShard, InvalidArgument, NotFound
-from nokv.types.results import Made, Published, Reaped
+from nokv.errors import CrossesShard, CrossesView, InvalidArgument, NokvError, NotFound
+from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of
 from nokv.types.trash import (
     TRASH_EMPTY_MAX,
@@ -31,6 +32,7 @@ from nokv.types.trash import (
     TrashRow,
 )
 from nokv.types.values import At, Attr
+from nokv.types.views import CloneFirst
 
 Id = tuple[int, int]
 """(view, number) of an entry."""
@@ -82,20 +84,53 @@ class TrashCan(Part):
         return rows
 
     async def restore(self, entry: Entry, path: AnyPath | None = None) -> Attr:
-        """Restore an entry in one atomic change.
+        """Restore an entry, which appears in one atomic change.
+
+        In another view it gets new inodes, as after `nokv mv`; no data is copied.
 
         Args:
             entry: a result of `put` or `list`.
-            path: where to restore it, in the same view; None: its original path.
+            path: where to restore it. None: into its directory, or to its original path if that
+                directory was removed, replaced or rolled back.
 
         Raises:
             AlreadyExists: the name is taken.
-            NotFound: the entry or its directory no longer exists.
-            CrossesView: `path` lies in another view.
+            NotFound: the entry no longer exists, or the directory for it is missing.
         """
         op = RestoreTrash(*id_of(entry), *_place(path))
+        return expect((await self._restore(op)).value, Made).attr
+
+    async def _restore(self, op: RestoreTrash) -> Result:
+        """Run a restore, by path if the entry's directory is gone, and also across views."""
         await self._need_beside(op)
-        return expect((await self._do_in(shard_of(op.trash), op)).value, Made).attr
+        core, deadline_s = (
+            await self._core.shards.core(shard_of(op.trash)),
+            self._options.deadline_s,
+        )
+        try:
+            return await core.propose(op, (), deadline_s)
+        except NotFound:
+            rows = () if op.parent else await self.list()
+            paths = [row.path for row in rows if id_of(row) == (op.view, op.trash)]
+            if not paths or not paths[0].startswith(b"/"):
+                raise
+            parent, name = _place(paths[0])
+            return await self._restore(replace(op, parent=parent, name=name))
+        except CrossesView as error:
+            if isinstance(error, CrossesShard) or not await core.speaks(CloneFirst.SINCE):
+                raise
+        assert op.parent is not None, "an entry's own directory is in its view"
+        source = At(op.view, 0, (b"%016x" % op.trash,), follow=False)
+        copy = await copy_to_trash(core, self._options, source, op.parent)
+        try:
+            result = await core.propose(
+                replace(op, view=copy.view, trash=copy.trash), (), deadline_s
+            )
+        except NokvError:
+            await self.empty([copy])
+            raise
+        await self.empty([(op.view, op.trash)])
+        return result
 
     async def _need_beside(self, op: RestoreTrash) -> None:
         """Raise CrossesShard if the new place is on another shard than the trash."""
@@ -115,14 +150,13 @@ class TrashCan(Part):
 
         Args:
             entry: a result of `put` or `list`, or `Published.replaced`.
-            path: where to restore it, in the same view; None: its original path.
+            path: where to restore it, as for `restore`.
 
         Returns:
             The entry of the replaced file or directory, or None if the path was free.
         """
         op = RestoreTrash(*id_of(entry), *_place(path), exchange=True)
-        await self._need_beside(op)
-        return expect((await self._do_in(shard_of(op.trash), op)).value, Published).replaced
+        return expect((await self._restore(op)).value, Published).replaced
 
     async def empty(self, entries: Iterable[Entry] | None = None) -> int:
         """Delete entries permanently and return their number. None: all that `list` returns."""

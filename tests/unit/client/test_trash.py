@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
@@ -14,10 +15,11 @@ from nokv.cli.namespace import names, trash
 from nokv.client import AsyncClient
 from nokv.errors import (
     AlreadyExists,
-    CrossesView,
+    CopyTooLarge,
     InvalidArgument,
     NotFound,
     NotPermitted,
+    QuotaExceeded,
     ReadOnly,
     UsageError,
 )
@@ -67,8 +69,6 @@ def test_in_and_out() -> None:
         with pytest.raises(NotFound):
             await fs.trash.put("/none")
         await fs.workspaces.create("/ws")
-        with pytest.raises(CrossesView):
-            await fs.trash.restore(row, "/ws/x")
         await fs.trash.put("/ws")
         await fs.trash.restore(next(one for one in await fs.trash.list() if one.path == b"/ws"))
         assert await fs.listdir("/ws") == []
@@ -149,5 +149,111 @@ def test_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
         await trash._empty(fs, parsed(add, "empty", "/h"))
         assert said() == ["1 entry deleted permanently"]
         assert await trash._keep(fs, parsed(add, "keep", "30d")) == 0
+
+    run(test)
+
+
+async def _rollback(fs: AsyncClient) -> None:
+    await fs.rollback("/d/w", await fs.rollback("/d/w", "empty"))
+
+
+async def _accept(fs: AsyncClient) -> None:
+    await fs.mkdir("/.nokv", 0o1777)
+    await fs.runs.accept((await fs.runs.start("/d/w")).name)
+
+
+async def _remove_above(fs: AsyncClient) -> None:
+    await fs.remove_tree("/d")
+    await fs.mkdir("/d/w", parents=True)
+
+
+async def _empty_replaced(fs: AsyncClient) -> None:
+    done = await fs.publish("/d/w", {}, "replace", trash=True)
+    assert done.replaced is not None
+    await fs.trash.empty([done.replaced])
+
+
+ENDS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
+    "rollback": _rollback,
+    "accept": _accept,
+    "replace": lambda fs: fs.publish("/d/w", {}, "replace"),
+    "replace to the trash": lambda fs: fs.publish("/d/w", {}, "replace", trash=True),
+    "empty what was replaced": _empty_replaced,
+    "remove above": _remove_above,
+}
+
+
+@pytest.mark.parametrize("view", [False, True])
+@pytest.mark.parametrize("end", ENDS)
+def test_entries_outlive_their_directory(end: str, view: bool) -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        await (fs.workspaces.create("/d/w") if view else fs.mkdir("/d/w"))
+        await fs.snapshots.create("/d/w", "empty")
+        await fs.publish("/d/w/tree", {"f": b"in a tree"})
+        await fs.write_bytes("/d/w/file", bytes(10_000), mode=0o640)
+        await fs.setxattr("/d/w/file", "user.a", b"1")
+        await fs.symlink("nowhere", "/d/w/link")
+        was = await fs.stat("/d/w/file")
+        entries = [await fs.trash.put(f"/d/w/{name}") for name in ("tree", "file", "link")]
+        await ENDS[end](fs)
+        for entry in entries:
+            assert entry is not None
+            await fs.trash.restore(entry)
+        assert await fs.listdir("/d/w") == ["file", "link", "tree"]
+        assert await fs.read("/d/w/tree/f") == b"in a tree"
+        assert await fs.read("/d/w/file") == bytes(10_000)
+        assert await fs.getxattr("/d/w/file", "user.a") == b"1"
+        assert await fs.readlink("/d/w/link") == "nowhere"
+        now = await fs.stat("/d/w/file")
+        assert (now.mode, now.mtime_ns) == (was.mode, was.mtime_ns)
+        assert {row.path for row in await fs.trash.list()} <= {b"/d/w"}
+
+    run(test)
+
+
+def test_an_exchange_with_another_view_fits_a_full_quota() -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        await fs.snapshots.create("/d", "before")
+        done = await fs.publish("/d/in", {"new": b"2"}, "replace", trash=True)
+        assert done.replaced is not None
+        await fs.rollback("/d", "before")
+        await fs.rename("/d/in/f", "/d/in/renamed")
+        await fs.set_quota("/d", entries=3)
+        with pytest.raises(QuotaExceeded):
+            await fs.trash.restore(done.replaced, "/d/second")
+        assert len(await fs.trash.list()) == 1
+        replaced = await fs.trash.exchange(done.replaced)
+        assert replaced is not None
+        assert await fs.listdir("/d/in") == ["f"]
+        assert [row.trash for row in await fs.trash.list()] == [replaced.trash]
+
+    run(test)
+
+
+def test_a_restore_without_its_directory_keeps_the_entry() -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        await fs.clone("/d", "/w")
+        entry = await fs.trash.put("/w/g")
+        assert entry is not None
+        await fs.trash.put("/w")
+        with pytest.raises(NotFound):
+            await fs.trash.restore(entry)
+        await fs.trash.restore(entry, "/g")
+        assert await fs.read("/g") == b"g"
+
+    run(test)
+
+
+def test_a_file_too_large_for_one_copy_reaches_another_view(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        monkeypatch.setattr("nokv.state.ops.copy._read_whole", Mock(side_effect=CopyTooLarge("")))
+        await fs.workspaces.create("/w")
+        entry = await fs.trash.put("/d/in/f")
+        assert entry is not None
+        await fs.trash.restore(entry, "/w/f")
+        assert await fs.read("/w/f") == bytes(10_000)
+        assert await fs.trash.list() == ()
 
     run(test)

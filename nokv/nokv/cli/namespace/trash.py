@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from nokv.cli import output
 from nokv.cli.client import duration_ns, each, with_client
 from nokv.cli.main import add_action, add_cluster
-from nokv.errors import AlreadyExists, NotFound, UsageError
+from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -122,20 +122,34 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     async def one(name: str) -> None:
         row, replaced = _find(rows, name), None
         path = options.to or _path(row)
-        if options.exchange:
-            replaced = await fs.trash.exchange(row, options.to)
-        else:
-            try:
+        where = output.shown(path)
+        try:
+            if options.exchange:
+                replaced = await fs.trash.exchange(row, options.to)
+            else:
                 await fs.trash.restore(row, options.to)
-            except AlreadyExists:
-                hint = "restore it elsewhere: --to PATH; or move what is there to the trash:"
-                message = f"{path} already exists"
-                raise AlreadyExists(message, hint=f"{hint} --exchange") from None
-        print(f"restored {output.shown(path)}, removed at {_when(row)}: {_contents(row)}")
+        except AlreadyExists:
+            hint = "restore it elsewhere: --to PATH; or move what is there to the trash:"
+            message = f"{path} already exists"
+            raise AlreadyExists(message, hint=f"{hint} --exchange") from None
+        except NotFound as error:
+            hint = "create its directory: nokv mkdir -p; or restore it elsewhere: --to PATH"
+            raise NotFound(error.message, hint=error.own_hint or hint) from None
+        if options.to is None and await _is_missing(fs, path):
+            where += " into its directory, which has another path now"
+        print(f"restored {where}, removed at {_when(row)}: {_contents(row)}")
         if replaced is not None:
             tell_replaced(options, replaced)
 
     return await each(options.entries, one)
+
+
+async def _is_missing(fs: AsyncClient, path: str) -> bool:
+    try:
+        await fs.lstat(path)
+    except NokvError:
+        return True
+    return False
 
 
 def tell_replaced(options: argparse.Namespace, replaced: Replaced) -> None:
