@@ -34,7 +34,7 @@ from nokv.client.files.upload import (
     file_info,
     propose_uploads,
 )
-from nokv.client.paths import AnyPath, at, components, decode_name, encode_name, split
+from nokv.client.paths import AnyPath, at, components, decode_name, encode_name, join, split
 from nokv.client.placing import ShardHandle
 from nokv.client.readonly import PinnedView
 from nokv.client.runs import RunHandle
@@ -87,6 +87,9 @@ T = TypeVar("T")
 
 FILE_MODE: Final = 0o644
 DIRECTORY_MODE: Final = 0o755
+
+PARENTS_TOGETHER_MAX: Final = 32
+"""Deeper parents are created one by one, because a batch of them would hold up other clients."""
 
 LASTING: Final = (bytes, bytearray, memoryview, os.PathLike)
 """Sources that can be read again."""
@@ -175,12 +178,15 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
 
     async def _make_parents(self, parent: tuple[bytes, ...]) -> None:
         """Create all ancestors; existing ones are accepted."""
+        deep = len(parent) > PARENTS_TOGETHER_MAX
+        if deep and await self.exists(join(parent)):
+            return
         depths = range(len(self._core.router.root), len(parent))
         ops = [
             Mkdir(At(0, 1, parent[:depth]), parent[depth], DIRECTORY_MODE, self._umask)
             for depth in depths
         ]
-        if ops and not await self._make_together(ops):
+        if ops and (deep or not await self._make_together(ops)):
             for op in ops:
                 with suppress(AlreadyExists):
                     await self._do(op)

@@ -251,6 +251,7 @@ def _title(batch: list[_Upload]) -> str:
 def _batches(uploads: list[_Upload]) -> list[list[_Upload]]:
     """Return the files that are stored together: those of a pack, or one."""
     from nokv.client.files.bundles import PACK_FILES_MAX, PACKED_BYTES_MAX
+    from nokv.client.files.publish_plan import BATCH_LEVELS
 
     batches: list[list[_Upload]] = []
     small: list[_Upload] = []
@@ -259,9 +260,9 @@ def _batches(uploads: list[_Upload]) -> list[list[_Upload]]:
             small.append(upload)
         else:
             batches.append([upload])
-    return [
-        small[at : at + PACK_FILES_MAX] for at in range(0, len(small), PACK_FILES_MAX)
-    ] + batches
+    depth = max((upload.path.count("/") for upload in small), default=0)
+    count = min(PACK_FILES_MAX, BATCH_LEVELS // (depth + 1) or 1)
+    return [small[at : at + count] for at in range(0, len(small), count)] + batches
 
 
 class _Local(NamedTuple):
@@ -316,7 +317,7 @@ async def put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> N
             raise
     else:
         return
-    await replace_name(fs, path, lambda aside: fs.symlink(text, aside))
+    await replace_name(fs, path, text, symbolic=True)
 
 
 def _scan(source: str, *, recursive: bool) -> _Local:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import os
 import posixpath
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -320,18 +318,15 @@ async def _ln(fs: AsyncClient, options: argparse.Namespace) -> int:
     target: str = options.target
     path = await _link_path(fs, target, options.path, symbolic=options.symbolic)
 
-    async def make(new: str) -> None:
-        await (fs.symlink(target, new) if options.symbolic else fs.link(target, new))
-
     async def one(named: str) -> None:
         del named
         try:
-            await make(path)
+            await (fs.symlink(target, path) if options.symbolic else fs.link(target, path))
         except AlreadyExists as error:
             if not options.force:
                 hint = f"replace it: nokv ln -{'s' if options.symbolic else ''}f"
                 raise AlreadyExists(error.message, hint=hint) from None
-            await replace_name(fs, path, make)
+            await replace_name(fs, path, target, symbolic=options.symbolic)
 
     return await each([path], one) if options.symbolic else await each([target], one, target=path)
 
@@ -356,14 +351,18 @@ async def _link_path(fs: AsyncClient, target: str, path: str, *, symbolic: bool)
     return join(path, basename(target))
 
 
-async def replace_name(
-    fs: AsyncClient, path: str, make: Callable[[str], Awaitable[object]]
-) -> None:
-    """Atomically replace a file or link with what `make` creates at a given path."""
-    aside = join(path.rpartition("/")[0], f".{os.urandom(8).hex()}")
-    await make(aside)
-    try:
-        await fs.rename(aside, path)
-    finally:
-        # As in POSIX, a rename between two names of the same file does nothing.
-        await fs.unlink(aside, missing_ok=True)
+async def replace_name(fs: AsyncClient, path: str, target: str, *, symbolic: bool) -> None:
+    """Replace a file or link with a link to `target`, in one change, as which quotas count it."""
+    from nokv.client.cluster.options import Options, change
+    from nokv.client.copies import hidden_name
+    from nokv.client.paths import at, encode_name, split
+    from nokv.types.commands import Atomic, InnerOp, Link, Rename, Symlink, Unlink
+    from nokv.types.values import At
+
+    above, name = split(path)
+    parent, aside = At(path=above), hidden_name()
+    ops: tuple[InnerOp, ...] = (Symlink(parent, aside, encode_name(target)),)
+    if not symbolic:  # a rename between two names of the same file would do nothing
+        ops = (Link(at(target, follow=False), parent, aside), Unlink(parent, name))
+    op = Atomic((*ops, Rename(parent, aside, parent, name)))
+    await change(fs.core, Options(fs.core.config.deadline_s), op)

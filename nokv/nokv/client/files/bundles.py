@@ -9,7 +9,7 @@ from typing import Final
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import expect
 from nokv.client.cluster.session import Session
-from nokv.client.files.publish_plan import PlannedFile, below
+from nokv.client.files.publish_plan import BATCH_LEVELS, PlannedFile, below
 from nokv.client.files.upload import BodyUpload, FileInfo
 from nokv.objects.source import EAGER_BYTES, SmallFile, SmallFiles
 from nokv.objects.upload import Progress
@@ -106,15 +106,17 @@ def group(files: Iterable[PlannedFile], inline_max: int) -> list[list[PlannedFil
     """Return the files in groups, each for one bundle. Small ones share a group with neighbours."""
     groups: list[list[PlannedFile]] = []
     pack: list[PlannedFile] = []
-    n_bytes = 0
+    n_bytes = levels = 0
     for file in files:
         size = file.size
         if size is None or not inline_max < size <= PACKED_BYTES_MAX:
             groups.append([file])
             continue
-        if not pack or len(pack) == PACK_FILES_MAX or n_bytes + size > BLOCK_BYTES:
-            pack, n_bytes = [], 0
+        full = len(pack) == PACK_FILES_MAX or n_bytes + size > BLOCK_BYTES or levels > BATCH_LEVELS
+        if not pack or full:
+            pack, n_bytes, levels = [], 0, 0
             groups.append(pack)
         pack.append(file)
         n_bytes += size
+        levels += len(file.path)
     return groups

@@ -21,6 +21,7 @@ from nokv.client.cluster.session import Session
 from nokv.client.files import bundles, segments
 from nokv.client.files.bundles import Bundle
 from nokv.client.files.publish_plan import (
+    BATCH_LEVELS,
     OWNER_ALL,
     Plan,
     PlannedFile,
@@ -82,6 +83,9 @@ ATOMIC_BYTES: Final = COMMAND_BYTES_MAX - 128 * 1024
 BATCH_OPS: Final = 256
 BATCH_BYTES: Final = 1024 * 1024
 """Limits of one command that fills a staged tree. Larger ones would delay replication."""
+
+LEVEL_BYTES: Final = BATCH_BYTES // BATCH_LEVELS
+"""What each level of an operation's path counts towards BATCH_BYTES."""
 
 MERGE_TRIES: Final = 8
 """Attempts of a merge if the target directory changes meanwhile."""
@@ -146,7 +150,7 @@ async def run(
             message = f"{len(plan.files)} files do not fit into one log entry"
             raise TooLarge(message, hint="merge fewer files at a time, or use a new directory")
         return await job.merge(session)
-    if mode == "create" and fits:
+    if mode == "create" and fits and plan.levels(len(parent) + 1) <= BATCH_LEVELS:
         return await job.atomic(session)
     kind = StageMode.CREATE if mode == "create" else StageMode.REPLACE
     return await job.staged(session, kind, trash=trash)
@@ -478,7 +482,7 @@ class _Filler:
 
     async def add(self, bundle: Bundle, ops: Sequence[InnerOp]) -> _Sent:
         """Add all operations of a bundle. Return what this call sent, with the results."""
-        n_bytes = sum(len(encode(op)) for op in ops)
+        n_bytes = sum(map(_weight, ops))
         count = len(self._ops) + len(ops)
         early = self._take() if count > BATCH_OPS or self._bytes + n_bytes > BATCH_BYTES else None
         self._ready.append(bundle)
@@ -509,7 +513,7 @@ def batches(ops: Iterable[InnerOp]) -> list[tuple[InnerOp, ...]]:
     batch: list[InnerOp] = []
     n_bytes = 0
     for op in ops:
-        size = len(encode(op))
+        size = _weight(op)
         if batch and (len(batch) == BATCH_OPS or n_bytes + size > BATCH_BYTES):
             found.append(tuple(batch))
             batch, n_bytes = [], 0
@@ -518,6 +522,12 @@ def batches(ops: Iterable[InnerOp]) -> list[tuple[InnerOp, ...]]:
     if batch:
         found.append(tuple(batch))
     return found
+
+
+def _weight(op: InnerOp) -> int:
+    """Return what an operation counts towards BATCH_BYTES."""
+    place = op.target if isinstance(op, SetAttr) else getattr(op, "parent", At())
+    return len(encode(op)) + LEVEL_BYTES * len(place.path)
 
 
 def _file_ops(base: At, stored: Iterable[Bundle], mode: PublishMode) -> list[InnerOp]:

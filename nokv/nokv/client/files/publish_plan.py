@@ -22,6 +22,9 @@ OP_BYTES: Final = 96
 PART_BYTES: Final = 56
 """Upper estimate of an object's size in a body map without its checksums."""
 
+BATCH_LEVELS: Final = 8192
+"""Limit of path components in a command that can be split, because the leader looks at each."""
+
 OWNER_ALL: Final = 0o700
 """Added to a directory's mode while it is being filled. `finish_ops` sets the final mode."""
 
@@ -68,6 +71,11 @@ class Plan:
     def op_count(self) -> int:
         """Return the maximum number of operations for the whole plan, including its root."""
         return 2 + 2 * len(self.directories) + 3 * len(self.links) + 2 * len(self.files)
+
+    def levels(self, depth: int) -> int:
+        """Return the path components of all entries, below a directory that is `depth` deep."""
+        paths = [one.path for kind in (self.directories, self.links, self.files) for one in kind]
+        return depth * len(paths) + sum(map(len, paths))
 
     def estimate_bytes(self, base_bytes: int, inline_max: int) -> int:
         """Return the approximate size of all operations in bytes.
