@@ -39,6 +39,7 @@ from nokv.errors import (
     AlreadyExists,
     CrossesShard,
     InvalidArgument,
+    IsADirectory,
     NameTooLong,
     NotADirectory,
     NotFound,
@@ -231,7 +232,7 @@ class _Job:
         planned = [one.path for one in plan.directories] + [one.path for one in plan.links]
         for below_target in planned + [one.path for one in plan.files]:
             path = self._target.path + below_target
-            if len(join(path)) > PATH_BYTES_MAX or len(path) > DEPTH_MAX:
+            if len(join(path)) > PATH_BYTES_MAX or len(path) > DEPTH_MAX + 1:
                 message = f"{decode_name(join(path))!r} is too long or too deep"
                 hint = f"the limits are {PATH_BYTES_MAX} bytes and {DEPTH_MAX} directories"
                 raise NameTooLong(message, hint=hint)
@@ -312,10 +313,12 @@ class _Job:
         The operations depend on the directory's current entries. If these change before the command
         is applied, the whole command fails and is built again.
         """
+        found = await self._look_at_target()
         stored = await self._store_all(session)
         try:
-            for _ in range(MERGE_TRIES):
-                ops, first_file = await self._merge_ops(stored)
+            for attempt in range(MERGE_TRIES):
+                found = await self._look_at_target() if attempt else found
+                ops, first_file = self._merge_ops(stored, found)
                 if not ops:  # nothing to add to an existing directory: return its version
                     version, _ = await query(self._core, self._options, GetAttr(self._target))
                     return Published(version, self._shown(), self._files)
@@ -330,28 +333,39 @@ class _Job:
         finally:
             await _release(stored)
 
-    async def _merge_ops(self, stored: Sequence[Bundle]) -> tuple[list[InnerOp], int]:
+    async def _look_at_target(self) -> dict[Components, Attr | None]:
+        """Return what each planned path has now. Raise an error that names one of another type."""
+        plan = self._plan
+        kinds = {one.path: FileType.DIRECTORY for one in (plan.root, *plan.directories)}
+        kinds |= {one.path: FileType.SYMLINK for one in plan.links}
+        kinds |= {one.path: FileType.REGULAR for one in plan.files}
+        found = dict(zip(kinds, await self._look(list(kinds)), strict=True))
+        for path, there in found.items():
+            if there is None or there.mode >> 12 == kinds[path]:
+                continue
+            shown, hint = decode_name(join(self._target.path + path)), "move it elsewhere first"
+            if kinds[path] == FileType.DIRECTORY:
+                raise NotADirectory(f"{shown!r} is not a directory", hint=hint)
+            if there.mode >> 12 == FileType.DIRECTORY:
+                raise IsADirectory(f"{shown!r} is a directory", hint=hint)
+            if kinds[path] == FileType.REGULAR:
+                raise NotSupported(f"{shown!r} is not a regular file", hint=hint)
+        return found
+
+    def _merge_ops(
+        self, stored: Sequence[Bundle], found: dict[Components, Attr | None]
+    ) -> tuple[list[InnerOp], int]:
         plan, base = self._plan, self._target
-        directories = [plan.root, *plan.directories]
-        paths = [one.path for one in directories]
-        paths += [one.path for one in plan.links]
-        paths += [one.path for one in plan.files]
-        found = dict(zip(paths, await self._look(paths), strict=True))
         ops: list[InnerOp] = []
         finish: list[InnerOp] = []
-        for directory in directories:
-            there = found[directory.path]
-            if there is None:
+        for directory in (plan.root, *plan.directories):
+            if found[directory.path] is None:
                 where = below(base, directory.path)
                 parent = At(where.view, where.inode, where.path[:-1])
                 ops.append(Mkdir(parent, where.path[-1], directory.mode | OWNER_ALL))
                 last = finish_op(base, directory)
                 if last is not None:
                     finish.insert(0, last)
-            elif there.mode >> 12 != FileType.DIRECTORY:
-                shown = decode_name(join(below(base, directory.path).path))
-                message = f"{shown!r} is not a directory"
-                raise NotADirectory(message, hint="move it elsewhere first")
         for link in plan.links:
             if found[link.path] is not None:
                 ops.append(Unlink(below(base, link.path[:-1]), link.path[-1]))

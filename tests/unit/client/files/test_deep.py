@@ -11,6 +11,7 @@ import pytest
 from tests.unit.client.loopback import client
 
 from nokv.client import AsyncClient
+from nokv.errors import NameTooLong
 from nokv.state.store.txn import Txn
 
 DEPTH = 150
@@ -40,5 +41,19 @@ def test_a_publish_reads_each_level_a_few_times(name: str, monkeypatch: pytest.M
             assert DEPTH < max(reads.values()) < 20 * DEPTH
             assert await fs.read(f"/p/{DEEP}f") == b"1"
             assert (await fs.usage("/p")).entries == DEPTH + 1
+
+    asyncio.run(main())
+
+
+def test_a_publish_reaches_as_deep_as_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("nokv.state.context", "nokv.client.files.publish"):
+        monkeypatch.setattr(f"{module}.DEPTH_MAX", 3)
+
+    async def main() -> None:
+        async with client() as (_, fs):
+            await fs.publish("/p", {"d/d/f": b"1"})
+            assert await fs.read("/p/d/d/f") == b"1"
+            with pytest.raises(NameTooLong):
+                await fs.publish("/q", {"d/d/d/f": b"1"}, "replace")
 
     asyncio.run(main())

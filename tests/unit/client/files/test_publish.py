@@ -171,6 +171,18 @@ def test_a_merge_that_does_not_fit_is_refused_before_anything_is_uploaded() -> N
     run(test)
 
 
+def test_a_merge_names_an_entry_of_another_type_before_the_upload() -> None:
+    async def test(cluster: Cluster, fs: AsyncClient) -> None:
+        await fs.mkdir("/set/dir", parents=True)
+        await fs.symlink("dir", "/set/link")
+        for name, error in (("dir", IsADirectory), ("link", NotSupported)):
+            with pytest.raises(error, match=f"/set/{name}"):
+                await fs.publish("/set", {name: noise(10_000)}, mode="merge")
+        assert blocks(cluster) == []
+
+    run(test)
+
+
 def test_a_merge_looks_again_when_what_was_there_changed() -> None:
     async def test(cluster: Cluster, fs: AsyncClient) -> None:
         await fs.mkdir("/set")
