@@ -22,7 +22,7 @@ PROJECT = Path(__file__).parents[2] / "pyproject.toml"
 def fstab(namespace: Namespace, address: str, tmp_path: Path) -> Namespace:
     """Namespaces with the links in /sbin, and a line in /etc/fstab."""
     scripts = tomllib.loads(PROJECT.read_text("utf-8"))["project"]["scripts"]
-    for name in ("mount.fuse.nokv", "umount.fuse.nokv"):
+    for name in ("mount.fuse.nokv", "mount.nokv", "umount.fuse.nokv"):
         module, _, function = scripts[name].partition(":")
         program = tmp_path / name
         program.write_text(f"#!{sys.executable}\nimport {module}\nexit({module}.{function}())\n")
@@ -41,7 +41,7 @@ def fstab(namespace: Namespace, address: str, tmp_path: Path) -> Namespace:
 
 def test_a_line_of_fstab(fstab: Namespace, address: str) -> None:
     fstab.shell(f"""
-        mount -t fuse.nokv {address} $M -o defaults,nofail,log={fstab.log}
+        mount -t fuse.nokv {address} $M -o defaults,allow_other,nofail,log={fstab.log}
         mkdir -p $M/runs/7; umount $M
         mount -a; echo kept > $M/7/f
         mount -a  # finds it mounted""")
@@ -49,6 +49,11 @@ def test_a_line_of_fstab(fstab: Namespace, address: str) -> None:
     assert fstab.shell("umount $M; mount $M -o ro; cat $M/7/f") == "kept\n"
     assert "Read-only" in fstab.run("touch", f"{fstab.directory}/7/f").stderr
     fstab.shell("umount $M")
+
+
+def test_a_line_with_the_short_type(fstab: Namespace) -> None:
+    script = "sed s/fuse.nokv/nokv/ /mnt/fstab > /mnt/short; mount -T /mnt/short $M"
+    assert fstab.shell(f"{script}; findmnt -no FSTYPE $M; umount $M") == "fuse.nokv\n"
 
 
 def test_options_of_mount(fstab: Namespace, address: str) -> None:

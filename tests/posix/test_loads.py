@@ -19,14 +19,19 @@ MIB: Final = 1024
 
 OPENING: Final = """
 import os, resource, sys
-top, count = sys.argv[1], int(sys.argv[2])
-resource.setrlimit(resource.RLIMIT_NOFILE, (count + 100, count + 100))
-names = [f"{top}/{number % (count // 20)}" for number in range(count)]
-for name in names[:count // 20]:
+top, count, each = sys.argv[1], int(sys.argv[2]), 1000
+resource.setrlimit(resource.RLIMIT_NOFILE, (each + 100, each + 100))
+names = [f"{top}/{number}" for number in range(count // 20)]
+for name in names:
     with open(name, "w") as file:
         file.write(name)
-opened = [os.open(name, os.O_RDONLY) for name in names]
-assert all(os.pread(fd, 99, 0).decode() == name for fd, name in zip(opened, names))
+for first in range(0, count, each):  # a process may have few files open, so each gets a child
+    own = [names[number % len(names)] for number in range(first, first + each)]
+    opened = [os.open(name, os.O_RDONLY) for name in own]
+    assert all(os.pread(fd, 99, 0).decode() == name for fd, name in zip(opened, own))
+    if os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+    os.closerange(3, each + 100)
 """
 
 FORKING: Final = """
@@ -82,7 +87,20 @@ def test_a_directory_of_many_entries(address: str, mount: Namespace, count: int)
     ) == (f"t\n{count + 1}\n")
 
 
-@pytest.mark.parametrize("count", [1_000, pytest.param(8_000, marks=LARGE)])
+@pytest.mark.mount
+@pytest.mark.timeout(1800)
+def test_a_directory_of_a_million_entries(address: str, mount: Namespace) -> None:
+    with nokv.connect_sync(address) as fs:
+        fs.mkdir("/million")
+        for start in range(0, 1_000_000, 1000):
+            fs.bulk_create("/million", [f"{name:07}" for name in range(start, start + 1000)])
+    before = memory_kib(mount)
+    script = "cd $M/million; ls -f | sort -u | wc -l; find . -type f -size 0 | wc -l"
+    assert mount.shell(script, timeout_s=1500).split() == ["1000002", "1000000"]
+    assert memory_kib(mount) - before < 250 * MIB
+
+
+@pytest.mark.parametrize("count", [1_000, pytest.param(100_000, marks=LARGE)])
 def test_many_open_files(mount: Namespace, count: int) -> None:
     mount.shell(f"mkdir $M/opened-{count}")
     before = memory_kib(mount)

@@ -230,3 +230,19 @@ def test_vim_asks_before_it_overwrites_what_another_machine_has_saved(mount: Nam
         mount.shell(f"cd $M; echo {answer} | {edit}")
         assert mount.shell("cat $M/text; cat /mnt/other/text") == text * 2
     mount.shell(f"{nokv} umount /mnt/other")
+
+
+def test_new_names_in_a_directory_that_another_machine_has_replaced(mount: Namespace) -> None:
+    """The kernel of the second one still knows the old directory."""
+    nokv = " ".join(NOKV)
+    script = f"""mkdir /mnt/other $M/out; touch $M/file
+        {nokv} mount /mnt/other --daemon --log {mount.log}.2 {" ".join(mount.binding)} >&2
+        cd /mnt/other; n=0
+        for remove in "rm -r $M/out" "mv --backup=t -T $M/out $M/old"; do
+            for make in mkdir mkfifo touch "ln -s file" "ln file"; do
+                stat out > /dev/null; $remove; mkdir $M/out
+                n=$((n + 1)); $make out/$n; ls $M/out
+            done
+        done
+        cd /; {nokv} umount /mnt/other"""
+    assert mount.shell(script).split() == [str(number) for number in range(1, 11)]

@@ -356,6 +356,16 @@ def notified(namespace: Namespace, *arguments: str) -> tuple[subprocess.Popen[st
     return process, process.stdout.readline().strip()
 
 
+def test_umount_waits_for_a_mount_in_another_pid_namespace(namespace: Namespace) -> None:
+    """The process calls itself 1 there, which is another process here."""
+    command = ("unshare", "--pid", "--fork", *NOKV, "mount", str(namespace.directory))
+    with namespace.start(*command, *namespace.binding, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline()
+        namespace.unmount()
+        assert process.wait(30) == 0
+
+
 def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
     """The kernel takes it only after the READ that it was sent in."""
     process, _ = notified(namespace)
@@ -364,7 +374,7 @@ def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
         assert process.wait(30) == 0
 
 
-@pytest.mark.parametrize("how", ["", "names"])
+@pytest.mark.parametrize("how", ["nodes", "names"])
 def test_the_kernel_forgets_a_file(namespace: Namespace, how: str) -> None:
     """While the file is open, it remains usable."""
     process, _ = notified(namespace, how)

@@ -1,7 +1,8 @@
 """`mount -t fuse.nokv` and lines of /etc/fstab: the programs that mount(8) and umount(8) start.
 
-They are `mount.fuse.nokv` and `umount.fuse.nokv`, and need links in /sbin. The type cannot be
-`nokv`, because `mount -t nokv` means every type except `kv`.
+They are `mount.fuse.nokv` and `umount.fuse.nokv`, and need links in /sbin. `mount.nokv` is the same
+for lines with the type `nokv`. That is not the usual name, because `mount -t nokv` means every type
+except `kv`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ ENVIRONMENT: Final = "/etc/nokv/environment"
 
 WITHOUT_EFFECT: Final = re.compile(
     r"defaults|rw|async|exec|nosuid|nodev|_netdev|nofail|(no)?auto|(no)?users?|owner|group|loud"
-    r"|silent|(no)?((rel|strict|dir)?a|lazy)time|comment|[xX]-.*"
+    r"|silent|(no)?((rel|strict|dir)?a|lazy)time|comment|[xX]-.*|allow_other|default_permissions"
 )
 """Options that mount(8) handles itself, or that every mount of NoKV fulfils."""
 

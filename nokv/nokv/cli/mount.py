@@ -11,6 +11,7 @@ import select
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Final
@@ -299,15 +300,27 @@ def add_umount(parser: argparse.ArgumentParser) -> None:
 
 
 def _umount(options: argparse.Namespace) -> int:
-    from nokv.mount.mounts import device_of, find_holder, process_of, real_path, unmount
+    from nokv.mount.mounts import (
+        PATH_XATTR,
+        device_of,
+        find_holder,
+        process_of,
+        real_path,
+        seen_here,
+        unmount,
+    )
 
     path = real_path(options.directory)
     process = process_of(path)
     if process is None:
         raise UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+    is_dead, process = not process, process and seen_here(path, process)
+    if not is_dead and not process:
+        with suppress(OSError):  # its end cannot be seen, so let it store everything now
+            os.getxattr(path, PATH_XATTR)
     ended, device = os.pidfd_open(process) if process else None, device_of(path)
     try:
-        unmount(path, force=not process)
+        unmount(path, force=is_dead)
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise

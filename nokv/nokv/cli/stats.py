@@ -166,6 +166,10 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
     store = f"{output.plural(now.store_attempts, 'request')}, {now.store_failures} failed"
     if now.store_error:
         store += f", the last one: {output.shown(now.store_error)}"
+    if now.damaged_reads:
+        store += (
+            f"; DAMAGED objects in {output.plural(now.damaged_reads, 'read')}: nokv fsck --deep"
+        )
     waiting = output.plural(now.waiting, "waiting request")
     if now.waiting:
         waiting += f" for up to {now.waiting_s:.1f} s"

@@ -23,7 +23,7 @@ from nokv.mount import protocol
 from nokv.mount.callers import is_killed, squashed
 from nokv.mount.calls import CALLS, Answer, sized
 from nokv.mount.metrics import Metrics
-from nokv.mount.mounts import PROCESS_XATTR, STATS_XATTR
+from nokv.mount.mounts import NAMESPACE_XATTR, PROCESS_XATTR, STATS_XATTR, pid_namespace
 from nokv.mount.operations import Operations
 from nokv.mount.protocol import Opcode
 from nokv.mount.snapshots import ANSWERED, OWN, SnapshotDirectory
@@ -38,7 +38,7 @@ UNSEEN_S: Final = 5.0
 ERRNO_MAX: Final = 511
 """The kernel refuses a reply with a higher one."""
 
-OWN_XATTRS: Final = {PROCESS_XATTR.encode(), STATS_XATTR.encode()}
+OWN_XATTRS: Final = {PROCESS_XATTR.encode(), NAMESPACE_XATTR.encode(), STATS_XATTR.encode()}
 
 GETXATTR: Final = Opcode.GETXATTR
 """By a name of its own, because finding a member of an enum is slow in Python 3.11."""
@@ -61,6 +61,8 @@ def own_attribute(name: bytes, metrics: Metrics, operations: Operations) -> byte
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
         return str(os.getpid()).encode()
+    if name == NAMESPACE_XATTR.encode():
+        return pid_namespace()
     return msgspec.json.encode(metrics.stats(operations))
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import pwd
 import signal
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ NOBODY: Final = 65534
 """The uid and gid without rights, as for NFS."""
 
 PF_EXITING: Final = 0x04
+ACL_GROUP: Final = 0x08
 
 
 class Callers:
@@ -41,11 +43,11 @@ class Callers:
         self._groups_of = groups_of or groups
         self._known: dict[Who, tuple[int, tuple[int, ...]]] = {}
 
-    def get(self, who: Who, *relevant: int) -> Caller:
+    def get(self, who: Who, relevant: Iterable[int] = ()) -> Caller:
         """Return the caller with its groups.
 
         The state machine accepts GROUPS_MAX groups. If the process has more, the `relevant` ones
-        come first, which are those of the inodes that the request names.
+        come first.
         """
         if who.uid == 0:
             return Caller(0, who.gid)
@@ -57,8 +59,14 @@ class Callers:
             found = self._groups_of(who)
             self._known[who] = now_ns, found
         if len(found) > GROUPS_MAX:
-            found = tuple(sorted(found, key=lambda gid: gid not in relevant)[:GROUPS_MAX])
+            first = set(relevant)
+            found = tuple(sorted(found, key=lambda gid: gid not in first)[:GROUPS_MAX])
         return Caller(who.uid, who.gid, found)
+
+
+def groups_in(acl: bytes) -> tuple[int, ...]:
+    """Return the groups that an access list names, in the form of its extended attribute."""
+    return tuple(gid for tag, _, gid in struct.iter_unpack("<HHI", acl[4:]) if tag == ACL_GROUP)
 
 
 def squashed(who: Who, squash: str) -> Who:

@@ -262,9 +262,16 @@ class Contents:
         self.attr = attr
 
     def refused(self) -> None:
-        """Drop what could not be published."""
+        """Drop what could not be published, and what would leave zeros in its place.
+
+        A program that continues a file by its size would take these zeros for data.
+        """
+        lost, later, size = self.sending, self.dirty, self.attr.size
         self.sending = None
         self.fresh = False
+        if lost is not None and later is not None and lost.end > size and not later.append:
+            later.ranges.cut(size)
+            later.end = min(later.end, size)
 
     def drop(self) -> None:
         """Drop the changes that no publish has begun to send."""

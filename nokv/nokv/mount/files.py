@@ -40,6 +40,10 @@ APPEND_S: Final = 1.0
 """Interval in which appended bytes are published. Each publish costs the cluster more than a short
 line is worth."""
 
+REPEAT_S: Final = 0.5
+"""How long reads wait after one has given up. The kernel at once repeats a read-ahead that failed,
+and its program must not wait twice."""
+
 LAST_BYTE_S: Final = 1.0
 """How long a reply waits for the last byte of a file that has grown."""
 
@@ -156,6 +160,8 @@ class File:
         """Publishes the changes if nothing else does it before."""
         self._begun_s = -inf
         """When the last publish began, in event loop time."""
+        self._given_up_s = -inf
+        """When a read last gave up waiting for the store."""
         self._is_due = False
         """Whether a publish was started that has not begun."""
         self._publishing = asyncio.Lock()
@@ -193,7 +199,9 @@ class File:
     async def _read(self, offset: int, size: int) -> Data | None:
         """Return a range of bytes, or None if appended bytes wait for a publish."""
         contents, loop = self.contents, asyncio.get_running_loop()
-        end_s = loop.time() + self._files.requests.options.deadline_s
+        is_repeated = loop.time() < self._given_up_s + REPEAT_S
+        end_s = loop.time() + (REPEAT_S if is_repeated else self._files.requests.options.deadline_s)
+        limit_s = end_s if is_repeated else None  # the store's own limit allows for a slow line
         while True:
             body = None
             if not any(one.append or one.cover(offset, size) for one in contents.changes):
@@ -204,7 +212,9 @@ class File:
             end = size_after(changes, base)
             length = max(0, min(size, end - offset))
             try:
-                data = await body.read(offset, length) if body is not None and length else b""
+                data: Data = b""
+                if body is not None and length:
+                    data = await _read_until(limit_s, body, offset, length)
                 # If the kernel knows by now that the file has grown, it would show zeros there.
                 if length == size or self._size <= end:
                     break
@@ -213,7 +223,10 @@ class File:
                     raise
             except ObjectStoreUnavailable:  # after retries of its own
                 if loop.time() >= end_s:
+                    if not is_repeated:
+                        self._given_up_s = loop.time()
                     raise
+                limit_s = end_s
         if length < size:
             self._read_end = min(end, self._read_end or end)
         if not changes or not length:
@@ -234,7 +247,14 @@ class File:
         while not self._is_current():
             async with self._exchange:
                 if not self._is_current():
-                    body = await self._files.requests.body(self.at)
+                    try:
+                        body = await self._files.requests.body(self.at)
+                    except Stale:
+                        if not self._has_map():
+                            raise
+                        assert self._body is not None
+                        self._body.body.outlives_session = True
+                        break
                     if self._body is not None:
                         self._body.close()
                     before, self.contents.attr = self.contents.attr, body.attr
@@ -343,7 +363,12 @@ class File:
             self._body.body.check()
         except Stale:  # the session has ended: open it in the new one
             return False
-        return self._body.body.attr.generation == self.contents.attr.generation
+        return self._has_map()
+
+    def _has_map(self) -> bool:
+        """Return whether the map of the newest known generation was read."""
+        generation = self.contents.attr.generation
+        return self._body is not None and self._body.body.attr.generation == generation
 
     # ------------------------------------------------------------ changes
 
@@ -527,3 +552,15 @@ class File:
         for handle in self.handles:
             handle.error = handle.lost = failure
         return failure
+
+
+async def _read_until(limit_s: float | None, body: BodyReader, offset: int, length: int) -> Data:
+    """Read a range. Raises ObjectStoreUnavailable at `limit_s`, a time of the event loop."""
+    if limit_s is None:
+        return await body.read(offset, length)
+    try:
+        async with asyncio.timeout_at(limit_s):
+            return await body.read(offset, length)
+    except TimeoutError:
+        message = "the object store did not answer in time"
+        raise ObjectStoreUnavailable(message) from None

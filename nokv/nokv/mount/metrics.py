@@ -64,6 +64,8 @@ class Stats(Struct):
     store_failures: int
     store_error: str
     """The error of the last request to the object store; empty if it succeeded."""
+    damaged_reads: int = 0
+    """Reads that failed because an object is missing or does not match its checksums."""
 
 
 class Metrics:
@@ -119,6 +121,7 @@ class Metrics:
             store_attempts=core.storage.outcomes.attempts,
             store_failures=core.storage.outcomes.failures,
             store_error=core.storage.outcomes.error,
+            damaged_reads=core.storage.outcomes.damaged,
         )
 
     def page(self, operations: Operations) -> Answer:
@@ -138,6 +141,7 @@ class Metrics:
             ("written_bytes", "Bytes received from the kernel.", now.written_bytes),
             ("store_requests", "Requests to the object store.", now.store_attempts),
             ("store_failures", "Failed requests to the object store.", now.store_failures),
+            ("damaged_reads", "Reads of missing or corrupt objects.", now.damaged_reads),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (

@@ -26,6 +26,9 @@ HELPER: Final = "fusermount3"
 PROCESS_XATTR: Final = "system.nokv.process"
 """An extended attribute of the mounted directory: the id of the process that serves it."""
 
+NAMESPACE_XATTR: Final = "system.nokv.namespace"
+"""The same for the PID namespace in which the process has that id."""
+
 STATS_XATTR: Final = "system.nokv.stats"
 """An extended attribute of the mounted directory: `nokv.mount.metrics.Stats` as JSON."""
 
@@ -114,6 +117,28 @@ def process_of(directory: str) -> int | None:
         if error.errno not in DIED:
             raise
         return 0
+
+
+def pid_namespace(process: str = "self") -> bytes:
+    """Return the name of a process's PID namespace."""
+    return bytes(Path(f"/proc/{process}/ns/pid").readlink())
+
+
+def seen_here(directory: str, process: int) -> int:
+    """Return the id that a mount's process has here; 0 if it is not visible.
+
+    `process` is the id that it reports, which is another one if it runs in a container.
+    """
+    namespace = os.getxattr(directory, NAMESPACE_XATTR)
+    if namespace == pid_namespace():
+        return process
+    for one in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has ended, or belongs to another user
+            if pid_namespace(one.name) == namespace and re.search(
+                rb"(?m)^NSpid:.*\s%d$" % process, (one / "status").read_bytes()
+            ):
+                return int(one.name)
+    return 0
 
 
 def _unescape(text: bytes) -> bytes:

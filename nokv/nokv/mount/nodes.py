@@ -83,12 +83,16 @@ class Node(Struct, eq=False, gc=False):
     """Whether paths begin here: the root of the mount, and a directory that covers another one."""
     is_searched: bool = False
     """Whether the kernel has looked up a name in the directory since it was last opened."""
+    is_elsewhere: bool = False
+    """Whether the last lookup in the directory found that its path leads to another one now."""
     changes: int = 0
     """Increases when a command that changes the inode is sent, and when it has ended."""
     kept: tuple[Attr, float] | None = None
     """The attributes of a directory or an open file, and until when the kernel may use them
     (monotonic). Those of a file may be newer by now: see `File.contents`."""
     gid: int = 0
+    acl_groups: tuple[int, ...] = ()
+    """The groups in its access list, as the kernel last got it."""
     acls: int = 0
     """`Attr.acls` at `read_ns`."""
     read_ns: int = NEVER_NS

@@ -118,7 +118,7 @@ class Opening:
 
         Raises:
             Stale: the kernel has to look up the directory again, because it was removed, or because
-                it is elsewhere now and does not have the name.
+                it is elsewhere now, and only the directory at its old path has the name.
         """
         self._drop(who.pid)
         is_again = who.pid in self._retries or who.pid in self._lost
@@ -139,7 +139,7 @@ class Opening:
     async def _ask(
         self, who: Who, caller: Caller, directory: Node, name: bytes
     ) -> tuple[AttrReply, OpenBody | None]:
-        thread = who.pid
+        thread, directory.is_elsewhere = who.pid, False
         path, opens = self._place(directory), self._will_open(who, directory, name)
         if not opens and who in self._scans:
             attr = await self._scans[who].find(caller, directory, path or directory.at, name)
@@ -153,6 +153,7 @@ class Opening:
             if path is None:
                 raise
             if thread not in self._lost:
+                await self._need_at_path(caller, directory, path, name)
                 _remember(self._lost, thread, 1)
                 raise
         else:
@@ -162,6 +163,28 @@ class Opening:
         # The kernel has looked up the path again, so the program works in a directory that moved.
         del self._lost[thread]
         return await self._requests.look_up(directory.at, name, None, caller)
+
+    async def _need_at_path(self, caller: Caller, directory: Node, path: At, name: bytes) -> None:
+        """Raise NotFound if what has taken the place of a directory does not have a name either.
+
+        mkdir(2), link(2) and others give up after ESTALE from their LOOKUP. They try again only
+        after ESTALE from their own request: see `check_parent`.
+        """
+        at = At(path.view, path.inode, (*path.path, name), follow=False)
+        try:
+            await self._requests.read(GetAttr(at), caller)
+        except NotFound:
+            directory.is_elsewhere = True
+            raise
+        except OSError:  # the next lookup finds out what that means
+            return
+
+    def check_parent(self, who: Who, directory: Node) -> None:
+        """Raise Stale if the kernel has to look up a directory again before it gets a new name."""
+        if directory.is_elsewhere:
+            _remember(self._lost, who.pid, 1)
+            message = "the path leads to another directory now"
+            raise Stale(message)
 
     def _will_open(self, who: Who, directory: Node, name: bytes) -> bool:
         """Return whether the thread probably opens what it looks up."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import sys
 import time
@@ -28,11 +29,13 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     NotSupported,
+    ObjectCorrupt,
+    ObjectMissing,
     PermissionDenied,
     ReadOnly,
     Stale,
 )
-from nokv.mount.callers import Callers
+from nokv.mount.callers import Callers, groups_in
 from nokv.mount.contents import SET_GID
 from nokv.mount.files import File, Files, Handle
 from nokv.mount.holes import seek
@@ -78,7 +81,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import Copied, CopyRange, GetQuota, QuotaReply
-from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
+from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, GROUPS_MAX
 from nokv.types.locks import LockKind
 from nokv.types.reads import (
     Access,
@@ -117,7 +120,8 @@ ACCESS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)
 CAPABILITY: Final = b"security.capability"
 """What a program may do that this file contains (capabilities(7)). Writing to the file ends it."""
 
-ACCESS_LISTS: Final = {b"system.posix_acl_access": 1, b"system.posix_acl_default": 2}
+ACCESS_LIST: Final = b"system.posix_acl_access"
+ACCESS_LISTS: Final = {ACCESS_LIST: 1, b"system.posix_acl_default": 2}
 """The bits of `Attr.acls`."""
 
 FALLOC_FL_KEEP_SIZE: Final = 0x01
@@ -127,6 +131,8 @@ FALLOC_FL_ZERO_RANGE: Final = 0x10
 BLOCK_BYTES: Final = 4096
 BLOCKS: Final = 1 << 38
 """The size of a volume without a quota, 1 PiB: object stores have no limit to report."""
+
+_LOG: Final = logging.getLogger("nokv.mount")
 
 
 class Operations:
@@ -313,6 +319,7 @@ class Operations:
 
     async def _name(self, who: Who, node: Node, directory: Node, name: bytes) -> Entry:
         """Give a file of `create_unnamed` its first name."""
+        self._opening.check_parent(who, directory)
         await self._access(who, directory, os.W_OK | os.X_OK)
         directory.changes += 1
         try:
@@ -511,7 +518,10 @@ class Operations:
             if name == CAPABILITY:
                 found.incapable_ns = now_ns
             raise
-        return expect(value, BytesReply).data
+        data = expect(value, BytesReply).data
+        if name == ACCESS_LIST:
+            found.acl_groups = groups_in(data)
+        return data
 
     async def _where(self, node: Node) -> bytes:
         """Return the value of PATH_XATTR."""
@@ -661,9 +671,14 @@ class Operations:
 
     async def read(self, handle: int, offset: int, size: int) -> Data:
         """Return a range of bytes, shorter only at the end of the file."""
+        opened = self._handle(handle)
         try:
-            return await self._handle(handle).file.read(offset, size)
+            return await opened.file.read(offset, size)
         except FAILURES as error:
+            if isinstance(error, ObjectCorrupt | ObjectMissing):
+                self.core.storage.outcomes.damaged += 1
+                path = self._path_of(opened.node)
+                _LOG.error("%s is damaged; check the volume: nokv fsck --deep", path)
             raise io_error(error) from error
 
     async def write(
@@ -1011,8 +1026,17 @@ class Operations:
         """Return the inodes that the kernel knows under these names."""
         return [node for name in names if (node := self._nodes.named(*name)) is not None]
 
-    def _caller(self, who: Who, *nodes: Node) -> Caller:
-        return self._callers.get(who, *(node.gid for node in nodes))
+    def _caller(self, who: Who, *nodes: Node, gid: int | None = None) -> Caller:
+        """Return the caller of a request about inodes. `gid`: a group that the request names."""
+        return self._callers.get(who, self._groups(nodes, gid))
+
+    def _groups(self, nodes: Sequence[Node], gid: int | None) -> Iterator[int]:
+        """Yield the groups that may decide about a request."""
+        if gid is not None:
+            yield gid
+        for node in chain(nodes, *map(self._nodes.directories, nodes)):
+            yield node.gid
+            yield from node.acl_groups
 
     async def _access(self, who: Who, node: Node, mask: int, known: int | None = None) -> None:
         """Check the permission of others than root. The last lookup may have returned it."""
@@ -1021,10 +1045,13 @@ class Operations:
             if file is not None and file.contents.fresh:
                 await file.publish()  # owner and mode may not be published yet
                 known = None
-            if known is None:
-                await self._requests.read(Access(node.at, mask), self._caller(who, node))
-            elif mask & ~known:
+            if known is not None and not mask & ~known:
+                return
+            caller = self._caller(who, node)
+            # With so many groups, the lookup may have lacked that of the file.
+            if known is not None and len(caller.groups) < GROUPS_MAX:
                 raise PermissionDenied
+            await self._requests.read(Access(node.at, mask), caller)
 
     async def _make(self, who: Who, directory: Node, name: bytes, op: Op) -> Entry:
         return self._entry(await self._new(who, directory, op), directory.id, name)
@@ -1042,6 +1069,8 @@ class Operations:
         The kernel then asks for their attributes. They are known if nothing else changed them, and
         if no directory was `moved`.
         """
+        for one in parents:
+            self._opening.check_parent(who, one)
         before = [(one, one.kept, one.changes) for one in parents]
         result = await self._change(who, op, *parents, *moved)
         value = result.value
@@ -1059,7 +1088,8 @@ class Operations:
         for node in nodes:
             node.changes += 1
         try:
-            return await self._requests.do(op, self._caller(who, *nodes))
+            gid = op.gid if isinstance(op, SetAttr) else None
+            return await self._requests.do(op, self._caller(who, *nodes, gid=gid))
         finally:
             for node in nodes:
                 node.changes += 1
@@ -1088,7 +1118,7 @@ class Operations:
         """Note which attributes the kernel gets."""
         version = attr.version
         if version >= node.version:
-            node.version, node.acls, node.read_ns = version, attr.acls, now_ns
+            node.version, node.gid, node.acls, node.read_ns = version, attr.gid, attr.acls, now_ns
         if node.given != version:
             if node.given and now_ns - node.given_ns < self._valid_ns:
                 node.mixed_until_ns = now_ns + self._valid_ns

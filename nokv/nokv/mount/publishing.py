@@ -125,7 +125,9 @@ async def publish(
                     raise
             except UploadFailed as error:
                 unavailable = isinstance(error.__cause__, ObjectStoreUnavailable)
-                if not unavailable or asyncio.get_running_loop().time() >= end_s:
+                # The store's own retries end up to one pause before their deadline.
+                pause_s = core.storage.retries.backoff_max_s
+                if not unavailable or asyncio.get_running_loop().time() + pause_s >= end_s:
                     raise
                 await asyncio.sleep(AGAIN_S)
             finally:

@@ -66,6 +66,8 @@ class Outcomes:
     def __init__(self) -> None:
         self.attempts = 0
         self.failures = 0
+        self.damaged = 0
+        """Reads of a mount that met a missing or corrupt object."""
         self.error = ""
         """The message of the last attempt; empty if it succeeded."""
 

@@ -1,7 +1,7 @@
-"""Runs each test of this folder in a directory of its own: first on tmpfs, then on a mount.
+"""Runs each test of this folder in a directory of its own: on tmpfs, on ext4 and on a mount.
 
 A test is a plain function that uses relative paths. It runs in a child process inside the mount's
-namespaces, as root and as an ordinary user. If it fails on tmpfs, the test is wrong.
+namespaces, as root and as an ordinary user. If it fails locally, the test is wrong.
 """
 
 from __future__ import annotations
@@ -76,13 +76,26 @@ def other(shared: Namespace) -> Iterator[str]:
     shared.nokv("umount", own)
 
 
-@pytest.fixture(
-    autouse=True, params=["tmpfs", "mount", pytest.param("pyfuse3", marks=pytest.mark.mount)]
-)
+@pytest.fixture(scope="session")
+def ext4(shared: Namespace, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The folder for temporary files, at a place that all users can enter."""
+    folder = tmp_path_factory.mktemp("ext4")
+    if shared.shell(f"findmnt -no FSTYPE -T {folder}").split()[-1] != "ext4":
+        pytest.skip("temporary files are not on ext4")
+    shared.shell(f"chmod 755 {folder}; mkdir /mnt/ext4; mount --bind {folder} /mnt/ext4")
+    return "/mnt/ext4"
+
+
+SLOWER: Final = [pytest.param(name, marks=pytest.mark.mount) for name in ("ext4", "pyfuse3")]
+
+
+@pytest.fixture(autouse=True, params=["tmpfs", "mount", *SLOWER])
 def place(request: pytest.FixtureRequest, shared: Namespace, check_log: Any) -> str:
     """The directory below which the test runs."""
     if request.param == "tmpfs":
         return str(shared.directory.parent)
+    if request.param == "ext4":
+        return str(request.getfixturevalue("ext4"))
     found, log = str(shared.directory), shared.log
     if request.param == "pyfuse3":
         found, log = request.getfixturevalue("other"), Path(f"{log}.2")

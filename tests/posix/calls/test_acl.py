@@ -94,3 +94,20 @@ def test_errors() -> None:
     fails(errno.EINVAL, os.setxattr, "f", ACCESS, acl((OWNER, 6, ANYBODY)))
     fails(errno.EACCES, os.setxattr, "f", DEFAULT, named(7, 7, 7))
     fails(errno.EPERM, os.setxattr, "..", ACCESS, named(7, 7, 7))
+
+
+@as_root
+def test_the_groups_that_matter_among_very_many() -> None:
+    many = (*range(4000, 4100), OTHER_GROUP + 5000)
+    os.chmod(".", 0o777)
+    entries = ((OWNER, 6, ANYBODY), (GROUP, 0, ANYBODY), (NAMED_GROUP, 4, many[-1]))
+    os.setxattr(make("listed"), ACCESS, acl(*entries, (MASK, 4, ANYBODY), (OTHER, 0, ANYBODY)))
+    os.mkdir("team", 0o770)
+    make("team/f")
+    os.chown("team", -1, many[-1])
+    os.chown(make("shared", mode=0o640), -1, many[-1])
+    with acting_as(USER, *many):
+        for path in ("listed", "team/f", "shared"):
+            os.close(os.open(path, os.O_RDONLY))
+        assert os.listdir("team") == ["f"]
+        os.chown(make("own"), -1, many[-1])

@@ -45,7 +45,8 @@ def test_times_that_a_filesystem_may_not_have() -> None:
     os.utime("f", (-2, 1 << 40))
     atime_ns, mtime_ns = times("f")
     assert atime_ns in {-2_000_000_000, 0}
-    assert mtime_ns in {(1 << 40) * 1_000_000_000, (1 << 63) - 1}
+    ext4_s = (1 << 34) - (1 << 31) - 1
+    assert mtime_ns in {(1 << 40) * 1_000_000_000, ext4_s * 1_000_000_000, (1 << 63) - 1}
 
 
 def test_now_and_unchanged() -> None:

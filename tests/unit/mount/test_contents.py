@@ -222,3 +222,13 @@ def test_pieces_ascend() -> None:
         (index, [offset for offset, _ in ranges]) for index, ranges in pieces(contents.begin())
     ]
     assert found == [(0, [0, 9]), (2, [0])]
+
+
+def test_refused_bytes_leave_no_zeros_before_later_ones() -> None:
+    contents = Contents(attr(3))
+    contents.write(3, b"lost", 1)
+    contents.begin()
+    contents.write(0, b"A", 2)
+    contents.write(7, b"later", 2)
+    contents.refused()
+    assert shown(contents, b"old") == b"Ald"

@@ -106,7 +106,7 @@ def test_groups_are_remembered_for_a_second() -> None:
 
 def test_relevant_groups_come_first_if_there_are_too_many() -> None:
     callers = Callers(lambda: 0, lambda _: tuple(range(100, 300)))
-    found = callers.get(Who(1000, 100, 7), 250, 7).groups
+    found = callers.get(Who(1000, 100, 7), (250, 7)).groups
     assert len(found) == GROUPS_MAX
     assert found[:2] == (250, 100)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from itertools import islice
 
 import pytest
@@ -398,10 +399,12 @@ def test_a_program_can_work_in_a_directory_that_was_moved() -> None:
         await other.write_bytes("/d/f", b"here")
         directory = (await fs.lookup(ROOT, 1, b"d")).node
         await other.rename("/d", "/moved")
-        with pytest.raises(Stale):
-            await fs.lookup(ROOT, directory, b"new")
-        with pytest.raises(NotFound):  # the kernel asks again
-            await fs.lookup(ROOT, directory, b"new")
+        for is_again in (False, True):
+            with pytest.raises(NotFound):
+                await fs.lookup(ROOT, directory, b"new")
+            with nullcontext() if is_again else pytest.raises(Stale):
+                await fs.mkdir(ROOT, directory, b"new", 0o755, 0)
+        assert await other.is_dir("/moved/new")
         node = (await fs.lookup(ROOT, directory, b"f")).node
         with pytest.raises(Stale):
             await fs.open(ROOT, node, os.O_RDONLY)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 
@@ -12,6 +13,7 @@ from tests.unit.mount.test_operations import ROOT, make, run, write
 
 from nokv.client import AsyncClient
 from nokv.errors import ObjectMissing, Stale
+from nokv.mount.metrics import Metrics
 from nokv.mount.operations import Operations
 from nokv.types.commands import Atomic, Publish
 
@@ -64,6 +66,38 @@ def test_a_read_waits_for_the_store() -> None:
     run(test)
 
 
+@pytest.mark.allow_logs("f is damaged")
+def test_a_damaged_object_is_counted() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del client
+        _, handle = await make(fs, b"f", DATA * 100)
+        await fs.fsync(handle)
+        cluster.store.fail("get", error=ObjectMissing)
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+            await fs.read(handle, 0, 9)
+        assert Metrics().stats(fs).damaged_reads == 1
+
+    run(test)
+
+
+def test_a_read_gives_up_although_an_attempt_hangs() -> None:
+    """So does the one with which the kernel repeats it."""
+
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        await client.write_bytes("/f", DATA * 100)
+        node = (await fs.lookup(ROOT, 1, b"f")).node
+        handle = (await fs.open(ROOT, node, os.O_RDONLY)).handle
+        await fs.read(handle, 1 << 20, 9)  # opens the store
+        cluster.store.fail("get")
+        gate = cluster.store.hold("get", 2)
+        for _ in range(2):
+            with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+                await fs.read(handle, 0, 9)
+        gate.release()
+
+    run(test, wait_s=0.3)
+
+
 def test_what_the_old_session_has_published_is_not_published_again() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         _, handle = await make(fs, b"log", flags=os.O_WRONLY | os.O_APPEND)
@@ -84,16 +118,18 @@ def test_what_the_old_session_has_published_is_not_published_again() -> None:
     run(test)
 
 
-def test_a_file_without_a_name_ends_with_its_session() -> None:
+def test_a_file_without_a_name_outlives_its_session_as_long_as_its_objects() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
-        _, handle = await make(fs, b"f", DATA)
+        _, handle = await make(fs, b"f", DATA * 100)
         await fs.fsync(handle)
         assert await fs.read(handle, 0, 9) == DATA[:9]
         await fs.unlink(ROOT, 1, b"f")
         assert await fs.read(handle, 0, 9) == DATA[:9]
         cluster.expire(await client.session_id())
         await client.mkdir("/d")
+        assert await fs.read(handle, 20 * len(DATA), 9) == DATA[:9]
+        cluster.store.fail("get", error=ObjectMissing)
         with pytest.raises(Stale):
-            await fs.read(handle, 0, 9)
+            await fs.read(handle, 40 * len(DATA), 9)
 
     run(test)

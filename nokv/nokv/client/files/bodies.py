@@ -182,6 +182,8 @@ class OpenBody:
         self._whole = False
         self.is_inline = False
         """Whether the map contains all bytes."""
+        self.outlives_session = False
+        """Set it to go on reading after the session has ended, as long as the objects exist."""
         self._closed = False
         self._reads = 0
         """Reads in progress. The hold ends when the file is closed and none is left."""
@@ -259,6 +261,10 @@ class OpenBody:
         Raises:
             Stale: the session has ended.
         """
+        if not self.outlives_session:
+            self._check_session()
+
+    def _check_session(self) -> None:
         if not self._session.valid:
             message = "the session that opened this file has ended"
             raise Stale(message, hint="open the file again")
@@ -354,7 +360,7 @@ class OpenBody:
             Stale: the session has ended.
             VersionNotPinned: the pin or snapshot at which the file was opened is gone.
         """
-        self.check()
+        self._check_session()
         if self._options.at_version != PRESENT:
             handle = At(self.attr.view, self.attr.inode)
             await query(self._core, self._options, GetAttr(handle, self._options.at_version))
