@@ -55,7 +55,7 @@ class Opened(NamedTuple):
     """Size in that generation. The reader may have more, if the file only grew."""
 
     current: bool = True
-    """Whether the path still shows these bytes."""
+    """Whether the path is known to show all these lines now."""
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield the contents."""
@@ -73,13 +73,32 @@ class Opened(NamedTuple):
                 if not left:
                     return
 
+    async def lines(self, first: int, last: int) -> AsyncGenerator[bytes, None]:
+        """Yield the bytes of a range of lines, in pieces that are not empty. 0 means no bound."""
+        number = 1
+        async with aclosing(self.pieces()) as pieces:
+            async for piece in pieces:
+                after = number + piece.count(b"\n")
+                start = _behind(piece, first - number) if first <= after else len(piece)
+                end = _behind(piece, last + 1 - number) if 0 < last < after else len(piece)
+                if start < end:
+                    yield piece[start:end]
+                if 0 < last < after:
+                    return
+                number = after
+
+
+def _behind(piece: bytes, newlines: int) -> int:
+    """Return the offset after so many newlines."""
+    return len(piece) - len(piece.split(b"\n", max(0, newlines))[-1])
+
 
 @asynccontextmanager
 async def open_cited(context: Context, cited: Citation) -> AsyncIterator[Opened]:
     """Open the generation that a citation names, or the present one if it names none.
 
     Raises:
-        EvidenceGone: nothing retains that generation. The message says what became of it.
+        EvidenceGone: that generation was not found. The message says what became of the file.
         NokvError: the path cannot be read.
     """
     found = await _find(context, cited)
@@ -110,9 +129,12 @@ async def _find(context: Context, cited: Citation) -> Opened:
             return Opened(kept, wanted, kept.size, current=False)
         size = await _size_before_appends(context, cited, present) if present else None
         if present is not None and size is not None:
+            # An append can continue the last line.
+            ended = not size or b"\n" in await present.pread(size - 1, 2)
             grown, present = present, None
-            return Opened(grown, wanted, size)
-        raise EvidenceGone(_what_became(cited, present))
+            return Opened(grown, wanted, size, current=ended)
+        hint = "search again, and cite what the file has now; diff shows what your change replaced"
+        raise EvidenceGone(_what_became(cited, present), hint=hint)
     finally:
         if present is not None:
             await present.close()
@@ -205,7 +227,7 @@ async def _size_before_appends(
 
 
 def _what_became(cited: Citation, present: AsyncReader | None) -> str:
-    kept = f"nothing retains generation {cited.generation}"
+    kept = f"generation {cited.generation} was not found in snapshots or copies made by cite"
     if present is None:
         return f"{cited.path} was removed or renamed, and {kept}"
     return f"{cited.path} has generation {present.attr.generation} now, and {kept}"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import hashlib
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Final
@@ -67,15 +69,21 @@ class Bytes(msgspec.Struct, omit_defaults=True):
     """Size of the file."""
     text: str = ""
     base64: str = ""
+    next: str = ""
+    """The argument `bytes` that continues; empty at the end of the range."""
 
 
-class Evidence(msgspec.Struct):
+class Evidence(msgspec.Struct, omit_defaults=True):
     """The answer of `resolve`."""
 
     uri: str
     lines: list[tuple[int, str]]
     current: bool
-    """Whether the path shows the same lines now."""
+    """Whether the path shows all cited lines now, including those that this answer omits."""
+    next: str = ""
+    """The cited lines that this answer omits, as `read` takes them."""
+    note: str = ""
+    """Reports that lines are cut."""
 
 
 def time_of(ns: int) -> str:
@@ -137,10 +145,11 @@ async def _read_bytes(file: Opened, uri: str, span: Span) -> Bytes:
     first = max(0, file.size - span.from_end) if span.from_end else span.first
     last = file.size - 1 if span.last is None else min(span.last, file.size - 1)
     data = await file.reader.pread(first, max(0, min(last - first + 1, BYTES_MAX)))
+    more = f"{first + len(data)}-{last}" if first + len(data) <= last else ""
     try:
-        return Bytes(uri, file.size, text=data.decode())
+        return Bytes(uri, file.size, text=data.decode(), next=more)
     except UnicodeDecodeError:
-        return Bytes(uri, file.size, base64=base64.b64encode(data).decode())
+        return Bytes(uri, file.size, base64=base64.b64encode(data).decode(), next=more)
 
 
 async def _read_lines(file: Opened, uri: str, span: Span) -> Lines:
@@ -156,8 +165,10 @@ async def _read_lines(file: Opened, uri: str, span: Span) -> Lines:
         kept = found[: fitting([text for _, text in found[:LINES_MAX]], BYTES_MAX)]
     more = f"{kept[-1][0] + 1}-{span.last or ''}" if len(kept) < len(found) else ""
     is_cut = any(len(text.encode()) >= cut_at and text.endswith(CUT) for _, text in kept)
-    note = f"lines are cut after {cut_at} bytes; bytes=0-9999 shows all" if is_cut else ""
-    return Lines(uri, kept, more, note)
+    notes = [f"lines are cut after {cut_at} bytes; bytes=0-9999 shows all"] if is_cut else []
+    if span.from_end > len(kept) == LINES_MAX and kept[0][0] > 1:
+        notes.append(f"only the last {LINES_MAX} lines are shown")
+    return Lines(uri, kept, more, "; ".join(notes))
 
 
 async def _lines(file: Opened, window: LineWindow) -> list[tuple[int, str]]:
@@ -176,22 +187,52 @@ async def _lines(file: Opened, window: LineWindow) -> list[tuple[int, str]]:
 async def resolve(context: Context, wanted: Resolve) -> Evidence:
     """Return the lines that a citation names."""
     cited = parse(wanted.uri)
-    first, last = cited.first or 1, cited.last or LINES_MAX
     async with open_cited(context, cited) as file:
-        lines = await _lines(file, LineWindow(first, min(last, first + LINES_MAX - 1)))
-    if cited.first and not lines:
-        message = f"generation {file.generation} of {cited.path} has no line {first}"
-        raise InvalidArgument(message, hint="read the file, and cite one of its lines")
-    uri = str(cited._replace(generation=file.generation))
-    return Evidence(uri, lines, file.current or await _shows(context, cited.path, lines))
+        uri = str(cited._replace(generation=file.generation))
+        found = await _read_lines(file, uri, Span(cited.first, cited.last or None))
+        if cited.first and not found.lines:
+            raise _no_line(cited, file)
+        current = file.current or await _is_unchanged(context, cited, file)
+    return Evidence(uri, found.lines, current, found.next, found.note)
 
 
-async def _shows(context: Context, path: str, lines: list[tuple[int, str]]) -> bool:
-    """Return whether a file has these lines now."""
-    if not lines:
-        return False
+async def cited_bytes(context: Context, uri: str) -> AsyncGenerator[bytes, None]:
+    """Yield all bytes that a citation names, without the limits of an answer."""
+    cited, is_empty = parse(uri), True
+    async with (
+        open_cited(context, cited) as file,
+        aclosing(file.lines(cited.first, cited.last)) as pieces,
+    ):
+        async for piece in pieces:
+            is_empty = False
+            yield piece
+    if cited.first and is_empty:
+        raise _no_line(cited, file)
+
+
+def _no_line(cited: Citation, file: Opened) -> InvalidArgument:
+    message = f"generation {file.generation} of {cited.path} has no line {cited.first}"
+    return InvalidArgument(message, hint="read the file, and cite one of its lines")
+
+
+async def _is_unchanged(context: Context, cited: Citation, old: Opened) -> bool:
+    """Return whether the path shows the cited lines of an old generation now."""
     try:
-        async with open_cited(context, Citation(path)) as file:
-            return lines == await _lines(file, LineWindow(lines[0][0], lines[-1][0]))
-    except (*MISSING, NotSupported):
+        async with open_cited(context, Citation(cited.path)) as new:
+            first = cited.first or 1
+            count, digest = await _digest(old, first, cited.last)
+            return (count, digest) == await _digest(new, first, first + max(count, 1) - 1)
+    except MISSING:
         return False
+
+
+async def _digest(file: Opened, first: int, last: int) -> tuple[int, bytes]:
+    """Return the number and hash of the lines in a range. The last newline is optional."""
+    count, digest, ended = 0, hashlib.sha256(), True
+    async for piece in file.lines(first, last):
+        count += piece.count(b"\n")
+        digest.update(piece)
+        ended = piece.endswith(b"\n")
+    if not ended:
+        digest.update(b"\n")
+    return count + (not ended), digest.digest()

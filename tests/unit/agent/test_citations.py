@@ -71,7 +71,7 @@ def test_a_log_that_grew(fs):
     for number in range(3):
         fs.append("/grown", b"o%d\n" % number)
     found = Verbs(fs).resolve(uri)
-    assert (found.lines, found.current) == ([(2, "tw")], True)
+    assert (found.lines, found.current) == ([(2, "tw")], False)
     fs.patch("/grown", 0, b"O")
     with pytest.raises(EvidenceGone, match="has generation"):
         Verbs(fs).resolve(uri)

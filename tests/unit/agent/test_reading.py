@@ -142,3 +142,44 @@ def test_a_log_of_one_endless_line(fs):
     assert (number, len(text) < 400) == (1, True)
     assert verbs.read("/endless", "2").lines == [(2, "next")]
     assert verbs.read("/endless", "-1").lines == [(2, "next")]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "lines", "current"),
+    [
+        (b"a\n" * 300, b"a\n" * 249 + b"b\n" + b"a\n" * 50, "#L1-300", False),
+        (b"a\n" * 300, b"a\n" * 299, "", False),
+        (b"a\n" * 300, b"a\n" * 299 + b"b\n", "#L2-299", True),
+        (b"x" * 9000 + b"1\n", b"x" * 9000 + b"2\n", "#L1", False),
+        (b"\xff\n", b"\xfe\n", "#L1", False),
+        (b"a\nb", b"c\nb\nd\n", "#L2-9", True),
+        (b"", b"a", "", False),
+    ],
+    ids=lambda value: repr(value)[:12],
+)
+def test_a_citation_is_current_only_if_all_its_lines_are(fs, old, new, lines, current):
+    verbs = Verbs(fs)
+    fs.write_bytes("/compared", old)
+    uri = verbs.cite("/compared").uri
+    fs.write_bytes("/compared", new)
+    assert verbs.resolve(uri + lines).current == current
+
+
+def test_a_line_that_an_append_continued_is_not_current(fs):
+    verbs = Verbs(fs)
+    fs.write_bytes("/continued", b"start\nloss=0.")
+    uri = verbs.stat("/continued").uri
+    fs.append("/continued", b"45\n")
+    assert [verbs.resolve(uri + one).current for one in ("#L1", "#L2", "")] == [True, False, False]
+
+
+def test_a_range_that_is_cut_reports_it(fs):
+    verbs = Verbs(fs)
+    fs.write_bytes("/cut", b"x" * 40_000 + b"\n" + b"a\n" * 299)
+    uri = verbs.stat("/cut").uri
+    assert verbs.resolve(f"{uri}#L2-300").next == "202-300"
+    assert verbs.resolve(f"{uri}#L1").note
+    assert verbs.read(uri, "-250").note
+    assert verbs.read(uri, bytes="0-39999").next == "32768-39999"
+    whole = verbs.resolve(f"{uri}#L2-201")
+    assert (whole.next, whole.note, verbs.read(uri, bytes="-5").next) == ("", "", "")

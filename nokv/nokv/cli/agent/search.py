@@ -68,5 +68,7 @@ def add_resolve(parser: argparse.ArgumentParser) -> None:
 def _show_evidence(answer: Evidence) -> None:
     for _, text in answer.lines:
         print(output.bare(text))
+    if answer.next or answer.note:
+        sys.stderr.write(f"nokv: the text is cut; to print all of it: nokv cat '{answer.uri}'\n")
     found = "still has this" if answer.current else "has changed since: it no longer has this"
     sys.stderr.write(f"nokv: the file {found}\n")

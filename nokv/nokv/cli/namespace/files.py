@@ -591,7 +591,10 @@ async def _take(fs: ReadHandle, entry: Entry, local: Path, downloads: list[_Down
 
 def add_cat(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv cat`."""
-    parser.add_argument("paths", nargs="+", type=Existing, metavar="PATH", help="a file")
+    parser.add_argument(
+        "paths", nargs="+", type=Existing, metavar="PATH",
+        help="a file, or a citation as nokv grep prints it",
+    )  # fmt: skip
     parser.add_argument(
         "--offset",
         type=count,
@@ -605,13 +608,39 @@ def add_cat(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_at(parser)
     add_cluster(parser)
-    parser.set_defaults(run=with_reader(_cat))
+    parser.set_defaults(run=with_client(_cat))
 
 
-async def _cat(fs: ReadHandle, options: argparse.Namespace) -> int:
-    return await each(
-        options.paths, lambda path: copy_out(fs, path, options.offset, options.length)
-    )
+async def _cat(fs: AsyncClient, options: argparse.Namespace) -> int:
+    snapshot = fs.at(options.at) if options.at else None
+    if snapshot is not None:
+        await snapshot.info()  # report a missing snapshot once, not for each path
+
+    async def one(path: str) -> None:
+        if path.startswith("nokv-native://"):
+            await _copy_cited(fs, path, options)
+        else:
+            await copy_out(snapshot or fs, path, options.offset, options.length)
+
+    return await each(options.paths, one)
+
+
+async def _copy_cited(fs: AsyncClient, uri: str, options: argparse.Namespace) -> None:
+    """Write the cited bytes to standard output. `--offset` counts from the first of them."""
+    from nokv.agent.context import Context
+    from nokv.agent.reading import cited_bytes
+
+    context = await Context.of(fs, options.at or None)
+    start = options.offset
+    end = sys.maxsize if options.length < 0 else start + options.length
+    async with contextlib.aclosing(cited_bytes(context, uri)) as pieces:
+        async for piece in pieces:
+            with _naming_output():
+                sys.stdout.buffer.write(piece[start:end])
+                sys.stdout.buffer.flush()
+            start, end = max(0, start - len(piece)), end - len(piece)
+            if end <= 0:
+                return
 
 
 async def copy_out(fs: ReadHandle, path: str, offset: int = 0, length: int = -1) -> None:

@@ -34,3 +34,18 @@ def test_evidence_that_is_gone_fails(nokv, tmp_path):
     done = nokv("resolve", uri)
     assert (done.code, done.out) == (1, "")
     assert "hint:" in done.err
+
+
+def test_cat_prints_all_that_a_citation_names(nokv, tmp_path):
+    lines = [f"{number:099}\n" for number in range(1, 4001)]
+    (tmp_path / "log").write_text("".join(lines))
+    assert nokv("publish", tmp_path, "/long").code == 0
+    uri = nokv("grep", "^0+1$", "/long").out.partition("#")[0]
+    assert nokv("snapshot", "create", "/long").code == 0
+    assert nokv("rm", "/long/log").code == 0
+    assert nokv("cat", uri) == (0, "".join(lines), "")
+    for first, last in ((3, 3), (2, 3000), (2622, 2622), (2623, 9999)):
+        assert nokv("cat", f"{uri}#L{first}-{last}").out == "".join(lines[first - 1 : last])
+    assert nokv("cat", f"{uri}#L2-4000", "--offset", "300000", "--length", "100").out == lines[3001]
+    assert nokv("cat", f"{uri}#L4001")[:2] == (1, "")
+    assert uri in nokv("resolve", uri).err
