@@ -7,6 +7,9 @@ one file, one gets an error and reads again.
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -22,9 +25,11 @@ from nokv.client.files.bodies import read_at
 from nokv.client.files.upload import begin_upload, checked, propose_uploads
 from nokv.client.paths import components, decode_name, join, split
 from nokv.errors import (
+    AlreadyExists,
     FileTooLarge,
     GenerationMismatch,
     InvalidArgument,
+    NokvError,
     NotADirectory,
     NotFound,
     NotSupported,
@@ -80,7 +85,7 @@ async def edit(context: Context, wanted: arguments.Edit) -> Changed:
     """Replace the only occurrence of a text in a file."""
     path, generation = _based_on(context, wanted.path)
     client = await _at_home(context.client, path)
-    await _look(client, path, generation, missing_ok=False)
+    await _look(client, path, generation, missing_ok=False, link_ok=False)
     attr, data = await _text(client, _file(path))
     _need_generation(path, attr, generation)
     return await _write(client, path, generation, texts.replace_once(data, wanted.old, wanted.new))
@@ -159,10 +164,10 @@ async def diff(context: Context, wanted: arguments.Diff) -> Difference:
 
 
 async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -> Changed:
-    there = await _look(client, path, generation)
+    there = await _look(client, path, generation, link_ok=False)
     if there is not None and file_type(there) != FileType.REGULAR:
         message = f"{path} is not a regular file"
-        raise NotSupported(message, hint="if it is a symbolic link, write to its target")
+        raise NotSupported(message, hint="write to another path")
     parent, name = _split(path)
     upload = await begin_upload(client.core, client.core.config.deadline_s)
     try:
@@ -182,7 +187,8 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
         core, op = client.core, Atomic((*note, publish))
         deadline_s = core.config.deadline_s
         result = await propose_uploads(core, upload.session, op, [upload], (), deadline_s)
-        return _changed(path, None, checked(result))
+        with _without_steps():
+            return _changed(path, None, checked(result))
     finally:
         await upload.release()
 
@@ -223,8 +229,22 @@ async def _change(
     """
     await reserved.prepare(client.core, records.USE)
     predicates = () if based_on is None else (GenerationIs(_file(path), based_on),)
-    result = await client.core.propose(Atomic(ops), predicates, client.core.config.deadline_s)
+    with _without_steps():
+        result = await client.core.propose(Atomic(ops), predicates, client.core.config.deadline_s)
     return _changed(now or path, generation, result)
+
+
+@contextmanager
+def _without_steps() -> Iterator[None]:
+    """Remove the position of the failed operation from errors: to the caller, a change is one."""
+    try:
+        yield
+    except NokvError as error:
+        error.message = re.sub(r"^operation \d+: ", "", error.message)
+        error.message = re.sub(r"^predicate \d+: ", "the file changed meanwhile: ", error.message)
+        if isinstance(error, AlreadyExists):
+            error.hint = "look at what is there; move or remove it if the change still fits"
+        raise
 
 
 def _changed(path: str, generation: int | None, result: Result) -> Changed:
@@ -257,10 +277,20 @@ async def _make_parents(client: AsyncClient, path: str) -> None:
 
 
 async def _look(
-    client: AsyncClient, path: str, generation: int, *, missing_ok: bool = True
+    client: AsyncClient,
+    path: str,
+    generation: int,
+    *,
+    missing_ok: bool = True,
+    link_ok: bool = True,
 ) -> Attr | None:
     """Return the attributes of a path that still has a generation, or None if it is free."""
     attr = await _attr(client, path)
+    # Reads follow a link, so its citation has the generation of the target.
+    if attr is not None and file_type(attr) == FileType.SYMLINK and (generation or not link_ok):
+        message = f"{path} is a symbolic link to {await client.readlink(path)}"
+        hint = "read the target and pass its citation; to move or remove the link, pass its path"
+        raise NotSupported(message, hint=hint)
     if attr is not None:
         _need_generation(path, attr, generation)
     elif generation or not missing_ok:

@@ -17,6 +17,7 @@ from nokv.cli.main import main
 from nokv.client import AsyncClient
 from nokv.errors import (
     AlreadyExists,
+    EvidenceGone,
     GenerationMismatch,
     InvalidArgument,
     NokvError,
@@ -239,7 +240,7 @@ def test_nothing_outside_the_root_can_be_changed_or_compared() -> None:
         ):
             with pytest.raises(OutsideRoot):
                 await change
-        with pytest.raises(NotSupported, match="regular file"):
+        with pytest.raises(NotSupported):
             await edits.write("/a/link", "x")
         assert await fs.read("/b/f") == b"secret"
 
@@ -294,5 +295,52 @@ def test_without_the_reserved_directory_nothing_changes() -> None:
             await edits.write("/a/f", "one")
         assert "/.nokv" in caught.value.hint
         assert not await fs.exists("/a/f")
+
+    run(test)
+
+
+def test_a_change_through_a_link_names_the_target():
+    async def test(_: Cluster, fs: AsyncClient, agent: Verbs[AsyncClient]) -> None:
+        made = await agent.write("/a/target", "1")
+        await fs.symlink("target", "/a/link")
+        uri = (await agent.read("/a/link")).uri
+        for change in (
+            agent.edit(uri, "1", "2"),
+            agent.edit("/a/link", "1", "2"),
+            agent.write(uri, "2"),
+            agent.write("/a/link", "2"),
+            agent.move(uri, "/a/other"),
+            agent.remove(uri),
+        ):
+            with pytest.raises(NotSupported) as refused:
+                await change
+            assert "target" in refused.value.message
+        await agent.remove("/a/link")
+        assert (await agent.stat("/a/target")).uri == made.uri
+
+    run(test)
+
+
+def test_errors_do_not_show_the_steps_of_a_change():
+    async def test(_: Cluster, __: AsyncClient, agent: Verbs[AsyncClient]) -> None:
+        removed = await agent.remove((await agent.write("/a/f", "1")).uri)
+        await agent.write("/a/f", "2")
+        with pytest.raises(AlreadyExists) as refused:
+            await agent.undo(removed.undo)
+        assert refused.value.message.startswith("/a/f")
+
+    run(test)
+
+
+def test_after_an_edit_diff_has_the_old_text_and_only_cite_keeps_the_citation():
+    async def test(_: Cluster, __: AsyncClient, agent: Verbs[AsyncClient]) -> None:
+        first = await agent.write("/a/f", "1\n")
+        second = await agent.edit(first.uri, "1", "2")
+        await agent.cite(second.uri)
+        await agent.edit(second.uri, "2", "3")
+        with pytest.raises(EvidenceGone):
+            await agent.resolve(first.uri)
+        assert "-1\n" in (await agent.diff(second.undo)).diff
+        assert (await agent.resolve(second.uri)).lines == [(1, "2")]
 
     run(test)
