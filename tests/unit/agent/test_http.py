@@ -101,7 +101,7 @@ def test_a_token_stands_for_reading_or_writing(server, url, tokens, mode):
             wanted = {"path": "/agents/plan", "text": "1"}
             done = await client.call_tool("write", wanted)
             assert done.is_error
-            assert "no tool" in done.content[0].text
+            assert "--write" in done.content[0].text
         async with connected(url, tokens["writer"], mode) as client:
             done = await client.call_tool("write", wanted)
             assert not done.is_error

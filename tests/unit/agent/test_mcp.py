@@ -60,7 +60,8 @@ def call(cluster: str, test: Callable[[Client], Awaitable[None]], **how: str) ->
         ("ls", {"dir": "/"}, "unknown field `dir`", "the arguments are path"),
         ("ls", {"limit": 0}, ">= 1", "the arguments are path"),
         ("grep", {"pattern": "("}, "missing )", "backslash"),
-        ("write", {"path": "/a", "text": ""}, "there is no tool", "the tools are ls"),
+        ("wipe", {}, "there is no tool", "the tools are ls"),
+        ("write", {"path": "/a", "text": ""}, "write", "--write"),
         ("read", {"path": "nokv-native:x"}, "not an absolute path", "start with"),
     ],
 )
@@ -123,15 +124,17 @@ def test_messages_that_are_too_long_or_cut_short(cluster):
     with subprocess.Popen([*COMMAND, cluster], **pipes) as server:
         for one in sent:
             server.stdin.write(json.dumps(one).encode() + b"\n")
+        server.stdin.write(b'{"jsonrpc": "2.0", "id": 6, "meth\n\n\xff\xfe\n')
         server.stdin.flush()
         found = {}
-        while 4 not in found:
+        while not {4, None} <= found.keys():
             answer = json.loads(server.stdout.readline())
             found[answer["id"]] = answer
         server.stdin.write(b'{"jsonrpc": "2.0", "id": 5, "meth')
         _, errors = server.communicate(timeout=60)
     assert "send less" in found[2]["error"]["message"]
     assert "send less" in found["three"]["error"]["message"]
+    assert found[6]["error"]["code"] == found[None]["error"]["code"] == -32700
     assert found[4]["result"]["tools"]
     assert (server.returncode, b"Traceback" in errors) == (0, False)
 

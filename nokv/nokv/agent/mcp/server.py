@@ -70,6 +70,10 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
         found, given = offered(context), called.arguments or {}
         try:
             verb = found.get(called.name)
+            if verb is None and called.name in TOOLS:
+                message = f"{called.name} needs permission to write"
+                hint = "use a token made with --write" if write else "start nokv mcp with --write"
+                raise InvalidArgument(message, hint=hint)
             if verb is None:
                 message = f"there is no tool {called.name!r}"
                 raise InvalidArgument(message, hint=f"the tools are {', '.join(found)}")

@@ -21,7 +21,7 @@ from nokv.client import AsyncClient
 PIECE_BYTES: Final = 64 * 1024
 
 ENDS_BYTES: Final = 200
-"""The part at each end of a message that is too long in which its id is looked for."""
+"""The part at each end of a refused message that is searched for its id."""
 
 _ID: Final = re.compile(rb'"id"\s*:\s*(\d{1,15}|"[^"\\]{1,80}")')
 
@@ -43,10 +43,10 @@ class _Messages:
     """
 
     refuse: Any = None
-    """Sends the answer to a message that is too long."""
+    """Sends the answer to a message that is too long or malformed."""
 
     async def __aiter__(self) -> AsyncIterator[str]:
-        """Yield each message of up to MESSAGE_BYTES_MAX. Answer longer ones with an error."""
+        """Yield each valid message of up to MESSAGE_BYTES_MAX. Answer others with an error."""
         loop = asyncio.get_running_loop()
         lines: asyncio.Queue[tuple[bytes, int] | None] = asyncio.Queue(1)
 
@@ -60,10 +60,21 @@ class _Messages:
         threading.Thread(target=read, name="nokv-mcp-stdin", daemon=True).start()
         while (found := await lines.get()) is not None:
             line, n_bytes = found
-            if n_bytes == len(line):
-                yield line.decode("utf-8", "replace")
-            else:
+            if n_bytes > len(line):
                 await self.refuse(SessionMessage(too_long(line, n_bytes)))
+            elif _is_message(line):
+                yield line.decode()
+            elif line.strip():  # the SDK would drop it without an answer
+                message = "the line is not a JSON-RPC message in UTF-8"
+                await self.refuse(SessionMessage(_error(line, types.PARSE_ERROR, message)))
+
+
+def _is_message(line: bytes) -> bool:
+    try:
+        types.jsonrpc_message_adapter.validate_json(line.decode(), by_name=False)
+    except ValueError:
+        return False
+    return True
 
 
 def split_lines(descriptor: int, limit: int = MESSAGE_BYTES_MAX) -> Iterator[tuple[bytes, int]]:
@@ -85,11 +96,16 @@ def split_lines(descriptor: int, limit: int = MESSAGE_BYTES_MAX) -> Iterator[tup
 
 def too_long(ends: bytes, n_bytes: int) -> types.JSONRPCError:
     """Return the answer to a message of which only the ends were kept."""
-    found = _ID.search(ends[:ENDS_BYTES]) or _ID.search(ends[-ENDS_BYTES:])
-    name = None if found is None else found[1].decode("utf-8", "replace")
     message = f"the message has {n_bytes} bytes, more than {MESSAGE_BYTES_MAX}: send less at once"
+    return _error(ends, types.INVALID_REQUEST, message)
+
+
+def _error(line: bytes, code: int, message: str) -> types.JSONRPCError:
+    """Return an error for a request, with its id if that is near one end of the line."""
+    found = _ID.search(line[:ENDS_BYTES]) or _ID.search(line[-ENDS_BYTES:])
+    name = None if found is None else found[1].decode("utf-8", "replace")
     return types.JSONRPCError(
         jsonrpc="2.0",
         id=int(name) if name is not None and name.isdecimal() else name and name.strip('"'),
-        error=types.ErrorData(code=types.INVALID_REQUEST, message=message),
+        error=types.ErrorData(code=code, message=message),
     )
