@@ -347,10 +347,10 @@ async def _ask(verbs: Verbs[AsyncClient], files: dict[str, Fields], rng: random.
 
 
 def _place(value: object) -> tuple[int, float]:
-    """Sort texts, then numbers, the largest first, then missing values."""
+    """Sort numbers, then texts, the largest first, then missing values."""
     if value is None:
         return 2, 0
-    return (0, -float(value)) if isinstance(value, str) else (1, -float(value))  # type: ignore[arg-type]
+    return (1, -float(value)) if isinstance(value, str) else (0, -float(value))  # type: ignore[arg-type]
 
 
 def _different(got: Any, want: Any) -> str:

@@ -49,7 +49,7 @@ OWN_OR_ANY: Final = "//"
 """The same, unless the directory has the field itself."""
 
 _NUMBER, _TEXT, _BOOLEAN = "a number", "a text", "true or false"
-_BOUNDS: Final = {
+BOUNDS: Final = {
     # SQLite orders numbers before texts, and texts before blobs, as which booleans are stored.
     _NUMBER: "{0} < ''",
     _TEXT: "({0} >= '' AND {0} < x'')",
@@ -292,6 +292,26 @@ class Columns:
         found = row and self.db.execute(shows, row).fetchone()
         return int(found[0]) if found else 0
 
+    def set_on_directories(self, column: Column | None = None) -> bool:
+        """Return whether a directory has a field, or any, that rows of files leave out."""
+        if self.rows != "files" or (column and not column.label):
+            return False
+        condition, args = self._in_tree("n")
+        label = f"AND f.label={column.label:d}" if column else ""
+        shows = (
+            "SELECT 1 FROM nodes i INDEXED BY nodes_own CROSS JOIN names n ON n.node=i.id"
+            f" CROSS JOIN fields f ON f.file=n.file {label} WHERE i.type={DIRECTORY}"
+            f" AND i.own != '' AND i.tree {self._tree.is_shown} {condition} LIMIT 1"
+        )
+        return self.db.execute(shows, args).fetchone() is not None
+
+    def has_lists(self, column: Column) -> bool:
+        """Return whether some value of a field is a list, which is stored as JSON text."""
+        shows = (
+            "SELECT 1 FROM fields WHERE label=? AND value GLOB '[[]*]' AND value BETWEEN ? AND ?"
+        )
+        return self.db.execute(shows, (column.label, "[", "\\")).fetchone() is not None
+
     def _unknown(self, name: str) -> UnknownField:
         if self.rows == "files" and Columns(self._tree, "directories")._label(name):  # noqa: SLF001
             message = f"files have no field {name}, but directories do"
@@ -409,10 +429,10 @@ class Columns:
         some = "SELECT 1 FROM fields f WHERE f.label=? AND {} LIMIT 1"
 
         def has(one: str) -> bool:
-            found = self.db.execute(some.format(_BOUNDS[one].format("f.value")), (column.label,))
+            found = self.db.execute(some.format(BOUNDS[one].format("f.value")), (column.label,))
             return found.fetchone() is not None
 
-        if not has(kind) and (others := [one for one in _BOUNDS if has(one)]):
+        if not has(kind) and (others := [one for one in BOUNDS if has(one)]):
             message = f"{name} is never {kind}"
             hint = f"compare it with {' or '.join(others)}; text has single quotes"
             raise InvalidArgument(message, hint=hint)
@@ -450,7 +470,7 @@ def _check_attribute(test: Test, attribute: str) -> None:
 def _bounds(test: Test) -> str:
     """Return the condition that a value has the type of one of those it is compared with."""
     kinds = dict.fromkeys(map(_kind, test.values))
-    return f"({' OR '.join(_BOUNDS[kind] for kind in kinds)})"
+    return f"({' OR '.join(BOUNDS[kind] for kind in kinds)})"
 
 
 def _kind(value: Value) -> str:

@@ -15,6 +15,7 @@ from nokv.agent.citations import shown_path
 from nokv.agent.index.columns import (
     ANY,
     ATTRIBUTES,
+    BOUNDS,
     OWN_OR_ANY,
     Column,
     Columns,
@@ -24,7 +25,7 @@ from nokv.agent.index.columns import (
     kind_name,
 )
 from nokv.agent.index.conditions import Both, Condition, Not, Parser, Test
-from nokv.agent.index.fields.series import MEASURES
+from nokv.agent.index.fields.series import MEASURES, UNFINISHED
 from nokv.agent.index.fields.values import Value, shown
 from nokv.agent.index.index import Tree
 from nokv.client.paths import decode_name, encode_name
@@ -75,18 +76,38 @@ def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, li
         [_path(tree, path, hit), *map(shown, tree.db.execute(one, [*args, hit]).fetchone()[1:])]
         for hit in hits
     ]
-    unread = _unread(tree, path, columns, condition, [columns.find(name) for name in names])
+    caveats = _caveats(tree, path, columns, condition, names)
     if total > COUNTED_MAX:
-        return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", unread))
+        return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", caveats))
     why = "" if total else _why_empty(columns, _used(condition), rows)
     needed = [*_needed(condition), *(name for name, _ in keys[:1])]
     if total and rows == "files" and not _together(columns, needed):
         why = _why_empty(columns, needed, rows)
-    return Table(["path", *names], table, total=total, note=_note(why, unread))
+    return Table(["path", *names], table, total=total, note=_note(why, caveats))
 
 
 def _note(*parts: str) -> str:
     return "; ".join(filter(None, parts))
+
+
+def _caveats(
+    tree: Tree, path: str, columns: Columns, condition: Condition | None, shows: list[str]
+) -> str:
+    """Return a note about everything that could make an answer misleading."""
+    names = dict.fromkeys([*_used(condition), *shows])
+    left_out = ", ".join(name for name in names if columns.set_on_directories(columns.find(name)))
+    lists = [
+        f"{test.field} has lists, which are compared as text: use like '%item%'"
+        for test in _tests(condition)
+        if test.operator in {"=", "<>", "in"}
+        and any(isinstance(one, str) and not one.startswith("[") for one in test.values)
+        and columns.has_lists(columns.find(test.field))
+    ]
+    return _note(
+        left_out and f"directories have {left_out} too: rows=directories includes them",
+        *lists[:1],
+        _unread(tree, path, columns, condition, [columns.find(name) for name in shows]),
+    )
 
 
 def _why_empty(columns: Columns, used: list[str], rows: Rows) -> str:
@@ -132,7 +153,7 @@ def directories(tree: Tree, path: str, where: str) -> tuple[list[str], str]:
     found = _rows(columns, condition)
     names = tree.db.execute(f"SELECT r.name {found.source()} ORDER BY r.name", found.args)
     paths = [f"{path.rstrip('/')}/{decode_name(name)}" for (name,) in names]
-    return paths, _unread(tree, path, columns, condition, [])
+    return paths, _caveats(tree, path, columns, condition, [])
 
 
 def aggregate(
@@ -171,10 +192,11 @@ def aggregate(
         else:
             shows.append(_measure(one[2].lower(), f"c{next(numbers)}"))
     group = ", ".join(f"c{number}" for number in range(len(groups)))
+    order = ", ".join(f"c{number} NULLS LAST" for number in range(len(groups)))
     statement = (
         # Without LIMIT, SQLite would copy the subqueries into every measure.
         f"SELECT {', '.join(shows)} FROM (SELECT {inner} 1 {rows_found.source()} LIMIT -1)"
-        + (f" GROUP BY {group} ORDER BY {group}" if group else "")
+        + (f" GROUP BY {group} ORDER BY {order}" if group else "")
         + f" LIMIT {limit + 1:d}"
     )
     # Sums and averages are rounded. Values that the files have are not: one may ask for them.
@@ -184,9 +206,9 @@ def aggregate(
         [tell(value) for tell, value in zip(told, row, strict=True)]
         for row in tree.db.execute(statement, [*args, *rows_found.args])
     ]
-    unread = _unread(tree, path, columns, condition, fields)
+    caveats = _caveats(tree, path, columns, condition, [*groups, *measured])
     note = f"only the first {limit} groups" if len(table) > limit else ""
-    return Table([*groups, *wanted], table[:limit], note=_note(joined, note, unread))
+    return Table([*groups, *wanted], table[:limit], note=_note(joined, note, caveats))
 
 
 def _measure(function: str, column: str) -> str:
@@ -199,7 +221,8 @@ def _measure(function: str, column: str) -> str:
 
 def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Fields:
     """Return the fields that the rows have, the most frequent first, with their common values."""
-    found = _series(Columns(tree, rows).names())
+    every = Columns(tree, rows)
+    found = _series(every.names())
     above = {name: name.rpartition(".")[0] for name, _, _ in found}
     siblings = Counter(one for one in above.values() if one)
 
@@ -210,7 +233,8 @@ def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Fields:
     found.sort(key=rank)
     table = [[name, count, _summary(tree, columns)] for name, count, columns in found[:limit]]
     more = f"{len(found) - limit} more fields" if len(found) > limit else ""
-    note = _note(more, _unread_where(tree, path, Columns(tree, rows), "1", []))
+    left_out = "directories have fields too: rows=directories" * every.set_on_directories()
+    note = _note(more, left_out, _unread_where(tree, path, every, "1", []))
     return Fields(["field", rows, "values"], table, total=len(found), note=note)
 
 
@@ -237,16 +261,23 @@ def _unread(
 
 
 def _in_doubt(columns: Columns, fields: Iterable[Column]) -> Sql:
-    """Return the condition that the row `r` lacks a field, or files such as `u` have it."""
+    """Return the condition that the row `r` lacks a field, or files such as `u` have it.
+
+    A file whose last row is unfinished lacks no fields.
+    """
     parts, args = ["0"], []
     for field in dict.fromkeys(fields):
-        if field.label and columns.rows == "files":
-            return "1", []
-        if field.label:
-            value, more = columns.value(field)
+        if not field.label:
+            continue
+        value, more = columns.value(field)
+        args += [UNFINISHED, *more]
+        if columns.rows == "files":
+            parts.append(f"u.error != ? OR {value} IS NOT NULL")
+        else:
             files = [encode_name(one).hex().upper() for one in columns.files_with(field.label)]
-            parts.append(f"{value} IS NULL OR hex(u.path) IN (SELECT value FROM json_each(?))")
-            args += [*more, json.dumps(files)]
+            parts.append(f"(u.error != ? AND {value} IS NULL)")
+            parts.append("hex(u.path) IN (SELECT value FROM json_each(?))")
+            args.append(json.dumps(files))
     return f"({' OR '.join(parts)})", args
 
 
@@ -301,14 +332,15 @@ def _split(text: str) -> list[str]:
 
 def _used(condition: Condition | None) -> list[str]:
     """Return the fields of a condition, in their order."""
-    if condition is None:
-        return []
+    return list(dict.fromkeys(test.field for test in _tests(condition)))
+
+
+def _tests(condition: Condition | None) -> list[Test]:
     if isinstance(condition, Not):
-        return _used(condition.condition)
+        return _tests(condition.condition)
     if isinstance(condition, Both):
-        found = [name for one in condition.conditions for name in _used(one)]
-        return list(dict.fromkeys(found))
-    return [condition.field]
+        return [test for one in condition.conditions for test in _tests(one)]
+    return [] if condition is None else [condition]
 
 
 # ---------------------------------------------------------------- rows
@@ -339,7 +371,10 @@ def _values(columns: Columns, fields: Sequence[Column]) -> tuple[list[str], list
 def _hits(
     tree: Tree, columns: Columns, found: _Found, keys: list[tuple[str, bool]], limit: int
 ) -> list[int]:
-    """Return the names of the first rows. Missing values and NaN are last in both directions."""
+    """Return the names of the first rows.
+
+    In both directions, numbers come first, then texts, booleans, and missing values or NaN.
+    """
     fields = [columns.find(name) for name, _ in keys]
     if (
         len(fields) == 1
@@ -349,16 +384,19 @@ def _hits(
     ):
         # The values are in order already: read them until there are enough rows.
         source = found.source("fields s CROSS JOIN names r ON r.file=s.file")
-        order = f"s.value{' DESC' * keys[0][1]}, r.name, r.id LIMIT {limit:d}"
-        only = f"s.label={fields[0].label:d} AND s.value IS NOT NULL"
-        rows = tree.db.execute(f"SELECT r.id {source} AND {only} ORDER BY {order}", found.args)
-        hits = [row[0] for row in rows]
-        if len(hits) == limit:
-            return hits
+        order = f"s.value{' DESC' * keys[0][1]}, r.name, r.id LIMIT ?"
+        hits: list[int] = []
+        for bounds in BOUNDS.values():
+            only = f"s.label={fields[0].label:d} AND {bounds.format('s.value')}"
+            statement = f"SELECT r.id {source} AND {only} ORDER BY {order}"
+            hits += [row[0] for row in tree.db.execute(statement, [*found.args, limit - len(hits)])]
+            if len(hits) == limit:
+                return hits
     values, args = _values(columns, fields)
     shows = "".join(f", {one} AS k{number}" for number, one in enumerate(values))
     order = "".join(
-        f"k{number} IS NULL, k{number}{' DESC' * descends}, "
+        f"CASE typeof(k{number}) WHEN 'null' THEN 3 WHEN 'blob' THEN 2 WHEN 'text' THEN 1"
+        f" ELSE 0 END, k{number}{' DESC' * descends}, "
         for number, (_, descends) in enumerate(keys)
     )
     order += f"r.name, r.id LIMIT {limit:d}"

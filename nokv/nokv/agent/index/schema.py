@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-SCHEMA_VERSION: Final = 3
+from nokv.types.values import FileType
+
+SCHEMA_VERSION: Final = 4
 """A database with another one is deleted."""
 
 DATABASE_BYTES_MAX: Final = 16 * 1024**3
@@ -24,6 +26,7 @@ CREATE TABLE nodes(id INTEGER PRIMARY KEY, tree INTEGER, view INTEGER, inode INT
   todo INTEGER, own TEXT, base INTEGER, kept INTEGER);
 CREATE UNIQUE INDEX nodes_place ON nodes(inode, view, tree);
 CREATE INDEX nodes_todo ON nodes(tree) WHERE todo;
+CREATE INDEX nodes_own ON nodes(tree) WHERE type={FileType.DIRECTORY:d} AND own != '';
 CREATE TABLE names(id INTEGER PRIMARY KEY, parent INTEGER, name BLOB, node INTEGER, kind TEXT,
   file INTEGER);
 CREATE UNIQUE INDEX names_name ON names(parent, name);

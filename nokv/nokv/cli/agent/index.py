@@ -69,6 +69,9 @@ async def _index(fs: AsyncClient, options: argparse.Namespace) -> int:
     if not size_bytes:
         print("not built yet: the first question does it, or --wait")
         return 0
+    if not any(found):
+        print("empty or damaged: the next question repairs it, or --wait")
+        return 0
     print(f"size       {output.size(size_bytes)}")
     print(f"names      {found.names}")
     print(f"left       {found.directories_left} directories, {found.files_left} files")

@@ -131,6 +131,8 @@ def test_encodings_and_line_ends(kind: str, text: str) -> None:
         ("csv", b"n;m\n0,5;1.200\n"),
         ("csv", b"n;m\n1;1 200\n"),
         ("csv", b'n,m\n1,"a\n2,b\n'),
+        ("csv", b"n,m\n1,2\n3,4e-"),
+        ("csv", b"n,m,tag\n1,2"),
         ("csv", b"1,2\n3,4\n"),
         ("csv", b"n,n\n3,4\n"),
         ("csv", b",".join(b"c%d" % n for n in range(400)) + b"\n" + b"1," * 400),

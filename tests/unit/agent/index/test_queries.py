@@ -285,10 +285,10 @@ def test_groups(verbs: Verbs[Client]) -> None:
     found = verbs.aggregate("/runs", "count(*), min(lr), avg(n), sum(n)", by="status")
     assert found.columns == ["status", "count(*)", "min(lr)", "avg(n)", "sum(n)"]
     assert found.rows == [
-        [None, 12, None, None, 0],
         ["done", 2, 0.01, 1.5, 3],
         ["failed", 1, 0.1, None, 0],
         ["running", 1, None, 4, 4],
+        [None, 12, None, None, 0],
     ]
     assert verbs.aggregate("/runs", where="lr > 0").rows == [[3]]
     assert verbs.aggregate("/runs", 'max("val loss")', rows="directories").rows == [[3]]
@@ -467,3 +467,48 @@ def test_the_best_few_are_read_from_the_order_of_values(
     assert [row[1] for row in best] == [2991, 2982, 2973, 2964, 2955]
     assert steps < 3000
     assert sqlite3.sqlite_version_info >= (3, 33)
+
+
+def test_numbers_come_first_in_both_directions(fs: Client) -> None:
+    values = {"a": 0.9, "b": "N/A", "c": [0.1], "d": True, "e": 1, "f": None}
+    files = {f"{run}/r.json": json.dumps({"acc": one}).encode() for run, one in values.items()}
+    fs.publish("/runs", files)
+    for rows in ("files", "directories"):
+        for sort, order in (("acc", "aebcdf"), ("acc desc", "eacbdf")):
+            for limit in range(1, 7):
+                found = Verbs(fs).find("/runs", rows=rows, sort=sort, limit=limit).rows
+                assert "".join(row[0].split("/")[2] for row in found) == order[:limit]
+    assert Verbs(fs).aggregate("/runs", by="acc").rows[-1] == [None, 1]
+    assert Verbs(fs).find("/runs", "acc = 'x'").note
+    assert not Verbs(fs).find("/runs", "acc like '%0.1%' or acc = '[0.1]'").note
+
+
+def test_fields_of_directories_are_not_left_out_silently(fs: Client, verbs: Verbs[Client]) -> None:
+    def notes() -> list[str]:
+        return [
+            verbs.find("/runs", "status = 'done'").note,
+            verbs.find("/runs", sort="status").note,
+            verbs.aggregate("/runs", by="status").note,
+            verbs.catalog("/runs").note,
+        ]
+
+    fs.set_fields("/runs/3/config.json", status="done")
+    assert not any(notes())
+    fs.set_fields("/runs/4", status="done")
+    assert all(notes())
+    assert not verbs.find("/runs", "lr = 0.1").note
+    assert not verbs.find("/runs", "status = 'done'", rows="directories").note
+
+
+@pytest.mark.parametrize("rows", ["files", "directories"])
+def test_a_last_row_without_newline_counts_with_a_note(fs: Client, rows: Rows) -> None:
+    files = {"a/m.csv": b"n,loss\n1,0.5\n2,0.", "b/m.csv": b"n,loss,tag\n1,0.2,x"}
+    fs.publish("/runs", files | {"b/c.json": b'{"lr": 1}'})
+    verbs = Verbs(fs)
+    best = verbs.find("/runs", rows=rows, sort="loss.min", limit=1)
+    assert (best.rows[0][1], "/runs/a/m.csv" in best.note) == (0, True)
+    assert verbs.aggregate("/runs", "min(loss.min)", rows=rows).note
+    assert not verbs.find("/runs", "lr = 1", rows=rows).note
+    fs.append("/runs/a/m.csv", b"45\n")
+    best = verbs.find("/runs", rows=rows, sort="loss.min", limit=1)
+    assert (best.rows[0][1], best.note) == (0.2, "")

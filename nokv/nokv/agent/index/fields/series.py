@@ -33,6 +33,9 @@ HEAD_ROWS: Final = 20
 HEAD_BYTES: Final = 32 * 1024
 """The part of a CSV file that decides about its header and delimiter."""
 
+UNFINISHED: Final = "the last row counts, but has no newline and may be half written"
+"""A problem that affects only the fields that the file has."""
+
 _COMMENTS: Final = re.compile(rb"(?:\xef\xbb\xbf)?(?:(?:# |#\r?$|sep=).*\n)++", re.MULTILINE)
 _DECIMAL_COMMA: Final = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")
 _THOUSANDS: Final = re.compile(r"[-+]?[1-9]\d{0,2}([,.'\s]\d{3})+([.,]\d+)?")
@@ -160,6 +163,9 @@ def read_csv(data: bytes, state: State) -> State:
         elif _width(cells) and not (len(cells) < len(state.header) and cells[0].startswith("# ")):
             named = zip(state.header, cells, strict=False)
             last.add({name: _number(cell, last) for name, cell in named if name})
+            # The numbers of a row are complete if it ends in a column of text.
+            if lines.ended and (len(cells) < len(state.header) or state.header[-1] in last.columns):
+                last.problem = last.problem or UNFINISHED
         if last is state:
             state.end = begun + lines.read_bytes
     return last
