@@ -126,3 +126,14 @@ def test_a_write_that_outlasts_its_transaction_is_refused(fs: NokvFileSystem) ->
     with pytest.raises(errors.InvalidArgument, match="ended before"):
         sync(fs.loop, writer.write_bytes, "/d/b", bytes(10_000))
     assert fs.find("/") == ["/d/a"]
+
+
+def test_a_move_publishes_what_another_instance_wrote(fs: NokvFileSystem) -> None:
+    """As zarr does, which makes an asynchronous instance and reads what it wrote."""
+    other = fsspec.filesystem("nokv", asynchronous=True)
+    with fs.transaction:
+        sync(other.loop, other._pipe_file, "/array.new/c/0", b"1")
+        assert sync(other.loop, other._cat_file, "/array.new/c/0") == b"1"
+    other.owner.close()
+    fs.mv("/array.new", "/array", recursive=True)
+    assert fs.find("/") == ["/array/c/0"]
