@@ -129,7 +129,10 @@ def seen_here(directory: str, process: int) -> int:
 
     `process` is the id that it reports, which is another one if it runs in a container.
     """
-    namespace = os.getxattr(directory, NAMESPACE_XATTR)
+    try:
+        namespace = os.getxattr(directory, NAMESPACE_XATTR)
+    except OSError:  # the process has ended meanwhile, or is of a build without the attribute
+        return process
     if namespace == pid_namespace():
         return process
     for one in Path("/proc").glob("[0-9]*"):
