@@ -1,6 +1,7 @@
 """Moves where a rename can't: to another shard, or of a directory to another view.
 
-A move locks an empty file beside its target, the claim. The claim's version is the move's mark,
+Within a shard, `move_tree` does it in one change if the cluster is new enough. Any other move
+locks an empty file beside its target, the claim. The claim's version is the move's mark,
 which is in the names of its hidden copy and of its snapshot. If the move is killed, the lock ends
 with its session, and the same move removes these when it is repeated. A move that only lost its
 session then fails, because its copy is missing, and its original remains.
@@ -16,7 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from nokv.client.cluster.options import Options, change
-from nokv.client.copies import attributes_of
+from nokv.client.copies import attributes_of, move_tree
 from nokv.client.entries import Entry, file_type
 from nokv.client.files.publish import in_parallel
 from nokv.client.paths import at, encode_name
@@ -69,6 +70,9 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
         ):
             message = f"{path} is placed on a shard, or has such a directory in it"
             raise CrossesShard(message, hint=f"move what is in it: nokv mv '{path}/*' OTHER")
+        options = Options(fs.core.config.deadline_s)
+        if await move_tree(fs.core, options, source, target, replace=replace):
+            return
         async with _claimed(fs, source, target, tree=True) as mark:
             await _copy_aside(fs, mark, source, target, attr, replace=replace)
             # Nothing is written to the old path from now on.

@@ -64,3 +64,20 @@ def test_errors_name_the_path(nokv: Callable[..., Done]) -> None:
     nokv("put", __file__, "/named/f")
     assert "/named/f" in nokv("clone", "/named/f", "/named/g").err
     assert nokv("--timeout", "0", "ls").code == 2
+
+
+def test_a_full_quota_allows_what_does_not_grow(nokv: Callable[..., Done]) -> None:
+    nokv("mkdir", "-p", "/full/back/dir")
+    nokv("put", __file__, "/full/back/dir/f")
+    nokv("ln", "-s", "v1", "/full/latest")
+    nokv("ln", "/full/back/dir/f", "/full/back/g")
+    nokv("snapshot", "create", "/full/back", "--name", "full")
+    nokv("rollback", "/full/back", "full")
+    assert nokv("quota", "set", "/full", "--entries", "5").code == 0
+    assert nokv("mkdir", "/full/more").code == 1
+    assert nokv("ln", "-sf", "v2", "/full/latest").code == 0
+    assert nokv("ln", "-f", "/full/back/dir/f", "/full/back/g").code == 0
+    assert nokv("mv", "/full/back/dir", "/full/moved").code == 0
+    assert nokv("ls", "-a", "/full").out == "back\nlatest\nmoved\n"
+    assert nokv("ls", "-a", "/full/back").out == "g\n"
+    assert nokv("ls", "/full/moved").out == "f\n"
