@@ -304,6 +304,7 @@ def _umount(options: argparse.Namespace) -> int:
         PATH_XATTR,
         device_of,
         find_holder,
+        pidfd_open,
         process_of,
         real_path,
         seen_here,
@@ -318,7 +319,7 @@ def _umount(options: argparse.Namespace) -> int:
     if not is_dead and not process:
         with suppress(OSError):  # its end cannot be seen, so let it store everything now
             os.getxattr(path, PATH_XATTR)
-    ended, device = os.pidfd_open(process) if process else None, device_of(path)
+    ended, device = pidfd_open(process) if process else None, device_of(path)
     try:
         unmount(path, force=is_dead)
     except OSError as error:

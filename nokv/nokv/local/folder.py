@@ -28,7 +28,6 @@ from typing import Any, Final, NamedTuple
 
 from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, Unavailable
-from nokv.objects.layout import VOLUME_OBJECT
 
 FORMAT: Final = 1
 HOST: Final = "127.0.0.1"
@@ -153,7 +152,7 @@ class ClusterFolder:
         if self.store.kind != "local" or first.name != own.name or first.resolve() == own.resolve():
             return
         volume = read_identity(self._first_path / "data").cluster.volume.volume
-        mark = own / VOLUME_OBJECT
+        mark = own / "volume.json"
         if mark.is_file() and volume.encode() in mark.read_bytes():
             message = f"{self.path} was moved or copied from {first.parent}"
             hint = f"its objects must be in {first}: move the folder back, or link to it there"

@@ -48,6 +48,7 @@ MS_NODEV: Final = 4
 MS_NOEXEC: Final = 8
 MNT_FORCE: Final = 1
 MNT_DETACH: Final = 2
+SYS_PIDFD_OPEN: Final = 434
 
 
 class Mounted(NamedTuple):
@@ -316,9 +317,18 @@ def abort(root: int) -> None:
     ctypes.CDLL(None).umount2(b"/proc/self/fd/%d" % root, MNT_FORCE)
 
 
-def call(function: str, path: str, *arguments: object) -> None:
-    """Call a function of the C library; raise its OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if getattr(libc, function)(*arguments):
+def pidfd_open(process: int) -> int:
+    """Return a descriptor that becomes readable when a process ends.
+
+    The Python of conda lacks `os.pidfd_open`.
+    """
+    return call("syscall", f"process {process}", SYS_PIDFD_OPEN, process, 0)
+
+
+def call(function: str, path: str, *arguments: object) -> int:
+    """Call a function of the C library and return its result; raise its OSError."""
+    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments)
+    if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code), path)
+    return result

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Generic, TypeVar
 
-from nokv.mount.mounts import abort
+from nokv.mount.mounts import abort, pidfd_open
 
 K = TypeVar("K", bound=Hashable)
 """A node id, or that of a directory with a name in it."""
@@ -76,7 +76,7 @@ def aborted_if_killed(directory: str) -> Iterator[None]:
     second process waits for the end of the first thread.
     """
     parent = os.getpid()
-    ended = os.pidfd_open(parent)
+    ended = pidfd_open(parent)
     watcher = os.fork()
     if not watcher:
         try:

@@ -83,7 +83,7 @@ class Program:
     async def ended(self) -> int:
         """Wait for the end of the program and return its exit code; for signal N, 128 + N."""
         loop = asyncio.get_running_loop()
-        ended, keeper = loop.create_future(), os.pidfd_open(self._keeper)
+        ended, keeper = loop.create_future(), mounts.pidfd_open(self._keeper)
         loop.add_reader(keeper, ended.set_result, None)
         try:
             await ended

@@ -19,6 +19,7 @@ from typing import Final
 from nokv.errors import NotSupported
 
 LIBRARY: Final = "obstore._obstore"
+MFD_CLOEXEC: Final = 1
 
 _lock = threading.Lock()
 _process = os.getpid()
@@ -42,14 +43,19 @@ def import_obstore() -> ModuleType:
 
 
 def _load_again() -> None:
-    if not hasattr(os, "memfd_create"):
+    import ctypes
+
+    libc = ctypes.CDLL(None, use_errno=True)  # the Python of conda lacks os.memfd_create
+    if not hasattr(libc, "memfd_create"):
         message = "this process was forked after its parent used S3"
         raise NotSupported(message, hint="start processes with the method 'spawn'")
     path = sys.modules[LIBRARY].__file__
     assert path is not None
     names = [name for name in sys.modules if name.partition(".")[0] == "obstore"]
     _inherited.extend(sys.modules.pop(name) for name in names)
-    copy = os.memfd_create("obstore")  # stays open: its number makes the name below unique
+    copy = libc.memfd_create(b"obstore", MFD_CLOEXEC)  # stays open, so the name below is unique
+    if copy < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     with open(path, "rb") as source, open(copy, "wb", closefd=False) as target:
         shutil.copyfileobj(source, target)
     name = f"/proc/{os.getpid()}/fd/{copy}"

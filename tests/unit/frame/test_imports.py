@@ -6,10 +6,12 @@ import ast
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from tests.unit.frame import source
 
+import nokv
 from nokv._guard import EXTRAS
 
 # component -> the components of this project that it may import, beside itself.
@@ -137,6 +139,20 @@ def test_no_circle_of_imports_runs_through_a_folder() -> None:
             reached |= found
             ahead += found
         assert folder not in reached, f"{folder} imports something that imports it"
+
+
+def test_nothing_needs_what_the_python_of_conda_lacks() -> None:
+    """It is built for old C libraries, so its `os` and `signal` have fewer functions."""
+    lacking = {"pidfd_open", "pidfd_send_signal", "memfd_create", "copy_file_range"}
+    used = [
+        f"{path}:{node.lineno}"
+        for path in Path(nokv.__file__).parent.rglob("*.py")
+        if any(name in (text := path.read_text("utf-8")) for name in lacking)
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Attribute) and node.attr in lacking
+        if ast.unparse(node.value) in {"os", "signal"}
+    ]
+    assert used == []
 
 
 def test_the_command_line_imports_lazily() -> None:
