@@ -135,16 +135,13 @@ class StatusReporter:
         if self._receiver.removal_notified or self._membership.removed:
             return (
                 "this node was removed from the group: it takes part in no election, and serves"
-                " nothing new. Stop it; to use the machine again, initialise a new data directory"
-                " with another node id (nokv member --help)"
+                f" nothing new. {self._config.removed_advice}"
             )
         if self._receiver.too_far_base is not None:
             return self._behind(self._receiver.too_far_base)
         if self._membership.awaits_addition:
-            return (
-                "this node waits to be added to the group: run the `nokv member add` line that"
-                " `nokv init --join` printed. " + refusal
-            ).rstrip()
+            advice = self._config.add_advice
+            return f"this node waits to be added to the group: {advice}. {refusal}".rstrip()
         if self._membership.members is None:
             return "waiting for the other initial members: " + (
                 refusal or "not all have been reached yet"

@@ -125,6 +125,13 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     image_hold_ns: int = 60_000 * MS
     """How long an image, and the part that a receiver has, is kept after the connection was lost.
     """
+    add_advice: str = "run the `nokv member add` line that `nokv init --join` printed"
+    """The status shows this advice while the node waits to be added."""
+    removed_advice: str = (
+        "Stop it; to use the machine again, initialise a new data directory with another node id"
+        " (nokv member --help)"
+    )
+    """The status shows this advice after the node was removed."""
 
 
 class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):

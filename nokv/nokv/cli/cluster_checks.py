@@ -59,6 +59,9 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
     try:
         for shard, found in (await look_at_others(seen, cluster_id)).items():
             tell(_quorum(found, f"shard {shard}"))
+            for one in found if has_quorum(found) else ():
+                if one.status is not None and (text := one.trouble or one.warning):
+                    tell(Finding("warning", f"shard {shard} on node {one.status.node}", text))
     except Unavailable as error:
         tell(Finding("failure", "shards", error.message, "repair shard 0 first"))
     for finding in (*_lags(seen), *_disks(seen), *_one_cluster(answered)):

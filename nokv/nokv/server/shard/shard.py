@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv.errors import (
     ConfigError,
@@ -88,10 +89,10 @@ _EXPIRY_ROUNDS: Final = 86_400
 _MS: Final = 1_000_000
 
 
-def group_config(config: NodeConfig) -> GroupConfig:
-    """Convert the node's settings for replication."""
+def group_config(config: NodeConfig, node: int, shard: int) -> GroupConfig:
+    """Convert a node's settings for the replication of a shard."""
     timing = config.timing
-    return GroupConfig(
+    made = GroupConfig(
         heartbeat_ns=timing.heartbeat_ms * _MS,
         election_min_ns=timing.election_min_ms * _MS,
         election_max_ns=timing.election_max_ms * _MS,
@@ -100,6 +101,13 @@ def group_config(config: NodeConfig) -> GroupConfig:
         log_keep_bytes=config.log.keep_bytes,
         image_bytes_per_second=config.images.bytes_per_second,
         image_log_bytes=config.images.log_bytes,
+    )
+    if not shard:
+        return made
+    return replace(
+        made,
+        add_advice=f"repeat `nokv member add {node} --shard {shard}` if it was interrupted",
+        removed_advice=f"Repeat `nokv member remove {node} --shard {shard}` if it was interrupted",
     )
 
 
@@ -159,7 +167,7 @@ class Shard:
             self.group: Final = Group(
                 identity=replication_identity(self.identity, shard),
                 addresses=founders,
-                config=group_config(config),
+                config=group_config(config, node_of(self.identity.node), shard),
                 machine=self.port,
                 disk=self._disk,
                 network=self.network,
