@@ -26,6 +26,7 @@ from nokv.client.files.upload import begin_upload, checked, propose_uploads
 from nokv.client.paths import components, decode_name, join, split
 from nokv.errors import (
     AlreadyExists,
+    CrossesShard,
     FileTooLarge,
     GenerationMismatch,
     InvalidArgument,
@@ -96,6 +97,7 @@ async def move(context: Context, wanted: arguments.Move) -> Changed:
     client, (path, generation) = context.client, _based_on(context, wanted.path)
     await _look(client, path, generation, missing_ok=False)
     to, _ = _based_on(context, wanted.to)
+    await _need_one_shard(client, path, to)
     await _make_parents(client, to)
     return await _move(await _at_home(client, path), path, generation, to)
 
@@ -194,6 +196,7 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
 
 
 async def _move(client: AsyncClient, path: str, generation: int, to: str) -> Changed:
+    await _need_one_shard(client, path, to)
     record = Record(Kind.MOVE, _plain(to), await records.origin(client, generation), _plain(path))
     rename = Rename(*_split(path), *_split(to), RenameFlag.NOREPLACE)
     ops = (*records.note(client, record), rename)
@@ -228,6 +231,8 @@ async def _change(
         now: its path afterwards, if that is another one.
     """
     await reserved.prepare(client.core, records.USE)
+    if based_on == 0 and await _shard(client, _file(path)) != client.core.shard:
+        based_on = None  # a placed directory: the shard of its entry cannot look at it
     predicates = () if based_on is None else (GenerationIs(_file(path), based_on),)
     with _without_steps():
         result = await client.core.propose(Atomic(ops), predicates, client.core.config.deadline_s)
@@ -312,9 +317,20 @@ def _need_generation(path: str, attr: Attr, generation: int) -> None:
 
 async def _at_home(client: AsyncClient, path: str) -> AsyncClient:
     """Return a client of the shard that has a path. It keeps the record of the change, too."""
-    if not client.core.router.sharded:
-        return client
-    return await _on(client, (await client.core.shards.find(_split(path)[0]))[0])
+    return await _on(client, await _shard(client, _split(path)[0]))
+
+
+async def _shard(client: AsyncClient, at: At) -> int:
+    """Return the shard that has a place. The client then knows the way there."""
+    core = client.core
+    return (await core.shards.find(at))[0] if core.shard or core.router.sharded else 0
+
+
+async def _need_one_shard(client: AsyncClient, path: str, to: str) -> None:
+    """Raise CrossesShard if the directories of two paths are on different shards."""
+    if await _shard(client, _split(path)[0]) != await _shard(client, _split(to)[0]):
+        message = f"{path} cannot be moved to {to}, which is on another shard"
+        raise CrossesShard(message, hint="read it, write it at the new path, then remove it")
 
 
 async def _on(client: AsyncClient, shard: int) -> AsyncClient:
