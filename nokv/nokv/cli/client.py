@@ -252,6 +252,23 @@ class Skipped:
         self.code = EXIT_FAILED
 
 
+def warning_if_partial(work: Work) -> Work:
+    """Return `work` so that it warns and fails if a silent shard makes its list incomplete."""
+
+    async def run(fs: AsyncClient, options: argparse.Namespace) -> int:
+        code = 0
+
+        def warn(error: NokvError) -> None:
+            nonlocal code
+            complain(error)
+            code = EXIT_FAILED
+
+        fs.core.shards.on_silent = warn
+        return await work(fs, options) or code
+
+    return run
+
+
 def own_umask() -> int:
     """Return this process's umask, which limits what a command creates."""
     umask = os.umask(0)
@@ -368,7 +385,7 @@ def with_reader(work: Reading) -> Callable[[argparse.Namespace], int]:
         await snapshot.info()  # report a missing snapshot once, not for each path
         return await work(snapshot, options)
 
-    return with_client(read)
+    return with_client(warning_if_partial(read))
 
 
 async def top(fs: ReadHandle) -> str:

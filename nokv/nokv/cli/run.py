@@ -20,6 +20,7 @@ from nokv.cli.client import (
     new_path,
     own_umask,
     show_waiting,
+    warning_if_partial,
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
@@ -106,7 +107,7 @@ def _run(options: argparse.Namespace) -> int:
     for decision in (_list, _diff, _accept, _discard):
         if getattr(options, decision.__name__[1:]):
             _refuse_command(options)
-            return with_client(decision, relative=("original",))(options)
+            return with_client(warning_if_partial(decision), relative=("original",))(options)
     if options.shell:
         _refuse_command(options)
         options.command = [os.environ.get("SHELL", "/bin/sh")]

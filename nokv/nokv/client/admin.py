@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.routing import Router
+from nokv.client.cluster.routing import Router, in_shard
 from nokv.errors import (
     ChangeRefused,
     DeadlineExceeded,
@@ -23,7 +23,6 @@ from nokv.errors import (
     NokvError,
     NotFound,
     Unavailable,
-    from_wire,
 )
 from nokv.types.commands import Op
 from nokv.types.shards import (
@@ -238,8 +237,7 @@ class Admin:
             async with admin:
                 yield admin
         except NokvError as error:
-            message = f"shard {shard}: {error.message}"
-            raise from_wire(error.code, message, error.own_hint) from error.__cause__
+            raise in_shard(shard, error) from error.__cause__
 
     async def join(self, node: int, shard: int, timeout_s: float) -> None:
         """Give a member of the cluster a part of a further shard, and make it a voter there.

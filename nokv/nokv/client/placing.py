@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.options import change, expect, query
+from nokv.client.cluster.options import ask, change, expect, query
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import ChangeHandle, Part
 from nokv.client.reserved import NAME as RESERVED
@@ -24,13 +24,14 @@ from nokv.errors import (
     NotADirectory,
     NotEmpty,
     NotFound,
+    NotPermitted,
     NotReady,
     NotSupported,
     PermissionDenied,
     Unavailable,
 )
-from nokv.types.commands import Create, Unlink
-from nokv.types.reads import GetAttr, Lookup, StatFs, StatFsReply
+from nokv.types.commands import Create, Rmdir, Unlink
+from nokv.types.reads import DirPage, GetAttr, Lookup, ReadDir, StatFs, StatFsReply
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -42,6 +43,7 @@ from nokv.types.shards import (
     PlacedReply,
     RemoveShard,
     ShardMember,
+    node_of,
 )
 from nokv.types.values import At
 from nokv.types.views import ViewMade
@@ -87,6 +89,8 @@ class ShardInfo(NamedTuple):
     """Whether `add` is still running or was interrupted. The next `add` finishes this shard."""
     commands_per_s: int = 0
     """Commands that its leader applied in the last second; 0 if none answers."""
+    changing: tuple[int, ...] = ()
+    """The nodes for which `nokv member add` or `remove` is still running or was interrupted."""
 
 
 @checked_methods
@@ -94,10 +98,10 @@ class ShardSet(Part):
     """The shards: `fs.shards`. Changes need a client with the cluster's token."""
 
     async def list(self) -> tuple[ShardInfo, ...]:
-        """Return all shards and what is placed on them."""
+        """Return all shards and what is placed on them, inside the client's root."""
         found = await self._placed()
         first, *others = await asyncio.gather(
-            *[self._info(number, found.placed) for number in (0, *(s.number for s in found.shards))]
+            *[self._info(number, found) for number in (0, *(s.number for s in found.shards))]
         )
         adding = await self._unfinished(found)
         marked = [
@@ -106,8 +110,10 @@ class ShardSet(Part):
         ]
         return (first, *marked)
 
-    async def _info(self, number: int, placed: tuple[Placed, ...]) -> ShardInfo:
-        own = [one.path for one in placed if one.shard == number and one.path]
+    async def _info(self, number: int, found: PlacedReply) -> ShardInfo:
+        root = self._core.router.root
+        own = [one.path for one in found.placed if one.shard == number and one.path]
+        own = [path for path in own if tuple(path.split(b"/")[1 : len(root) + 1]) == root]
         paths = tuple([decode_name(path) for path in own if path != reserved_at(number)])
         try:
             core = await self._core.shards.core(number)
@@ -116,10 +122,15 @@ class ShardSet(Part):
         except (Unavailable, DeadlineExceeded, NotReady):
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])
-        rate = status.commands_per_s
-        return ShardInfo(number, nodes, status.leader, entries, paths, commands_per_s=rate)
+        parts = [part for one in found.shards if one.number == number for part in one.members]
+        hosts = {node_of(part.node) for part in parts}
+        changing = tuple(sorted(hosts - {member.node for member in status.members if member.voter}))
+        info = ShardInfo(number, nodes, status.leader, entries, paths)
+        return info._replace(commands_per_s=status.commands_per_s, changing=changing)
 
     async def _placed(self) -> PlacedReply:
+        if not await self._core.speaks(SHARDS_FORMAT):
+            return PlacedReply((), (), 0)
         _, value = await query(self._core, self._options, ListPlaced())
         return expect(value, PlacedReply)
 
@@ -227,7 +238,7 @@ class ShardSet(Part):
 
         Raises:
             InvalidArgument: it is shard 0.
-            NotEmpty: a directory leads there, or it has copies of files that were cited.
+            NotEmpty: a directory leads there, or the shard has copies of `cite` or `run`.
             NotFound: there never was such a shard.
         """
         found = await self._placed()
@@ -244,8 +255,30 @@ class ShardSet(Part):
             raise NotEmpty(f"{what} placed on shard {number}", hint=hint)
         if placed:
             await self._unmark(number)  # the shard has served, so it must end in the usual way
-            await self.rmdir(reserved_at(number))
+            try:
+                await self.rmdir(reserved_at(number))
+            except NotEmpty:
+                await self._clear_reserved(number)
+                await self.rmdir(reserved_at(number))
         await self._do_in(0, RemoveShard(number))
+
+    async def _clear_reserved(self, number: int) -> None:
+        """Remove the users' empty directories from a shard's reserved one. Raises NotEmpty."""
+        path = decode_name(reserved_at(number))
+        kept, after, more = [], b"", True
+        while more:
+            _, value = await ask(self._core, self._options, ReadDir(at(path), after))
+            page = expect(value, DirPage)
+            for entry in page.entries:
+                try:
+                    await self._do(Rmdir(at(path), entry.name))
+                except (NotEmpty, NotADirectory, NotPermitted, PermissionDenied):
+                    kept.append(decode_name(entry.name))
+            after, more = page.after, page.more
+        if kept:
+            message = f"shard {number} keeps copies of cite or run in {path}: {', '.join(kept[:5])}"
+            hint = f"if nobody needs them, remove them as root: nokv rm -r '{path}/*'"
+            raise NotEmpty(message, hint=hint)
 
     # ------------------------------------------------------------ directories
 
@@ -256,6 +289,7 @@ class ShardSet(Part):
             AlreadyExists: the name is taken.
             InvalidArgument: the directory above is itself on another shard.
             NotFound: the shard or the directory above does not exist.
+            NotReady: `add` has not finished the shard.
         """
         if not shard:
             message = "shard 0 has every directory that is not placed"
@@ -264,7 +298,8 @@ class ShardSet(Part):
         if shard not in {one.number for one in found.shards}:
             raise _no_shard(shard)
         if shard == await self._unfinished(found):
-            await self._finish(shard)
+            message = f"shard {shard} is still being added, or that was interrupted"
+            raise NotReady(message, hint="finish it first: nokv shard add")
         await self._place(path, shard, mode & ~self._core.config.umask)
 
     async def _place(self, path: AnyPath, shard: int, mode: int) -> None:
@@ -278,8 +313,12 @@ class ShardSet(Part):
                 make = MakeTree(number, mode, caller.uid, caller.gid)
             except AlreadyExists:
                 left = await self._placed_at(path)
-                if left is None or left.shard != shard or await self._has_tree(core, left.number):
+                if left is None or left.shard != shard:
                     raise
+                if await self._has_tree(core, left.number):
+                    message = f"{decode_name(left.path)} is already placed on shard {shard}"
+                    hint = "it is ready for use, also if the command that placed it was interrupted"
+                    raise AlreadyExists(message, hint=hint) from None
                 make = MakeTree(left.number, left.mode, left.uid, left.gid)
             try:
                 await core.propose(make, (), deadline_s)

@@ -154,7 +154,7 @@ class Runs(Part):
     async def list(self) -> tuple[Run, ...]:
         """Return the copies, ordered by name."""
         names = []
-        async for core in self._core.shards.all():
+        async for core in self._core.shards.answering():
             with suppress(NotFound):
                 names += await self._names(reserved.own(self._core, USE, shard=core.shard))
         found = []

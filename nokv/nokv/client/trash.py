@@ -73,7 +73,7 @@ class TrashCan(Part):
         """Return the caller's entries (all entries for root), ordered by view and age."""
         rows: tuple[TrashRow, ...] = ()
         shards = self._core.shards
-        async for core in shards.all():
+        async for core in shards.answering():
             more, view, after = True, 0, 0
             while more:
                 _, value = await query(core, self._options, ListTrash(view, after))
@@ -181,7 +181,7 @@ class TrashCan(Part):
         if not math.isfinite(keep_s) or not 0 <= keep_s <= TRASH_KEEP_NS_MAX / 1e9:
             message = f"keep_s is out of range: {keep_s}"
             raise InvalidArgument(message, hint="use 0 s to a hundred years")
-        async for core in self._core.shards.all():
+        async for core in self._core.shards.every():
             await self._do_in(core.shard, KeepTrash(int(keep_s * 1e9)))
 
 

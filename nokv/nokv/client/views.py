@@ -143,7 +143,7 @@ class Snapshots(Part):
         """Return all snapshots, or those of `path` and of directories below it, ordered by name."""
         base = () if path is None else components(plain_path(path))
         rows, shards = [], self._core.shards
-        async for core in shards.all():
+        async for core in shards.answering():
             more, after = True, ""
             while more:
                 _, value = await query(core, self._options, ListSnapshots(after))
@@ -211,7 +211,7 @@ class Workspaces(Part):
         """
         rows, shards = [], self._core.shards
         placed = await shards.placed()
-        async for core in shards.all():
+        async for core in shards.answering():
             more, after = True, 0
             while more:
                 _, value = await query(core, self._options, ListViews(after))

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.client import add_config, with_client
-from nokv.cli.main import add_action, add_cluster
+from nokv.cli.main import EXIT_FAILED, add_action, add_cluster, complain
+from nokv.errors import Unavailable
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -45,7 +46,15 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.json:
         for one in found:
             output.line({**one._asdict(), "nodes": list(one.nodes), "placed": list(one.placed)})
-        return 0
+    else:
+        _print_table(found)
+    silent = [one.number for one in found if not one.nodes and not one.ending]
+    for number in silent:
+        complain(Unavailable(f"shard {number} does not answer"))
+    return EXIT_FAILED if silent else 0
+
+
+def _print_table(found: tuple[ShardInfo, ...]) -> None:
     from nokv.cli.status import table
 
     rows: list[tuple[str, ...]] = [
@@ -53,14 +62,19 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             str(one.number),
             str(one.leader or "none"),
             ", ".join(map(str, one.nodes)) or "no answer",
-            str(one.entries),
-            str(one.commands_per_s),
+            str(one.entries) if one.nodes else "?",
+            str(one.commands_per_s) if one.nodes else "?",
             _placed(one),
         )
         for one in found
     ]
     print(table(("shard", "leader", "nodes", "entries", "commands/s", "placed"), rows))
-    return 0
+    for one in found:
+        for node in one.changing:
+            print(
+                f"node {node} is half way into or out of shard {one.number}:"
+                " repeat nokv member add or remove, if it was interrupted"
+            )
 
 
 def _placed(shard: ShardInfo) -> str:

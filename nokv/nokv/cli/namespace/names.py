@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import os
 import posixpath
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -168,7 +170,19 @@ async def _rm(fs: AsyncClient, options: argparse.Namespace) -> int:
                 raise IsADirectory(error.message, hint="remove a directory with -r") from None
             await fs.remove_tree(path, missing_ok=options.force)
 
-    return await each(options.paths, one)
+    async def explained(path: str) -> None:
+        try:
+            await one(path)
+        except CrossesShard as error:
+            below = await fs.core.shards.below(os.fsencode(path))
+            placed = os.fsdecode(below[0].path) if below else path.rstrip("/")
+            hint = (
+                f"empty it: nokv rm -r {shlex.quote(placed + '/*')};"
+                f" then an operator removes it: nokv rmdir --shard {shlex.quote(placed)}"
+            )
+            raise CrossesShard(error.message, hint=hint) from None
+
+    return await each(options.paths, explained)
 
 
 # ---------------------------------------------------------------- mv

@@ -10,7 +10,15 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
-from nokv.cli.client import Existing, basename, duration_ns, each, new_path, with_client
+from nokv.cli.client import (
+    Existing,
+    basename,
+    duration_ns,
+    each,
+    new_path,
+    warning_if_partial,
+    with_client,
+)
 from nokv.cli.main import add_action, add_cluster
 
 if TYPE_CHECKING:
@@ -44,7 +52,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
-    listing.set_defaults(run=with_client(_list, relative=("path",)))
+    listing.set_defaults(run=with_client(warning_if_partial(_list), relative=("path",)))
     renew = add_action(actions, "renew", "extend the leases of snapshots")
     renew.add_argument("names", nargs="+", metavar="SNAPSHOT", help="a snapshot")
     _add_lease(renew)

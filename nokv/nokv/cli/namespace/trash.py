@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.client import duration_ns, each, with_client
+from nokv.cli.client import duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError
 
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 _ID = re.compile(r"(\d{1,19})-(\d{1,19})")
 
 
-UNDO_RECORDS: Final = b"/.nokv/undo-"
+UNDO_RECORDS: Final = re.compile(
+    rb"/\.nokv/(shard-\d+/)?undo-|\(shard \d+\)/undo-\d+/[0-9a-f]{16}$"
+)
 """Where `nokv.agent.records` puts what agents need to undo a change."""
 
 
@@ -29,7 +31,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     listing = add_action(actions, "list", "list your entries in the trash; root sees all entries")
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
-    listing.set_defaults(run=with_client(_list))
+    listing.set_defaults(run=with_client(warning_if_partial(_list)))
     restore = add_action(actions, "restore", "restore entries of the trash")
     restore.add_argument("entries", nargs="+", metavar="ENTRY", help="an id, or the original "
                          "path: restores its newest entry")  # fmt: skip
@@ -49,7 +51,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
         help="only entries older than this: 7d, 12h",
     )  # fmt: skip
     add_cluster(empty)
-    empty.set_defaults(run=with_client(_empty))
+    empty.set_defaults(run=with_client(warning_if_partial(_empty)))
     keep = add_action(actions, "keep", "set how long the trash keeps entries; only for root")
     keep.add_argument("time", type=duration_ns, metavar="TIME", help="30d, 12h; 0s deletes at once")
     add_cluster(keep)
@@ -58,7 +60,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     for row in await fs.trash.list():
-        if row.path.startswith(UNDO_RECORDS):
+        if UNDO_RECORDS.match(row.path):
             continue
         if options.json:
             kind = output.TYPES.get(row.file_type, "unknown")

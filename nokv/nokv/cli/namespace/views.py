@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output, relative
-from nokv.cli.client import Existing, duration_ns, each, new_path, with_client
+from nokv.cli.client import Existing, duration_ns, each, new_path, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import new_mode
 from nokv.errors import NotFound, UsageError
@@ -103,7 +103,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
-    listing.set_defaults(run=with_client(_list))
+    listing.set_defaults(run=with_client(warning_if_partial(_list)))
     delete = add_action(
         actions, "delete", "delete workspaces or clones with their contents; their clones remain"
     )

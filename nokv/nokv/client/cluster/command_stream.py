@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from nokv.client.cluster.confine import confine
-from nokv.client.cluster.routing import Router, backoff_s
+from nokv.client.cluster.routing import Router, backoff_s, in_shard
 from nokv.errors import (
     DeadlineExceeded,
     NokvError,
@@ -190,7 +190,8 @@ class CommandStream:
                             self._waiting.remove(room)
         except TimeoutError:
             message = f"too many unanswered commands ({len(self._open)}): the command was not sent"
-            raise DeadlineExceeded(message, hint="check the cluster: nokv status") from None
+            error = DeadlineExceeded(message, hint="check the cluster: nokv status")
+            raise in_shard(self._router.shard, error) from None
         finally:
             self._loop.call_soon(self._wake)
 
@@ -432,7 +433,7 @@ class CommandStream:
         now = self._loop.time()
         late = [c for c in self._open.values() if c.deadline_s <= now and not c.answer.done()]
         for call in late:
-            call.answer.set_exception(self._too_late(call))
+            call.answer.set_exception(in_shard(self._router.shard, self._too_late(call)))
             call.answer.exception()  # mark as retrieved: the caller may be gone
         if self._open and not self._closed:
             self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)

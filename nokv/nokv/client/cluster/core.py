@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from nokv.client.arguments import check
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import Settled
-from nokv.client.cluster.routing import Router
+from nokv.client.cluster.routing import Router, in_shard
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.session_guard import GuardedStore
 from nokv.client.cluster.shards import CHANGING_WAYS, Shards
@@ -248,7 +248,7 @@ class Core:
                 await self._opening.acquire()
         except TimeoutError:
             message = f"no session was opened within {deadline_s:g} s"
-            raise DeadlineExceeded(message) from None
+            raise in_shard(self.shard, DeadlineExceeded(message)) from None
         try:
             session = self.session_now
             if session is not None and session.valid:

@@ -39,7 +39,7 @@ from nokv.types.reads import (
 )
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
-from nokv.types.values import At, Caller
+from nokv.types.values import At, Caller, text_of
 from nokv.types.views import GetSnapshot, SnapshotReply
 from nokv.wire.rpc import Consistency, Query
 
@@ -175,8 +175,6 @@ async def query(core: Core, options: Options, read: Read) -> tuple[int, ReadValu
             raise await _out_of_snapshot(core, options) from error
         # The node may not know a new snapshot yet. A linearizable read returns the same contents.
         return await query(core, options._replace(consistency=Consistency.LINEARIZABLE), read)
-    except (DeadlineExceeded, Unavailable) as error:
-        raise (core.shards.told(core.shard, error) if core.shard else error) from error.__cause__
     session = core.session_now
     if session is not None:
         session.floors.note(reply.version)
@@ -186,21 +184,34 @@ async def query(core: Core, options: Options, read: Read) -> tuple[int, ReadValu
 async def with_placed(core: Core, options: Options, value: ReadValue) -> ReadValue:
     """Return attributes or a listing with what the shards of placed directories say of them.
 
-    If a shard does not answer soon, the rest of a listing is worth more.
+    If a shard does not answer soon, the rest of a listing is worth more. Answers of further shards
+    have no placed directories, so they do not need shard 0.
     """
+    views = [value.attr.view] if isinstance(value, AttrReply) else []
+    if isinstance(value, DirPage):
+        views = [entry.view for entry in value.entries]
+    if not any(views) or shard_of(*views):
+        return value
     placed = await core.shards.placed()
     if isinstance(value, AttrReply) and value.attr.view in placed:
         with suppress(*HALF_DONE):
             _, found = await ask(core, options, GetAttr(At(value.attr.view)))
             return replace(value, attr=expect(found, AttrReply).attr)
-    if not isinstance(value, DirPage) or placed.keys().isdisjoint([e.view for e in value.entries]):
+    if not isinstance(value, DirPage) or placed.keys().isdisjoint(views):
         return value
     entries = []
     for entry in value.entries:
         if entry.view in placed:
-            with suppress(TimeoutError, Unavailable, DeadlineExceeded, *HALF_DONE):
+            try:
                 async with asyncio.timeout(PLACED_S):
                     _, found = await ask(core, options, GetAttr(At(entry.view)))
+            except HALF_DONE:
+                pass
+            except (TimeoutError, Unavailable):
+                shard, name = placed[entry.view].shard, text_of(entry.name)
+                message = f"shard {shard} did not answer for {name!r}: its attributes may be old"
+                core.shards.on_silent(Unavailable(message))
+            else:
                 attr = expect(found, AttrReply).attr
                 entry = replace(entry, attr=attr, view=attr.view, inode=attr.inode)  # noqa: PLW2901
         entries.append(entry)

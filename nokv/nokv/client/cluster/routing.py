@@ -30,6 +30,7 @@ from nokv.errors import (
     Overloaded,
     Unavailable,
     WrongCluster,
+    from_wire,
 )
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
@@ -103,6 +104,14 @@ def backoff_s(attempt: int, rng: random.Random) -> float:
     if attempt <= 0:
         return 0.0
     return rng.uniform(0.0, min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2.0 ** min(attempt, 16)))
+
+
+def in_shard(shard: int, error: NokvError) -> NokvError:
+    """Return an error whose message begins with the shard's number, unless that is 0."""
+    prefix = f"shard {shard}: "
+    if not shard or error.message.startswith(prefix):
+        return error
+    return from_wire(error.code, prefix + error.message, error.own_hint)
 
 
 class Router:
@@ -181,11 +190,11 @@ class Router:
                 return
             full = [error for error in errors.values() if isinstance(error, Overloaded)]
             if full and len(errors) == len(self.nodes):
-                raise full[0]
+                raise in_shard(self.shard, full[0])
             attempt += 1
             pause = backoff_s(attempt, self._rng)
             if loop.time() + pause >= end:
-                raise self._unreachable(tuple(errors.values()))
+                raise in_shard(self.shard, self._unreachable(tuple(errors.values())))
             self._report(began, f"a node to answer at {self._nodes.addresses}")
             await asyncio.sleep(pause)
 
@@ -419,7 +428,7 @@ class Router:
         if live is None:
             message = f"found no leader among {self._nodes.addresses} within {timeout_s:g} s"
             full = [f"{node.address}: {node.full}" for node in self._nodes if node.full]
-            raise Unavailable("; ".join((message, *full)))
+            raise in_shard(self.shard, Unavailable("; ".join((message, *full))))
         return live
 
     def _found(self, task: asyncio.Task[None]) -> None:
@@ -510,9 +519,9 @@ class Router:
                 self.doubt(connection, error)
                 pause = backoff_s(attempt, self._rng)
                 if loop.time() + pause >= end:
-                    if isinstance(error, NotLeader):
-                        raise Unavailable(f"found no leader within {timeout_s:g} s") from None
-                    raise
+                    lost = Unavailable(f"found no leader within {timeout_s:g} s")
+                    last = lost if isinstance(error, NotLeader) else error
+                    raise in_shard(self.shard, last) from None
                 attempt += 1
                 await asyncio.sleep(pause)
 
@@ -530,7 +539,8 @@ class Router:
             if reply.role == "leader":
                 return reply
             if loop.time() >= end:
-                raise Unavailable(f"no leader was elected within {timeout_s:g} s")
+                message = f"no leader was elected within {timeout_s:g} s"
+                raise in_shard(self.shard, Unavailable(message))
             self.doubt_leader()
             await asyncio.sleep(STATUS_PAUSE_S)
 
@@ -605,7 +615,7 @@ class Router:
             for node in self._order(failed) if only is None else (only,):
                 left_s = end - loop.time()
                 if left_s <= 0:
-                    raise _no_answer(reasons)
+                    raise in_shard(self.shard, _no_answer(reasons))
                 try:
                     async with asyncio.timeout(left_s):
                         connection = await self.connection(node)
@@ -627,7 +637,7 @@ class Router:
             self._learn_all()
             pause = backoff_s(attempt, self._rng)
             if loop.time() + pause >= end:
-                raise _no_answer(reasons)
+                raise in_shard(self.shard, _no_answer(reasons))
             self._report(began, f"an answer from {self._nodes.addresses}")
             await asyncio.sleep(pause)
 

@@ -8,6 +8,7 @@ second. So nothing is asked as long as no address leaves shard 0.
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from math import inf
@@ -18,7 +19,6 @@ from msgspec.structs import replace
 from nokv.client.cluster.confine import addresses, confined, readdress
 from nokv.errors import (
     CrossesShard,
-    DeadlineExceeded,
     NokvError,
     NotFound,
     NotReady,
@@ -36,7 +36,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.limits import SYMLINK_HOPS_MAX
-from nokv.types.reads import StatFsReply
+from nokv.types.reads import StatFs, StatFsReply
 from nokv.types.shards import (
     REMEMBER_S,
     SHARD_BITS,
@@ -59,6 +59,8 @@ from nokv.wire.rpc import Query
 if TYPE_CHECKING:
     from nokv.client.cluster.core import Core
 
+log = logging.getLogger("nokv.client")
+
 T = TypeVar("T")
 
 CHANGING_WAYS: Final = (
@@ -80,6 +82,8 @@ CHANGING_WAYS: Final = (
 WAYS_MAX: Final = 10_000
 """Maximum number of remembered answers. One more, and the client forgets all."""
 
+LISTING_S: Final = 5.0
+"""How long a list of all shards' contents waits for one of them. An election takes less."""
 
 _Places = dict[At, tuple[int, At]]
 
@@ -121,6 +125,8 @@ class Shards:
         self._placed: dict[int, Placed] = {}
         self._numbers: list[int] = []
         self._placed_ns = -inf
+        self.on_silent: Callable[[NokvError], None] = lambda error: log.warning("%s", error)
+        """Called if a listing is incomplete, because a shard does not answer."""
 
     def __bool__(self) -> bool:
         """Whether the client has met an address that leaves its shard."""
@@ -146,11 +152,8 @@ class Shards:
         made = self._cores[0].beside(number)
         try:
             await made.start()
-        except BaseException as error:
+        except BaseException:
             await made.close()
-            if isinstance(error, Unavailable | NotReady):
-                message = f"shard {number}: {error.message}"
-                raise from_wire(error.code, message, error.own_hint) from None
             raise
         self._cores[number] = made
 
@@ -176,12 +179,25 @@ class Shards:
         found = [one for one in placed if one.path.startswith(above)]
         return [one for one in found if above != b"/" or not one.path.startswith(b"/.nokv/")]
 
-    async def all(self) -> AsyncIterator[Core]:
-        """Yield the part of the client for each shard that there was a second ago, 0 first."""
-        yield self._cores[0]
+    async def answering(self) -> AsyncIterator[Core]:
+        """Yield the part of the client for each shard, 0 first. Report and skip silent ones."""
+        first = self._cores[0]
+
+        async def probe(number: int) -> Core | None:
+            try:
+                async with asyncio.timeout(min(LISTING_S, first.config.deadline_s)):
+                    core = await self.core(number)
+                    await core.read(StatFs())
+            except (TimeoutError, Unavailable, NotReady):
+                self.on_silent(Unavailable(f"shard {number} does not answer: its part is missing"))
+                return None
+            return core
+
+        self._placed_ns = -inf  # a directory that was just placed needs its path
         await self.placed()
-        for number in self._numbers:
-            yield await self.core(number)
+        for core in (first, *await asyncio.gather(*map(probe, self._numbers))):
+            if core is not None:
+                yield core
 
     async def first_found(self, look: Callable[[Core], Awaitable[T]], patience_s: float) -> T:
         """Return what `look` finds in the lowest shard, of those that answer within `patience_s`.
@@ -231,13 +247,17 @@ class Shards:
             yield await self.core(one.number)
 
     async def path_of(self, shard: int, path: bytes) -> bytes:
-        """Return the path that programs use for a path in a shard."""
+        """Return the path that programs use for a path in a shard.
+
+        It begins with `(shard N)` if the placed directory was removed, or is closed to the caller.
+        """
         if not shard or not path:
             return path
         _, number, *rest = path.split(b"/")
-        entry = (await self.placed()).get(int(number)) if number.isdigit() else None
-        above = b"" if entry is None else entry.path
-        return b"/".join([above, *rest]) if above else path
+        if not number.isdigit():
+            return path
+        entry = (await self.placed()).get(int(number))
+        return b"/".join([entry.path if entry and entry.path else b"(shard %d)" % shard, *rest])
 
     async def close(self) -> None:
         """Close the connections to all shards but the first."""
@@ -300,6 +320,8 @@ class Shards:
 
     async def find(self, at: At) -> tuple[int, At]:
         """Return the shard that has a place, and its address there."""
+        if not await self._cores[0].speaks(AddShard.SINCE):
+            return 0, at
         return await self._locate(at, self._cores[0].caller, ask=True)
 
     async def here(self, message: T, shard: int, caller: Caller) -> T:
@@ -390,10 +412,7 @@ class Shards:
         """
         core = await self.core(shard)
         asked_ns: float = self._cores[0].clock_ns()
-        try:
-            reply = await core.router.query(Query(caller, Route(at)), core.config.deadline_s)
-        except (DeadlineExceeded, Unavailable) as error:
-            raise (self.told(shard, error) if shard else error) from error.__cause__
+        reply = await core.router.query(Query(caller, Route(at)), core.config.deadline_s)
         if not isinstance(reply.value, Routed):
             message = f"a node answered with {type(reply.value).__name__} instead of Routed"
             raise Unavailable(message)
@@ -415,8 +434,6 @@ class Shards:
     def told(self, shard: int, error: NokvError) -> NokvError:
         """Return an error of another shard with the paths that programs use."""
         message, hint = error.message, error.own_hint
-        if isinstance(error, Unavailable | DeadlineExceeded) and "shard" not in message:
-            message = f"shard {shard}: {message}"
         for start, way in self._ways.items():
             if way.shard == shard and way.at.path:
                 there, here = (text_of(b"/" + b"/".join(p)) for p in (way.at.path, start.path))
