@@ -89,6 +89,9 @@ def test_interrupted_changes_are_finished_when_they_are_repeated(
             await fs.core.propose(JoinShard(1, joining), (), DEADLINE_S)
             async with admin.of_shard(1) as group:
                 await group.remove(3)
+            assert (await fs.shards.list())[1].changing == (node, 3)
+            waiting = await admin._new_part(member, 1, DEADLINE_S)
+            assert f"nokv member add {node} --shard 1" in waiting.problem
 
     def member(*arguments: str) -> str:
         capfd.readouterr()

@@ -14,9 +14,10 @@ import pytest
 from nokv.agent import Verbs
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect, placing
-from nokv.client.cluster import options
+from nokv.client.cluster import options, shards
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import LockWaits
+from nokv.client.cluster.routing import Router
 from nokv.client.moving import move_data, tidy_move
 from nokv.errors import (
     AlreadyExists,
@@ -25,18 +26,22 @@ from nokv.errors import (
     LockHeld,
     NotEmpty,
     NotFound,
+    NotReady,
     NotSupported,
     OutsideRoot,
     SnapshotGone,
     SourceChanged,
     TooManyLinks,
+    Unavailable,
     UnknownField,
 )
 from nokv.local.cluster import LocalCluster
+from nokv.mount.requests import Requests
 from nokv.types.commands import ExpireSession
 from nokv.types.locks import Unlock
+from nokv.types.reads import GetAttr, ReadDir
 from nokv.types.shards import shard_of
-from nokv.types.values import Caller
+from nokv.types.values import At, Caller
 
 pytestmark = pytest.mark.cluster
 
@@ -303,6 +308,10 @@ def test_a_confined_client(run: Run, cluster) -> None:
             for path in ("/data/v/room/up", "/data/v/room/out", "/data/v/secret", "/data"):
                 with pytest.raises(OutsideRoot):
                     await confined.read(path)
+        await fs.shards.mkdir("/database", 1)
+        async with connect(cluster.addresses, root="/data") as confined:
+            assert (await confined.shards.list())[1].placed == ("/data/v",)
+        await fs.shards.rmdir("/database")
 
     run(work)
 
@@ -457,6 +466,7 @@ def test_what_was_removed_remains_after_its_directory(run: Run) -> None:
         await fs.snapshots.create("/past", "past")
         first, second = [await fs.trash.put(f"/past/{name}") for name in ("f", "g")]
         await fs.shards.rmdir("/past")
+        assert b"(shard 1)/f" in [row.path for row in await fs.trash.list()]
         with pytest.raises(CrossesShard):
             await fs.trash.restore(first, "/f")
         await fs.trash.restore(first, "/other/f")
@@ -511,6 +521,7 @@ def test_shards_are_named_and_directories_made(run: Run, cluster, monkeypatch) -
 
 
 @pytest.mark.parametrize("step", ["MakeTree", "EndTree", "Displace"])
+@pytest.mark.allow_logs("shard 1 did not answer for 'half'")
 def test_an_interrupted_command_is_repeated(run: Run, monkeypatch, step: str) -> None:
     """Meanwhile others list the directory above."""
 
@@ -622,6 +633,40 @@ def test_agents_change_files_and_undo_that(run: Run) -> None:
     run(work)
 
 
+def test_agents_move_between_placed_directories(run: Run, monkeypatch, cluster, capsys) -> None:
+    """Each step has a client that knows no way yet."""
+    changes = []
+
+    async def prepare(fs: AsyncClient) -> None:
+        await fs.shards.mkdir("/beside", 1)
+        await fs.shards.mkdir("/from", 1)
+        await fs.mkdir("/from/going")
+        await fs.mkdir("/staying")
+
+    async def move(fs: AsyncClient) -> None:
+        changes.append(await Verbs(fs).move("/from/going", "/beside/gone"))
+        with pytest.raises(CrossesShard):
+            await Verbs(fs).move("/staying", "/beside/new/gone")
+        assert await fs.listdir("/beside") == ["gone"]
+
+    async def undo(fs: AsyncClient) -> None:
+        await Verbs(fs).undo(changes.pop().undo)
+        await fs.rmdir("/from/going")
+        await fs.shards.rmdir("/from")
+
+    async def rename(fs: AsyncClient) -> None:
+        await Verbs(fs).move("/beside", "/staying/renamed")
+        await fs.shards.rmdir("/staying/renamed")
+
+    for step in (prepare, move, undo, rename):
+        run(step)
+    monkeypatch.setenv("NOKV_CLUSTER", cluster.addresses)
+    assert main(["trash", "list"]) == 0
+    assert "/undo-" not in capsys.readouterr().out
+    assert main(["rm", "-r", "/data"]) == 1
+    assert "nokv rm -rf '/data/v/*' '/data/v/.*'" in capsys.readouterr().err
+
+
 def test_questions_of_another_user(run: Run, cluster: LocalCluster) -> None:
     """A new client asks about everything, and a placed directory may be closed to it."""
 
@@ -653,6 +698,8 @@ def test_a_killed_add_is_repeated(run: Run) -> None:
                 with pytest.raises(ZeroDivisionError):
                     await fs.shards.add()
         assert [one.adding for one in await fs.shards.list()] == [False, False, True]
+        with pytest.raises(NotReady):
+            await fs.shards.mkdir("/early", 2)
         assert await fs.shards.add() == 2
         assert [one.adding for one in await fs.shards.list()] == [False] * 3
         assert shard_of((await fs.stat("/.nokv/shard-2")).inode) == 2
@@ -669,5 +716,100 @@ def test_a_silent_shard_hides_no_snapshot_of_another(run: Run, monkeypatch) -> N
         monkeypatch.setattr(silent, "query", lambda *_: asyncio.Event().wait())
         monkeypatch.setattr(options, "PLACED_S", 0)
         await fs.snapshots.delete("second")
+
+    run(work)
+
+
+def silence(monkeypatch: pytest.MonkeyPatch, shard: int) -> None:
+    """Let every read and search for the leader of a shard reach its deadline at once."""
+    query, find_leader = Router.query, Router.find_leader
+
+    def late_query(self: Router, read, timeout_s: float, node=None):
+        if self.shard == shard:
+            return self._query_again(read, 0, node, None, None)
+        return query(self, read, timeout_s, node)
+
+    def late_search(self: Router, timeout_s: float):
+        if self.shard == shard:
+            self.doubt_leader()
+            monkeypatch.setattr(self, "_find_forever", asyncio.Event().wait)
+        return find_leader(self, 0 if self.shard == shard else timeout_s)
+
+    monkeypatch.setattr(Router, "query", late_query)
+    monkeypatch.setattr(Router, "find_leader", late_search)
+
+
+def test_commands_name_a_silent_shard(run: Run, cluster, monkeypatch, capsys) -> None:
+    async def prepare(fs: AsyncClient) -> None:
+        await fs.mkdir("/living")
+        await fs.mkdir("/living-too")
+        await fs.snapshots.create("/living", "living")
+        await fs.workspaces.create("/living-space")
+        await fs.runs.start("/living", "living")
+        await fs.trash.put("/living-too")
+
+    run(prepare)
+    monkeypatch.setenv("NOKV_CLUSTER", cluster.addresses)
+    config = f"--config={cluster.folder.node_path(1) / 'node.toml'}"
+    silence(monkeypatch, 1)
+    for command, listed in {
+        "snapshot list /living": "living",
+        "trash list": "/living-too",
+        "workspace list": "/living-space",
+        "run --list": "living",
+        "ls -l /data": " v\n",
+        "shard list": "?",
+        "stat /data/v/f": "",
+        "du /": "",
+        f"rmdir --shard /data/v {config}": "",
+        f"fsck {config}": "",
+    }.items():
+        assert main(command.split()) == 1, command
+        out, err = capsys.readouterr()
+        assert listed in out, command
+        assert "shard 1" in err, command
+
+
+def test_a_mount_reads_an_inode_without_shard_0(run: Run, monkeypatch) -> None:
+    async def work(fs: AsyncClient) -> None:
+        attr = await fs.mkdir("/data/v/open")
+        await fs.workspaces.create("/data/v/open/space")
+        requests, at = Requests(fs.core, options.Options(60.0)), At(attr.view, attr.inode)
+        monkeypatch.setattr(shards, "REMEMBER_S", 0)
+        silence(monkeypatch, 0)
+        await requests.read(GetAttr(at))
+        await requests.read(ReadDir(at))
+        await requests.look_up(at, b"space", None, Caller())
+        with pytest.raises(Unavailable):
+            await fs.stat("/data/v/open")
+        monkeypatch.undo()
+
+    run(work)
+
+
+def test_a_cluster_of_the_first_format_has_one_shard(run: Run, monkeypatch) -> None:
+    async def speaks(_: int) -> bool:
+        return False
+
+    async def work(fs: AsyncClient) -> None:
+        monkeypatch.setattr(fs.core, "speaks", speaks)
+        assert [one.number for one in await fs.shards.list()] == [0]
+        assert await fs.shards.find("/data/v") is None
+
+    run(work)
+
+
+def test_only_kept_copies_prevent_removing_a_shard(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        number = await fs.shards.add()
+        await fs.shards.mkdir("/last", number)
+        await Verbs(fs).cite((await Verbs(fs).write("/last/f", "x")).uri)
+        await fs.unlink("/last/f")
+        await fs.shards.rmdir("/last")
+        with pytest.raises(NotEmpty, match=f"/.nokv/shard-{number}"):
+            await fs.shards.remove(number)
+        for path in [path async for path in fs.glob(f"/.nokv/shard-{number}/*/*")]:
+            await fs.unlink(path)
+        await fs.shards.remove(number)
 
     run(work)

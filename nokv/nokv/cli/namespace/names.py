@@ -177,7 +177,7 @@ async def _rm(fs: AsyncClient, options: argparse.Namespace) -> int:
             below = await fs.core.shards.below(os.fsencode(path))
             placed = os.fsdecode(below[0].path) if below else path.rstrip("/")
             hint = (
-                f"empty it: nokv rm -r {shlex.quote(placed + '/*')};"
+                f"empty it: nokv rm -rf {shlex.join([placed + '/*', placed + '/.*'])};"
                 f" then an operator removes it: nokv rmdir --shard {shlex.quote(placed)}"
             )
             raise CrossesShard(error.message, hint=hint) from None
