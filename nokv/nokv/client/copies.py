@@ -493,7 +493,8 @@ def _attribute_ops(
     attr: Attr, xattrs: dict[bytes, bytes], place: At, caller: Caller
 ) -> list[InnerOp]:
     is_root = caller.uid == 0
-    owner = (attr.uid, attr.gid) if is_root else (None, None)
+    in_group = is_root or attr.gid in (caller.gid, *caller.groups)
+    owner = attr.uid if is_root else None, attr.gid if in_group else None
     times = {"atime_ns": attr.atime_ns, "mtime_ns": attr.mtime_ns}
     if file_type(attr) == FileType.SYMLINK:
         return [SetAttr(place, uid=owner[0], gid=owner[1], **times)]
@@ -501,5 +502,7 @@ def _attribute_ops(
     if not is_root and (attr.uid, attr.gid) != (caller.uid, caller.gid):
         mode &= ~SET_ID  # the caller becomes the owner
     ops: list[InnerOp] = [RemoveXattr(place, ACCESS_LIST)]  # inherited from the new parent
-    ops += [SetXattr(place, name, value) for name, value in xattrs.items()]
+    if xattrs:  # setting them needs w, which the final mode or access list may lack
+        ops.append(SetAttr(place, mode=0o700))
+    ops += [SetXattr(place, name, xattrs[name]) for name in sorted(xattrs, key=ACCESS_LIST.__eq__)]
     return [*ops, SetAttr(place, mode=mode, uid=owner[0], gid=owner[1], **times)]

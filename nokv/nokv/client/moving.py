@@ -249,9 +249,6 @@ class _Copying:
         place = at(target, follow=False)
         ops = await attributes_of(self._shown, source, attr, place, fs.core.caller)
         await change(fs.core, Options(fs.core.config.deadline_s), Atomic(tuple(ops)))
-        if fs.core.caller.uid and attr.gid != fs.core.caller.gid:
-            with suppress(PermissionError):  # the caller is not in that group
-                await fs.chown(target, gid=attr.gid, follow=False)
 
     async def _copy_all(self, entries: list[Entry], target: str) -> None:
         """Copy entries of one directory: files with one name several at once, then the others."""

@@ -257,3 +257,26 @@ def test_a_file_too_large_for_one_copy_reaches_another_view(
         assert await fs.trash.list() == ()
 
     run(test)
+
+
+@pytest.mark.parametrize("how", ["restore", "rename"])
+def test_a_read_only_file_keeps_group_and_attributes_in_another_view(how: str) -> None:
+    async def test(root: AsyncClient, running: Cluster) -> None:
+        await root.chmod("/d", 0o777)
+        async with running.connect(caller=Caller(7, 7, (8,))) as fs:
+            await fs.workspaces.create("/d/w")
+            await fs.write_bytes("/d/own", b"x")
+            await fs.setxattr("/d/own", "user.a", b"1")
+            await fs.chown("/d/own", gid=8)
+            await fs.chmod("/d/own", 0o440)
+            if how == "rename":
+                await fs.rename("/d/own", "/d/w/own")
+            else:
+                entry = await fs.trash.put("/d/own")
+                assert entry is not None
+                await fs.trash.restore(entry, "/d/w/own")
+            attr = await fs.stat("/d/w/own")
+            assert (attr.gid, attr.mode & 0o777) == (8, 0o440)
+            assert await fs.getxattr("/d/w/own", "user.a") == b"1"
+
+    run(test)
