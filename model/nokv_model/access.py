@@ -149,21 +149,28 @@ def require_writable_parent(caller: Caller, parent: Inode) -> None:
     require_flags_clear(parent, InodeFlag.IMMUTABLE)
 
 
-def require_deletable(forest: Forest, caller: Caller, parent: Inode, name: bytes) -> Inode:
-    """Check that the caller may remove `name` from `parent`; return its inode."""
+def require_deletable(
+    forest: Forest, caller: Caller, parent: Inode, name: bytes, *, by_maker: bool = False
+) -> Inode:
+    """Check that the caller may remove `name` from `parent`; return its inode.
+
+    With `by_maker`, the user who made a clone counts as its owner.
+    """
     require(caller, parent, X)
     if name not in parent.entries:
         message = "no such name"
         raise NotFound(message)
     inode = forest.inodes[parent.entries[name]]
-    require_deletable_entry(caller, parent, inode)
+    require_deletable_entry(caller, parent, inode, made=by_maker and inode.maker == caller.uid)
     return inode
 
 
-def require_deletable_entry(caller: Caller, parent: Inode, inode: Inode) -> None:
+def require_deletable_entry(
+    caller: Caller, parent: Inode, inode: Inode, *, made: bool = False
+) -> None:
     """Check the same as `require_deletable`, for an inode already looked up."""
     require(caller, parent, W)
-    if parent.mode & STICKY and not owns(caller, inode) and not owns(caller, parent):
+    if parent.mode & STICKY and not (made or owns(caller, inode) or owns(caller, parent)):
         message = "the directory is sticky, and neither it nor the entry is the caller's"
         raise NotPermitted(message)
     require_flags_clear(parent, FROZEN)

@@ -159,7 +159,7 @@ def remove_tree(step: Step, op: RemoveTree) -> Done:
     if not inode.is_directory:
         message = "it is not a directory"
         raise NotADirectory(message)
-    if not access.owns(step.caller, inode):
+    if step.caller.uid not in {0, inode.uid, inode.maker}:
         message = "the directory is another's"
         raise NotPermitted(message)
     return _removed(step, parent, op.name, inode)
@@ -167,7 +167,9 @@ def remove_tree(step: Step, op: RemoveTree) -> Done:
 
 def _deletable(step: Step, op: Unlink | Rmdir | RemoveTree) -> tuple[Inode, Inode]:
     parent = step.resolver.parent(op.parent)
-    return parent, access.require_deletable(step.forest, step.caller, parent, op.name)
+    return parent, access.require_deletable(
+        step.forest, step.caller, parent, op.name, by_maker=True
+    )
 
 
 def _removed(step: Step, parent: Inode, name: bytes, inode: Inode) -> Done:

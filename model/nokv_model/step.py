@@ -190,9 +190,12 @@ class Step:
         self.places |= {directory for directory, _ in inode.names}
 
     def check_depth(self) -> None:
-        """Raise NameTooLong if something changed too deep below the root of its tree."""
+        """Raise NameTooLong if something changed too deep in its tree, or in a buried view."""
         for key in self.places & set(self.forest.inodes):
-            require_depth(self.forest, self.forest.inodes[key])
+            place: Key | None = key
+            while place is not None:  # then the directory that holds its view
+                require_depth(self.forest, self.forest.inodes[place])
+                place = self.forest.parent(self.forest.top(self.forest.inodes[place]))
 
     def new_body(self) -> int:
         """Return a new body id."""

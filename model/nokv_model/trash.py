@@ -35,9 +35,9 @@ PRIVATE = FileType.DIRECTORY << 12 | 0o700
 def trash(step: Step, op: Trash) -> Trashed:
     """Move an entry into the trash of its view."""
     parent = step.resolver.parent(op.parent)
-    inode = access.require_deletable(step.forest, step.caller, parent, op.name)
+    inode = access.require_deletable(step.forest, step.caller, parent, op.name, by_maker=True)
     access.require_unstaged(step.forest, parent)
-    if inode.is_directory and inode.entries and not access.owns(step.caller, inode):
+    if inode.entries and step.caller.uid not in {0, inode.uid, inode.maker}:
         message = "the directory is another's, and has entries"
         raise NotPermitted(message)
     step.require_few_views(inode)

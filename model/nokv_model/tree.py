@@ -67,6 +67,8 @@ class Inode:
     """Of a directory that took over the identity of the one it replaced."""
     shard: int = 0
     """Of the root of a view: the shard that has its contents, if that is another one."""
+    maker: int = 0
+    """Of the root of a clone of another user's directory: the user who made the clone."""
 
     @property
     def key(self) -> Key:

@@ -262,6 +262,8 @@ def clone(step: Step, op: Clone) -> ViewMade:
     require_room(step, parent, more)
     _require_room_in_itself(step, source.key, parent, more)
     root = _copied(step, shown, source, version)
+    foreign = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
+    root.maker = step.caller.uid if foreign else 0
     step.attach(parent, op.name, root)
     step.event(EventKind.CLONE, root, (parent, op.name))
     return ViewMade(root.view, root.number, step.version)
@@ -344,7 +346,7 @@ def _replace(
     require_room(step, parent, more + int(replaces < 0))
     step.remove(parent, op.name)
     root = _copied(step, snapshot.shown, source, snapshot.version, identity, replaces)
-    root.quota = directory.quota
+    root.quota, root.maker = directory.quota, directory.maker
     step.attach(parent, op.name, root)
     step.event(EventKind.ROLLBACK, root, (parent, op.name), to_name=op.snapshot.encode())
     return RolledBack(root.view, root.number, step.version, name)

@@ -423,7 +423,9 @@ def remove_view_with_trash(d: Drawing, s: int) -> c.Op:
 def move_tree(d: Drawing, s: int) -> c.Op:
     parent, name = d.entry(s, kind=directory)
     source = msgspec.structs.replace(parent, path=(*parent.path, name))
-    ops = CloneFirst(source, *d.place()), c.RemoveTree(parent, name)
+    place = d.place()
+    then = c.RemoveTree(parent, name), Trash(*place), d.one(INNER)(d, s)
+    ops = CloneFirst(source, *place), d.often(then[:1], then[1:])
     return c.Atomic(d.often((ops,), (ops[::-1],)) if d.newer else ops[1:])
 
 

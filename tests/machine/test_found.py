@@ -10,14 +10,15 @@ from tests.machine.replay import ObservedModel
 from tests.machine.rules import VOLUME, NamespaceMachine
 from tests.machine.world import World, internal
 
-from nokv.errors import NameTooLong, PermissionDenied, QuotaExceeded, Stale
+from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceeded, Stale
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
 from nokv.types.results import Made, Result
 from nokv.types.trash import Trash
 from nokv.types.values import At, Caller
-from nokv.types.views import Clone, Flatten, SnapshotCreate, WorkspaceCreate
+from nokv.types.views import Clone, Flatten, Rollback, SnapshotCreate, WorkspaceCreate
 
 ALICE = Caller(1, 1)
 
@@ -174,3 +175,35 @@ def test_a_file_with_a_name_that_a_rename_buried_is_where_another_one_is() -> No
         assert shard.send(c.SetAttr(At(0, 4), size=1)).code == NameTooLong.code
         shard.world.compare()
         shard.world.finish()
+
+
+def test_a_view_in_a_buried_directory_is_buried_with_its_root() -> None:
+    with small_limits():
+        shard = Shard()
+        shard.do(c.Mkdir(At(), b"a", 0o777), c.Mkdir(at(b"a"), b"b", 0o777))
+        shard.do(c.Mkdir(at(b"a", b"b"), b"c", 0o777), c.Mkdir(At(), b"d", 0o777))
+        shard.do(WorkspaceCreate(at(b"d"), b"w", 0o777))
+        shard.do(c.Rename(At(), b"d", at(b"a", b"b", b"c"), b"d"))
+        root = at(b"a", b"b", b"c", b"d", b"w")
+        for op in (c.SetAttr(root, mode=0o700), c.Mkdir(root, b"e", 0o777)):
+            assert shard.send(op).code == NameTooLong.code
+        shard.world.compare()
+        shard.world.finish()
+
+
+@pytest.mark.parametrize("remove", [c.RemoveTree, Trash])
+@pytest.mark.parametrize("mode", [0o777, 0o1777])
+def test_only_its_maker_removes_a_clone_of_another_users_directory(
+    shard: Shard, remove: type[c.RemoveTree | Trash], mode: int
+) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"data", 0o755), c.Mkdir(at(b"data"), b"in", 0o755))
+    shard.do(c.Mkdir(At(), b"home", mode))
+    assert not shard.send(Clone(at(b"data"), at(b"home"), b"c"), ALICE).code
+    for path in (b"home", b"c"), (b"home",):
+        name = path[-1].decode()
+        shard.do(SnapshotCreate(at(*path), name, b"/"))
+        shard.do(Rollback(at(*path[:-1]), path[-1], name, b"/", 10**9))
+    assert shard.send(remove(at(b"home"), b"c"), Caller(2, 2)).code == NotPermitted.code
+    assert shard.send(remove(at(b"home", b"c"), b"in"), ALICE).code == PermissionDenied.code
+    assert not shard.send(remove(at(b"home"), b"c"), ALICE).code

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 def add_clone(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv clone`."""
     parser.epilog = (
-        "The copy has the owners and modes of its source, so only the source's owner or root can"
-        " remove it. For a copy of your own: nokv cp -r."
+        "The copy has the owners and modes of its source, so you can change only what you could"
+        " change there. You can remove it as a whole. For a copy of your own: nokv cp -r."
     )
     parser.add_argument("source", type=Existing, metavar="SOURCE", help="the directory to copy")
     parser.add_argument(
@@ -55,8 +55,8 @@ async def _note_owner(fs: AsyncClient, path: str) -> None:
     """Warn if a new copy does not belong to the user who made it."""
     if fs.core.caller.uid and (owner := (await fs.stat(path)).uid) != fs.core.caller.uid:
         sys.stderr.write(
-            f"nokv: warning: the copy belongs to uid {owner}, as its source does, and only that"
-            " user or root can remove it\nhint: for a copy of your own: nokv cp -r\n"
+            f"nokv: warning: the copy belongs to uid {owner}, as its source does, so you can"
+            " change only what you could change there\nhint: for a copy of your own: nokv cp -r\n"
         )
 
 

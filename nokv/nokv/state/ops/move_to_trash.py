@@ -26,7 +26,7 @@ from nokv.state.context import (
     view_of,
 )
 from nokv.state.ops.create import place
-from nokv.state.ops.remove import deletable
+from nokv.state.ops.remove import deletable, for_removal
 from nokv.state.ops.replacing import put_away, take_over, take_quota
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -119,10 +119,10 @@ def check_expire(op: ExpireTrash) -> None:
 
 def trash(ctx: Context, op: Trash) -> Trashed:
     """Move a name and everything below it to the trash of its view."""
-    parent, _, ino, inode = deletable(ctx, RemoveTree(op.parent, op.name))
+    parent, view, ino, inode = deletable(ctx, RemoveTree(op.parent, op.name))
     _need_reachable(ctx, parent)
     if is_directory(inode) and inode.children:
-        need_owner(inode, ctx.caller)
+        need_owner(for_removal(ctx, parent, view, inode), ctx.caller)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     assert dentry is not None, "an entry that may be deleted"
     number, less = discard(ctx, parent, op.parent, op.name, dentry, inode)

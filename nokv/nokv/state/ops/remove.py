@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from nokv.errors import IsADirectory, NotADirectory, NotEmpty, NotFound
-from nokv.state.context import Context, enter, is_directory, load_dentry, need_inode
+from nokv.state.context import Context, enter, is_directory, load_dentry, need_inode, view_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
@@ -45,8 +47,14 @@ def find_entry(ctx: Context, op: Named) -> tuple[Found, int, int, Inode]:
 def deletable(ctx: Context, op: Unlink | Rmdir | RemoveTree) -> tuple[Found, int, int, Inode]:
     """Return the parent and the (view, inode, record) of an entry that the caller may remove."""
     parent, view, ino, inode = find_entry(ctx, op)
-    may_delete(parent.inode, inode, ctx.caller)
+    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller)
     return parent, view, ino, inode
+
+
+def for_removal(ctx: Context, parent: Found, view: int, inode: Inode) -> Inode:
+    """Return an entry's inode for the checks of a removal: a clone's maker counts as its owner."""
+    made = view != parent.view and view_of(ctx.txn, view).maker == ctx.caller.uid
+    return replace(inode, uid=ctx.caller.uid) if made else inode
 
 
 def need_directory(inode: Inode, op: Named) -> None:
@@ -88,7 +96,7 @@ def remove_tree(ctx: Context, op: RemoveTree) -> Done:
     """Detach a directory and everything below it. `Reap` deletes them in the background."""
     parent, view, ino, inode = deletable(ctx, op)
     need_directory(inode, op)
-    need_owner(inode, ctx.caller)
+    need_owner(for_removal(ctx, parent, view, inode), ctx.caller)
     freed = take_tree(ctx, parent, op.name, view, ino, inode)
     ctx.add_usage(parent.view, parent.ino, -freed.entries, -freed.size_bytes, -freed.grafts)
     announce(ctx, EventKind.REMOVE, parent, op.name, ino, inode, inode_view=view)

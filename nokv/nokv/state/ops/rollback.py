@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument, PredicateFailed
 from nokv.state.arguments import check_at, check_name
-from nokv.state.context import Context, need_inode
+from nokv.state.context import Context, need_inode, view_of
 from nokv.state.ops.remove import find_entry, need_directory
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import set_limits
@@ -111,7 +111,8 @@ def _replace(
     need_room(ctx, parent.view, parent.ino, more)
     holder = (parent.view, parent.ino, op.name)
     shown = snapshots.shown_by(snapshot)
-    copy = plan_copy(ctx, shown, holder, identity=identity, replaces=replaced)
+    maker = 0 if replaced is None else view_of(ctx.txn, replaced).maker
+    copy = plan_copy(ctx, shown, holder, identity=identity, replaces=replaced, maker=maker)
     was = ctx.usage(before.view, before.ino)
     replaces = None
     if ctx.counters.format > FIRST_STATE_FORMAT:

@@ -178,7 +178,8 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
             need_open(ctx.txn, ctx.caller, snapshot)
         shown = snapshots.shown_by(snapshot)
         then = PinnedSource(ctx.txn, shown.version)
-        need(need_inode(then, shown.view, shown.ino), ctx.caller, R | X)
+        root = need_inode(then, shown.view, shown.ino)
+        need(root, ctx.caller, R | X)
         _need_reachable(ctx, parent)
     else:
         source = _readable(ctx, op.source, session=ctx.source_session(op.source))
@@ -186,17 +187,19 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
             _need_reachable(ctx, source)
         _need_reachable(ctx, parent)
         nested = nested_below(ctx, source.view, source.ino)
-        shown = Shown(source.view, source.ino, ctx.version - 1, nested)
+        shown, root = Shown(source.view, source.ino, ctx.version - 1, nested), source.inode
     more = 1 + len(shown.nested)
     need_room(ctx, parent.view, parent.ino, more)
     need_room_in_itself(ctx, (shown.view, shown.ino), parent.view, parent.ino, more)
-    copy = plan_copy(ctx, shown, (parent.view, parent.ino, op.name))
+    place_of = (parent.view, parent.ino, op.name)
+    foreign = root.uid != ctx.caller.uid and ctx.counters.format > FIRST_STATE_FORMAT
+    maker = ctx.caller.uid if foreign else 0
+    copy = plan_copy(ctx, shown, place_of, maker=maker, moved=isinstance(op, CloneFirst))
     make_copy(ctx, copy)
     touch_directory(ctx, parent.view, parent.ino, parent.inode, children=1, nlink=1)
     inside = ctx.usage(copy.number, shown.ino)
     entries, grafts = inside.entries + 1, inside.grafts + 1
     ctx.add_usage(parent.view, parent.ino, entries, inside.size_bytes, grafts)
-    place_of = (parent.view, parent.ino, op.name)
     ctx.emit(EventKind.CLONE, *place_of, shown.ino, inode_view=copy.number)
     return ViewMade(copy.number, shown.ino, ctx.version)
 

@@ -199,6 +199,10 @@ class View(Strict, frozen=True):
     flat: Annotated[bool, since(6)] = False
     """It was flattened, so it owns all that it shows, now and at each pin. It keeps its origin for
     a while, for readers of its other versions."""
+    maker: Annotated[int, since(7)] = 0
+    """The user who cloned another user's directory to make it, and so may remove it."""
+    moved: Annotated[bool, since(7)] = False
+    """It was made to replace its source, so it is flattened in order to release its origin."""
 
 
 class TrashEntry(Strict, frozen=True):

@@ -357,7 +357,7 @@ class Search:
 
     - A view whose flattening has begun.
     - Of the views that are too deep, the least deep one, because the others build on it.
-    - A view whose origin is dead and exists only for such views.
+    - A view that was made by a move, or whose origin is dead and exists only for such views.
 
     The search is not part of the replicated state.
     """
@@ -429,7 +429,7 @@ class Search:
         if view.origin not in self._kept:
             self._kept[view.origin] = _is_kept_by_copies(shard, view.origin)
             cost += shard.pin_count(view.origin)
-        self._waits = self._waits or number * self._kept[view.origin]
+        self._waits = self._waits or number * (view.moved or self._kept[view.origin])
         return cost
 
 

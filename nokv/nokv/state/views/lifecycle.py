@@ -244,6 +244,8 @@ def plan_copy(
     *,
     identity: tuple[int, int] | None = None,
     replaces: int | None = None,
+    maker: int = 0,
+    moved: bool = False,
 ) -> Copy:
     """Pin the origins of a copy, and return its views, which `make_copy` writes.
 
@@ -260,22 +262,25 @@ def plan_copy(
         created_wall_ns=ctx.wall_ns,
         identity=(number, shown.ino) if identity is None else identity,
         first_inode=ctx.counters.next_inode,
+        maker=maker,
+        moved=moved,
     )
     copies = {shown.view: number}
     views = [(number, outer)]
     for one in shown.nested:
-        root = view_of(ctx.txn, one.view).root
+        source = view_of(ctx.txn, one.view)
         inner = _plan(ctx, one.view, shown.version)
         copies[one.view] = inner
         origin, version = origin_at(ctx.txn, one.view, shown.version)
         record = msgspec.structs.replace(
             outer,
-            root=root,
+            root=source.root,
             origin=origin,
             origin_version=version,
             holder=(copies[one.in_view], one.directory, one.name),
             replaces=None,
-            identity=(inner, root),
+            identity=(inner, source.root),
+            maker=source.maker,
         )
         views.append((inner, record))
     return Copy(number, tuple(views))

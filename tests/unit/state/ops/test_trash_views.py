@@ -9,13 +9,13 @@ from tests.unit.state.viewing import Views, tree
 
 from nokv.errors import Stale
 from nokv.state.ops import move_to_trash
-from nokv.state.views import lifecycle
-from nokv.types.commands import CreateBackup, Mkdir, PinView, Reap, RemoveTree
+from nokv.state.views import flatten, lifecycle
+from nokv.types.commands import Atomic, CreateBackup, Mkdir, PinView, Reap, RemoveTree, Unlink
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Reaped
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, ListTrash, Trash, TrashPage
 from nokv.types.values import At
-from nokv.types.views import ViewMade
+from nokv.types.views import CloneFirst, Flatten, ViewMade
 
 
 def trash(shard: Views, path: str) -> None:
@@ -96,6 +96,18 @@ def test_only_the_trash_of_a_removed_view_remains() -> None:
     shard.settle()
     assert shard.machine.counters.size_bytes == before
     assert not shard.views()
+
+
+def test_a_moved_directory_holds_nothing_else_of_its_old_view() -> None:
+    shard = tree()
+    shard.workspace("w")
+    shard.do(Atomic((CloneFirst(at("a/d"), at("w"), b"d"), RemoveTree(at("a"), b"d"))))
+    shard.do(Unlink(at("a"), b"x"))
+    while view := shard.machine.flatten_due(flatten.Search()):
+        shard.internal(Flatten(view, 100))
+    shard.settle()
+    assert not shard.machine.counters.drops
+    assert shard.attr(at("w/d/y")).nlink == 1
 
 
 def test_entries_go_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,7 @@
 """The bytes of every record and key: a changed, moved or removed field changes a line here.
 
 After a field was appended on purpose, write the file anew:
-`python -m tests.unit.state.store.test_golden > tests/unit/state/golden.txt`.
+`python -m tests.unit.state.store.test_golden > tests/unit/state/store/golden.txt`.
 """
 
 from __future__ import annotations
