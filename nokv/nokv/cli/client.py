@@ -21,7 +21,14 @@ from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli.main import EXIT_FAILED, complain
 from nokv.cli.relative import resolve
-from nokv.errors import ConfigError, DataDirectoryError, NokvError, UsageError
+from nokv.errors import (
+    ConfigError,
+    DataDirectoryError,
+    NokvError,
+    NotADirectory,
+    NotFound,
+    UsageError,
+)
 from nokv.types import units
 
 if TYPE_CHECKING:
@@ -208,7 +215,18 @@ async def _connected(work: Work, options: argparse.Namespace, token: str) -> int
             at = getattr(options, "at", None)
             skipped = Skipped()
             await _expand(fs.at(at) if at else fs, options, skipped)
-            return await work(fs, options) or skipped.code
+            try:
+                return await work(fs, options) or skipped.code
+            except NotADirectory:
+                await _refuse_link(fs, getattr(options, "path", None))
+                raise
+
+
+async def _refuse_link(fs: AsyncClient, path: str | None) -> None:
+    """Explain NotADirectory of a command that replaces a directory, if its path is a link."""
+    if isinstance(path, str) and await is_link(fs, name := path.rstrip("/") or path):
+        message = f"{name} is a symbolic link to {await fs.readlink(name)}"
+        raise NotADirectory(message, hint="give the path of the directory itself")
 
 
 @contextmanager
@@ -356,8 +374,6 @@ async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:
 
 
 async def _names_something(fs: ReadHandle, path: str) -> bool:
-    from nokv.errors import NotADirectory, NotFound
-
     try:
         await fs.lstat(path)
     except (NotFound, NotADirectory):
@@ -416,10 +432,16 @@ def is_directory(attr: Attr) -> bool:
     return stat.S_ISDIR(attr.mode)
 
 
+async def is_link(fs: ReadHandle, path: str) -> bool:
+    """Return whether a path names a symbolic link; False after any error."""
+    try:
+        return stat.S_ISLNK((await fs.lstat(path)).mode)
+    except NokvError:
+        return False
+
+
 async def stat_or_none(fs: ReadHandle, path: str) -> Attr | None:
     """Return the attributes of a path, or None if it does not exist."""
-    from nokv.errors import NotADirectory, NotFound
-
     try:
         return await fs.stat(path)
     except (NotFound, NotADirectory):

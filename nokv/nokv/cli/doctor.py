@@ -65,8 +65,12 @@ def _doctor(options: argparse.Namespace) -> int:
         config = checks.settings(options.config)
     if directory is None and config is not None:
         directory = Path(config.data_dir)
-    for finding in checks.disk(directory or Path.cwd(), named=directory is not None):
-        tell(finding)
+    try:
+        for finding in checks.disk(directory or Path.cwd(), named=directory is not None):
+            tell(finding)
+    except FileNotFoundError:
+        text = "not checked: the working directory was removed"
+        tell(checks.Finding("warning", "disk", text, "name a directory with --dir"))
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
         cluster_checks.run(named, tell, backup_every_ms=config.backup.every_ms if config else 0)

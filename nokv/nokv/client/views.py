@@ -161,6 +161,8 @@ class Snapshots(Part):
     ) -> SnapshotMade:
         """Restart a snapshot's lease, or hold the snapshot. The arguments are those of `create`.
 
+        The new lease replaces a longer one, and ends a hold.
+
         Raises:
             NotFound: the snapshot does not exist.
             NotPermitted: only its creator, the directory's owner and root may do this.

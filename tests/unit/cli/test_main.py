@@ -175,13 +175,14 @@ def test_a_reader_that_goes_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["version", "config example"])
-def test_a_full_disk_behind_standard_output(line: str) -> None:
+def test_a_full_disk_behind_standard_output(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is noticed while printing, or at the end."""
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(
             program(*line.split()), stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
-    assert (done.returncode, done.stderr) == (1, "nokv: No space left on device\n")
+    assert (done.returncode, done.stderr) == (1, "nokv: standard output: No space left on device\n")
 
 
 def test_an_interrupt_is_quiet(tmp_path: Path) -> None:
@@ -297,6 +298,15 @@ def test_the_settings_in_the_working_directory_name_the_node(
     monkeypatch.chdir(folder.node_path(1))
     assert main([*line.split(), "--timeout", "0.1"]) == 1
     assert folder.addresses in capsys.readouterr().err
+
+
+def test_the_doctor_without_a_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    assert main(["doctor"]) == 0
 
 
 def test_a_moved_folder_does_not_start_on_an_empty_store(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_action, add_cluster
-from nokv.errors import BackupDamaged, BackupGone, ConfigError, UsageError
+from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, UsageError
 
 if TYPE_CHECKING:
     from nokv.backup.format import Manifest
@@ -130,7 +130,12 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise UsageError(f"invalid place: {options.to}", hint="write file:PATH or bucket")
     name = options.name or time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime())
     store = await core.object_store()
-    manifest = await create_backup(core, store, name=name, keep_ns=options.retention, to=path)
+    try:
+        manifest = await create_backup(core, store, name=name, keep_ns=options.retention, to=path)
+    except OSError as error:
+        if not isinstance(error, NokvError):  # also of the temporary file
+            error.filename = path
+        raise
     fields = _fields(manifest)
     if options.json:
         output.line(fields)

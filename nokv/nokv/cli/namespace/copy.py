@@ -12,14 +12,15 @@ from nokv.cli.client import (
     add_at,
     basename,
     is_directory,
+    is_link,
     join,
     new_path,
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
-from nokv.cli.namespace.files import in_parallel, put_link
+from nokv.cli.namespace.files import in_parallel, put_directory, put_link
 from nokv.cli.namespace.names import into_directory, is_same
-from nokv.errors import IsADirectory, NokvError, NotSupported
+from nokv.errors import InvalidArgument, IsADirectory, NokvError, NotSupported
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -80,7 +81,15 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             code = EXIT_FAILED
 
     async def one(file: _File) -> None:
-        await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
+        try:
+            await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
+        except (InvalidArgument, NotSupported) as error:
+            if not await is_link(fs, file.target):
+                raise
+            message = f"{file.target} is a symbolic link"
+            raise type(error)(
+                message, hint="remove it, or name the file that it leads to"
+            ) from None
 
     return await in_parallel(files, one, lambda file: file.source) or code
 
@@ -106,7 +115,7 @@ async def _tree(
     async for directory, below, others in shown.walk(top, onerror=skipped):
         here = target.rstrip("/") + directory[len(top.rstrip("/")) :]
         try:
-            there = await fs.mkdir(here, modes.pop(directory) | 0o700, exist_ok=True)
+            there = await put_directory(fs, here, modes.pop(directory) | 0o700)
         except NokvError as error:
             complain(error, about=here)
             below.clear()  # report one error for everything below

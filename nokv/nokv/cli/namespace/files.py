@@ -299,13 +299,27 @@ async def _make_tree(fs: AsyncClient, local: _Local, target: str, *, replace: bo
         path = _below(target, below)
         try:
             if isinstance(made, int):
-                await fs.mkdir(path, made, exist_ok=True)
+                await put_directory(fs, path, made)
             else:
                 await put_link(fs, made, path, replace=replace)
         except NokvError as error:
             complain(error, about=path)
             failed.add(below)
     return failed
+
+
+async def put_directory(fs: AsyncClient, path: str, mode: int) -> Attr:
+    """Create a directory of a copy, or accept the one that is there.
+
+    Like cp(1), refuse a link to one: the copy would replace files of another directory.
+    """
+    try:
+        return await fs.mkdir(path, mode)
+    except AlreadyExists:
+        attr = await fs.lstat(path)
+        if not is_directory(attr):
+            raise
+        return attr
 
 
 async def put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> None:
@@ -439,6 +453,8 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
         raise UsageError("the local path is empty", hint="write . for the current directory")
     refuse_same_names(options.paths)
     base, into = _place(options.local)
+    if into and base.is_symlink():
+        base = base.resolve()
     named = options.local.endswith("/") and not into
     if not into and (len(options.paths) > 1 or (named and not options.recursive)):
         message = f"{options.local} is not a local directory"
@@ -527,7 +543,7 @@ def _make_directory(local: Path, attr: Attr) -> int | None:
     try:
         local.mkdir(attr.mode & 0o777)
     except FileExistsError:
-        if not local.is_dir():
+        if not stat.S_ISDIR(local.lstat().st_mode):  # a link would lead into another directory
             raise
         return None
     mode = stat.S_IMODE(local.stat().st_mode)  # less the umask
@@ -545,7 +561,8 @@ def _make_link(local: Path, target: str) -> None:
         aside.replace(local)
     except OSError as error:
         aside.unlink(missing_ok=True)
-        error.filename, error.filename2 = str(local), None
+        error.filename = str(local)
+        del error.filename2  # None would be printed
         raise
 
 

@@ -143,7 +143,8 @@ def add_rm(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "-r", "-R", "--recursive", action="store_true",
-        help="remove directories too, each as one atomic change",
+        help="remove directories too, each as one atomic change; unlike with rm(1), its owner needs"
+        " no permission to write in it",
     )  # fmt: skip
     parser.add_argument("-f", "--force", action="store_true", help="ignore paths that do not exist")
     parser.add_argument(

@@ -54,6 +54,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     add_cluster(listing)
     listing.set_defaults(run=with_client(warning_if_partial(_list), relative=("path",)))
     renew = add_action(actions, "renew", "extend the leases of snapshots")
+    renew.epilog = "Only --ttl shortens a lease or ends a hold."
     renew.add_argument("names", nargs="+", metavar="SNAPSHOT", help="a snapshot")
     _add_lease(renew)
     add_cluster(renew)
@@ -185,7 +186,13 @@ def _line(row: SnapshotReply) -> str:
 
 
 async def _renew(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.views import LEASE_S
+
     async def one(name: str) -> None:
+        if options.ttl is None and not options.hold:
+            left_s = (await fs.snapshots.get(name)).left_s
+            if left_s is None or left_s > LEASE_S:
+                return
         await fs.snapshots.renew(name, ttl_s=_ttl_s(options), hold=options.hold)
 
     return await each(options.names, one)

@@ -14,7 +14,7 @@ import os
 import stat
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -91,7 +91,8 @@ def _naming(local: str | os.PathLike[str]) -> Iterator[None]:
         yield
     except OSError as error:
         if not isinstance(error, NokvError):
-            error.filename, error.filename2 = os.fspath(local), None
+            error.filename = os.fspath(local)
+            del error.filename2  # None would be printed
         raise
 
 
@@ -270,6 +271,11 @@ async def _write_stream(
 
 
 async def _open_stream(local: str | os.PathLike[str]) -> int:
+    found = os.stat(local)  # noqa: PTH116
+    for own in (1, 2) if stat.S_ISREG(found.st_mode) else ():
+        with suppress(OSError):  # it is closed
+            if os.path.samestat(found, os.fstat(own)):
+                return os.dup(own)  # with its position, so that later output follows these bytes
     # O_APPEND: the shell may have opened a file with `>>`.
     flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
     while True:

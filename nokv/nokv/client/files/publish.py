@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect, query
@@ -303,7 +306,9 @@ class _Job:
         return Published(result.version, self._shown(), files)
 
     async def _send(self, session: Session, op: Atomic, carried: Sequence[Carried]) -> Result:
-        return await propose_uploads(self._core, session, op, carried, (), self._options.deadline_s)
+        deadline_s = self._options.deadline_s
+        result = await propose_uploads(self._core, session, op, carried, (), deadline_s)
+        return _naming(result, op, self._target)
 
     # ------------------------------------------------------------ merge
 
@@ -444,7 +449,7 @@ class _Job:
 
     async def _fill(self, session: Session, base: At, stored: Sequence[Bundle] | None) -> None:
         """Upload the files that are missing, and publish all to the staged tree in batches."""
-        filler = _Filler(self._core, session, self._options.deadline_s)
+        filler = _Filler(self._core, session, self._options.deadline_s, self._target)
         all_stored = stored or self._bundles(session)
 
         async def one(bundle: Bundle) -> None:
@@ -486,8 +491,9 @@ class _Job:
 class _Filler:
     """Collects publishes into batches. The caller that completes a batch sends it."""
 
-    def __init__(self, core: Core, session: Session, deadline_s: float) -> None:
+    def __init__(self, core: Core, session: Session, deadline_s: float, target: At) -> None:
         self._core = core
+        self._target = target
         self._session = session
         self._deadline_s = deadline_s
         self._ready: list[Bundle] = []
@@ -518,7 +524,20 @@ class _Filler:
             return [], ()
         op, uploads = Atomic(tuple(ops)), _uploads(ready)
         result = await propose_uploads(self._core, self._session, op, uploads, (), self._deadline_s)
-        return ready, expect(checked(result).value, AtomicDone).values
+        return ready, expect(checked(_naming(result, op, self._target)).value, AtomicDone).values
+
+
+def _naming(result: Result, sent: Atomic, target: At) -> Result:
+    """Return a result whose error names a path instead of the number of an operation."""
+    found = re.match(r"operation (\d+): ", result.message)
+    if found is None:
+        return result
+    op, text = sent.ops[int(found[1])], result.message[found.end() :]
+    place = op.target if isinstance(op, SetAttr) else getattr(op, "parent", target)
+    is_staged = (place.view, place.inode) != (target.view, target.inode)
+    path = (target.path if is_staged else ()) + place.path
+    shown = decode_name(join((*path, name) if (name := getattr(op, "name", b"")) else path))
+    return replace(result, message=text if shown in text else f"{shown}: {text}")
 
 
 def batches(ops: Iterable[InnerOp]) -> list[tuple[InnerOp, ...]]:

@@ -317,3 +317,43 @@ def test_a_second_copy_replaces_links(nokv: Callable[..., Done]) -> None:
         assert nokv("cp", "-r", "/linked/.", "/relinked") == (0, "", "")
         assert nokv("stat", "--json", "/relinked/l").json()[0]["target"] == text
     assert nokv("cp", "-rn", "/linked/.", "/relinked").code == 1
+
+
+def test_no_tree_is_copied_through_a_link_in_the_target(
+    nokv: Callable[..., Done], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for path, text in (("a/first/w", "one"), ("b/last/w", "two")):
+        Path(path).parent.mkdir(parents=True)
+        Path(path).write_text(text)
+    Path("a/last").symlink_to("first")
+    for name in "ab":
+        assert nokv("publish", name, f"/through-{name}").code == 0
+    for line in ("put -r b/. /through-a", "cp -r /through-b/. /through-a", "get -r /through-b/. a"):
+        assert nokv(*line.split()).code == 1
+    assert nokv("cat", "/through-a/first/w").out == Path("a/first/w").read_text() == "one"
+    for line in (  # a link that the user names is followed
+        "put -r b/last/. /through-a/last",
+        "cp -r /through-b/last/. /through-a/last",
+        "get -r /through-b/last/. a/last",
+    ):
+        assert nokv(*line.split()) == (0, "", "")
+    assert nokv("cat", "/through-a/first/w").out == Path("a/first/w").read_text() == "two"
+
+
+def test_a_link_in_the_place_of_a_target_is_explained(
+    nokv: Callable[..., Done], tmp_path: Path
+) -> None:
+    (tmp_path / "w").write_text("w")
+    assert nokv("publish", "-p", tmp_path, "/explained/first").code == 0
+    for text, name in (("first", "last"), ("first/w", "w")):
+        assert nokv("ln", "-s", text, f"/explained/{name}").code == 0
+    assert nokv("snapshot", "create", "/explained/last", "--name", "explained").code == 0
+    for line in (
+        "rollback /explained/last/ explained",
+        f"publish --replace {tmp_path} /explained/last",
+    ):
+        done = nokv(*line.split())
+        assert (done.code, "first" in done.err) == (1, True)
+    done = nokv("cp", "/explained/first/w", "/explained/w")
+    assert (done.code, "/explained/w" in done.err) == (1, True)

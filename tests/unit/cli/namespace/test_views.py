@@ -117,6 +117,7 @@ def test_snapshots(shell: Shell) -> None:
         assert 3590 < fields["left_s"] <= 3600
         assert (fields["automatic"], fields["maker"]) == (False, 0)
         await shell(fs, snapshot._renew, parsed(add, "renew", "before", "w", "--hold"))
+        await shell(fs, snapshot._renew, parsed(add, "renew", "before"))  # it remains held
         rows = await shell(fs, snapshot._list, parsed(add, "list", "--json"))
         assert [json.loads(row)["left_s"] is None for row in rows] == [True, True, True, False]
         await shell(fs, snapshot._delete, parsed(add, "delete", "w", "held"))

@@ -139,6 +139,15 @@ def test_a_device_receives_the_bytes(tmp_path: Path) -> None:
     assert device.is_char_device()
 
 
+def test_later_output_follows_what_went_to_standard_output(capfdbinary) -> None:
+    async def test(fs: AsyncClient) -> None:
+        await fs.get_file("/100", "/proc/self/fd/1")
+        os.write(1, b"after")
+        assert capfdbinary.readouterr().out == await fs.read_bytes("/100") + b"after"
+
+    run(test)
+
+
 def test_an_open_file_is_appended_to(tmp_path: Path) -> None:
     """`nokv get /x /dev/stdout >> log` must not cut the log."""
 

@@ -33,6 +33,7 @@ from nokv.objects.source import SourceLike
 from nokv.types.commands import Atomic, Command, StageBegin, StageDrop, StageSwap
 from nokv.types.events import EventKind
 from nokv.types.limits import BLOCK_BYTES
+from nokv.types.values import Caller
 
 
 async def contents(fs: AsyncClient, path: str) -> dict[str, bytes]:
@@ -179,6 +180,18 @@ def test_a_merge_names_an_entry_of_another_type_before_the_upload() -> None:
             with pytest.raises(error, match=f"/set/{name}"):
                 await fs.publish("/set", {name: noise(10_000)}, mode="merge")
         assert blocks(cluster) == []
+
+    run(test)
+
+
+def test_a_refused_file_is_named() -> None:
+    async def test(cluster: Cluster, fs: AsyncClient) -> None:
+        await fs.mkdir("/open", 0o777)
+        async with cluster.connect(caller=Caller(1000, 1000)) as user:
+            await user.publish("/open/set", {"a": b"", "in/b": b""})
+            await user.chmod("/open/set/in/b", 0o444)
+            with pytest.raises(PermissionError, match="/open/set/in/b: "):
+                await user.publish("/open/set", {"a": b"1", "in/b": b"1"}, mode="merge")
 
     run(test)
 
