@@ -381,10 +381,27 @@ async def _names_something(fs: ReadHandle, path: str) -> bool:
     return True
 
 
+class SnapshotName(argparse.Action):
+    """Refuses an empty name, as from an unset variable, which would select the present state."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        """Store the name."""
+        if not values:
+            parser.error(f"{option_string} needs the name of a snapshot, got an empty text")
+        setattr(namespace, self.dest, values)
+
+
 def add_at(parser: argparse.ArgumentParser) -> None:
     """Add the option that selects a snapshot to read; see `with_reader`."""
     parser.add_argument(
         "--at",
+        action=SnapshotName,
         default="",
         metavar="SNAPSHOT",
         help="read the state in this snapshot, under the same paths (default: the present state)",

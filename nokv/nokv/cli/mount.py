@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from nokv.cli.client import (
+    SnapshotName,
     connect_to,
     find_cluster,
     new_path,
@@ -107,6 +108,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--read-only", action="store_true", help="refuse all changes")
     parser.add_argument(
         "--snapshot",
+        action=SnapshotName,
         default="",
         metavar="NAME",
         help="show the state in this snapshot, read-only, and keep the snapshot meanwhile",

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.cli import output, relative
 from nokv.cli.client import (
+    SnapshotName,
     connect_to,
     each,
     find_cluster,
@@ -72,7 +73,9 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         help="the directory to copy, or with --accept, the new path of the original (default: the"
         " present one, in a mount)",
     )
-    parser.add_argument("--at", default=None, metavar="SNAPSHOT", help="copy an earlier state")
+    parser.add_argument(
+        "--at", action=SnapshotName, default=None, metavar="SNAPSHOT", help="copy an earlier state"
+    )
     parser.add_argument(
         "--name", default="", metavar="NAME", help="of the copy (default: the next number)"
     )

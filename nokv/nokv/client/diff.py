@@ -7,6 +7,7 @@ continues the comparison in views that lie below both sides.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -172,7 +173,7 @@ class DiffHandle(ViewHandle):
         Args:
             left: the name of a snapshot, or an absolute path for its present state.
             right: likewise; None: the present state of the directory of the snapshot `left`.
-            below: compare only this relative path.
+            below: compare only this relative path, which one side may lack.
             expand: also yield the contents of added and deleted directories. Otherwise yield only
                 the directory, with totals in `Seen.entries` and `Seen.size`.
 
@@ -183,17 +184,54 @@ class DiffHandle(ViewHandle):
             SnapshotGone: a snapshot was deleted or expired during the comparison.
         """
         parts = relative(below) if below else ()
-        one = await self._side(left, parts)
-        two = await (self._side(right, parts) if right is not None else self._now(left, parts))
-        snapshots = (one.snapshot, one.version), (two.snapshot, two.version)
-        async with reading_snapshots(self._core, self._options, *snapshots):
-            rows = await self._compared(one, two, expand=expand)
+        try:
+            one, two = await self._sides(left, right, parts)
+            async with self._reading(one, two):
+                rows = await self._compared(one, two, expand=expand)
+        except NotFound:
+            one, two = await self._sides(left, right, ())
+            async with self._reading(one, two):
+                rows = await self._added_or_deleted(one, two, parts, expand=expand)
+            if not rows:
+                raise
         for row in rows:
             letter = _LETTERS.get(DiffKind(row.kind))
             if letter is not None:
                 old = decode_name(row.old_path) if letter == "R" else None
                 path, what = decode_name(row.path), Changed(row.what)
                 yield Difference(letter, path, old, row.before, row.after, what)
+
+    async def _sides(
+        self, left: AnyPath, right: AnyPath | None, below: tuple[bytes, ...]
+    ) -> tuple[_Side, _Side]:
+        one = await self._side(left, below)
+        return one, await (self._now(left, below) if right is None else self._side(right, below))
+
+    def _reading(self, *sides: _Side) -> AbstractAsyncContextManager[None]:
+        snapshots = [(side.snapshot, side.version) for side in sides]
+        return reading_snapshots(self._core, self._options, *snapshots)
+
+    async def _added_or_deleted(
+        self, one: _Side, two: _Side, below: tuple[bytes, ...], *, expand: bool
+    ) -> list[DiffRow]:
+        """Return the rows of a path that only one of two directories has; otherwise none."""
+        found: list[Seen | None] = []
+        for side in (one, two):
+            await self._ask(GetAttr(side.at, side.version))
+            at = structs.replace(side.at, path=side.at.path + below)
+            try:
+                attr = expect(await self._ask(GetAttr(at, side.version)), AttrReply).attr
+            except NotFound:
+                found.append(None)
+            else:
+                found.append(await self._counted(side, attr, None))
+        was, now = found
+        if (was is None) == (now is None):
+            return []
+        rows = [DiffRow(DiffKind.ADDED if was is None else DiffKind.DELETED, b"", was, now)]
+        if expand:
+            await self._expand(one, two, rows)
+        return sorted(rows, key=_order)
 
     async def _compared(self, one: _Side, two: _Side, *, expand: bool) -> list[DiffRow]:
         """Return all rows, ordered by path."""
@@ -380,7 +418,7 @@ class DiffHandle(ViewHandle):
         while waiting:
             where, above = waiting.pop()
             async for name, attr in self._entries(where):
-                there = above + b"/" + name
+                there = _below(above, name)
                 if there in told:
                     continue
                 seen = _seen(attr)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output
 from nokv.cli.client import Existing, count, with_client
 from nokv.cli.main import add_cluster
+from nokv.errors import UsageError
 
 if TYPE_CHECKING:
     from nokv.client.diff import Difference, Generation
@@ -54,6 +55,10 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
 
 def _run_diff(options: argparse.Namespace) -> int:
     """Compare. A word alone is a snapshot, so a relative path needs a `/` or begins with `.`."""
+    if options.path.startswith("/"):
+        message = f"PATH must be relative to the compared directories, got {options.path}"
+        raise UsageError(message, hint="leave out the directory's own path")
+    options.path = "/".join(name for name in options.path.split("/") if name not in {"", "."})
     sides = {"left": options.left, "right": options.right or ""}
     paths = tuple(name for name, text in sides.items() if "/" in text or text.startswith("."))
     return with_client(_diff, relative=paths)(options)

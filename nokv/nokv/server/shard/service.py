@@ -264,8 +264,11 @@ class Service:
         if hello.role != Role.CLIENT:
             token = cluster.worker_token.encode()
             if not hmac.compare_digest(hello.token, token):
-                message = "the cluster's token is wrong"
-                hint = "--config names a node of the cluster that --cluster or NOKV_CLUSTER names"
+                message = "the cluster's token is wrong: it is that of another cluster"
+                hint = (
+                    "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
+                    " or DIR/node-1/node.toml after nokv up --dir DIR"
+                )
                 raise Forbidden(message, hint=hint)
         return HelloReply(
             PROTOCOL,

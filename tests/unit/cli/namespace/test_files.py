@@ -357,3 +357,23 @@ def test_a_link_in_the_place_of_a_target_is_explained(
         assert (done.code, "first" in done.err) == (1, True)
     done = nokv("cp", "/explained/first/w", "/explained/w")
     assert (done.code, "/explained/w" in done.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "line", ["cat /f --at", "cp /f /g --at", "grep x / --at", "mount m --snapshot"]
+)
+def test_an_empty_name_of_a_snapshot_is_not_the_present(
+    nokv: Callable[..., Done], line: str
+) -> None:
+    done = nokv(*line.split(), "")
+    assert (done.code, line.rsplit(maxsplit=1)[-1] in done.err.splitlines()[-1]) == (2, True)
+
+
+def test_a_diff_below_a_path_that_one_side_lacks(nokv: Callable[..., Done]) -> None:
+    assert nokv("mkdir", "-p", "/sided/old/in").code == 0
+    assert nokv("snapshot", "create", "/sided", "--name", "sided").code == 0
+    assert nokv("rm", "-r", "/sided/old").code == nokv("mkdir", "-p", "/sided/new/in").code == 0
+    assert nokv("diff", "sided", "/sided", "./new/") == (0, "A  .\nA  in\n", "")
+    assert nokv("diff", "sided", "/sided", "old") == (0, "D  .\nD  in\n", "")
+    assert nokv("diff", "sided", "/sided", "never").code == 1
+    assert nokv("diff", "sided", "/never", "old").code == 1
