@@ -16,7 +16,7 @@ from nokv.types.copies import SetQuota
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
 from nokv.types.results import Made, Result
-from nokv.types.trash import Trash
+from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, Flatten, Rollback, SnapshotCreate, WorkspaceCreate
 
@@ -207,3 +207,36 @@ def test_only_its_maker_removes_a_clone_of_another_users_directory(
     assert shard.send(remove(at(b"home"), b"c"), Caller(2, 2)).code == NotPermitted.code
     assert shard.send(remove(at(b"home", b"c"), b"in"), ALICE).code == PermissionDenied.code
     assert not shard.send(remove(at(b"home"), b"c"), ALICE).code
+
+
+@pytest.mark.parametrize("changed", [False, True])
+@pytest.mark.parametrize("reaped", [False, True])
+def test_flattening_leaves_a_snapshot_the_names_of_a_removed_tree(
+    shard: Shard, changed: bool, reaped: bool
+) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Mkdir(at(b"a"), b"d", 0o777))
+    shard.do(c.Create(at(b"a"), b"f", 0o666), c.Link(at(b"a", b"f"), at(b"a", b"d"), b"g"))
+    shard.do(Clone(at(b"a"), At(), b"c"))
+    if changed:
+        shard.do(c.SetAttr(at(b"c", b"f"), mode=0o600))
+    shard.do(SnapshotCreate(at(b"c"), "s", b"/c"), c.RemoveTree(at(b"c"), b"d"))
+    if reaped:
+        shard.world.settle()
+    shard.world.apply([internal(Flatten(1, 100))])
+    shard.world.settle()
+    shard.do(Clone(At(), At(), b"old", "s"), c.Unlink(at(b"old"), b"f"))
+    shard.do(c.SetAttr(at(b"old", b"d", b"g"), size=1))
+
+
+def test_a_snapshot_counts_the_names_in_a_trash_that_was_emptied_since(shard: Shard) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Mkdir(at(b"a"), b"d", 0o777))
+    shard.do(c.Create(at(b"a"), b"f", 0o666), c.Link(at(b"a", b"f"), at(b"a", b"d"), b"g"))
+    entry = shard.do(Clone(at(b"a"), At(), b"c"), Trash(at(b"c"), b"d")).version
+    shard.do(SnapshotCreate(at(b"c"), "trashed", b"/c"), RestoreTrash(1, entry))
+    shard.world.compare()
+    shard.do(SnapshotCreate(at(b"c"), "s", b"/c"), c.RemoveTree(at(b"c"), b"d"))
+    shard.world.apply([internal(Flatten(1, 100))])
+    shard.do(Clone(At(), At(), b"old", "s"), c.Unlink(at(b"old"), b"f"))
+    shard.do(c.SetAttr(at(b"old", b"d", b"g"), size=1))

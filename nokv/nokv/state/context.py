@@ -49,6 +49,9 @@ _USAGE = Family.USAGE
 READER = -1
 """In place of a session's id: a reader, which can also address the caller's trash."""
 
+TRASH_RDEV = 1
+"""The rdev of a trash directory, by which a pin knows one that was emptied since. 0 in format 1."""
+
 JOB_ORPHAN = 1
 """Take apart a detached directory or file, from the top down."""
 JOB_UNPIN = 2
@@ -575,7 +578,10 @@ def _is_shown_root(source: Source, view: int, top: int, record: View) -> bool:
         removed = record.dead and record.trash and source.at_version == PRESENT
         return top == record.trash or not removed
     value = source.get(_INODE, keys.inode(view, top))
-    return value is not None and decode_inode(body_of(value)).stage > 0
+    if value is None:
+        return False
+    inode = decode_inode(body_of(value))
+    return inode.stage > 0 or (inode.rdev == TRASH_RDEV and top >= record.first_inode)
 
 
 def load_inode(source: Source, view: int, ino: int) -> Inode | None:

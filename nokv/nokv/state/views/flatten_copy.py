@@ -10,7 +10,7 @@ from bisect import bisect_left
 
 from nokv.state.bodies.extents import Hold, holds_of, name_of, raised, size_of
 from nokv.state.bodies.sharing import native
-from nokv.state.context import Context, is_directory, local, names_inside
+from nokv.state.context import Context, is_directory, local, names_inside, upwards
 from nokv.state.store import keys
 from nokv.state.store.branches import inherited, own_at
 from nokv.state.store.families import Family
@@ -25,6 +25,7 @@ from nokv.state.store.records import (
     is_whiteout,
     whiteout,
 )
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.values import StoredObject
 
 _INODE = Family.INODE
@@ -103,7 +104,7 @@ class Copier:
         assert value is not None, f"inode {view}:{ino} is walked and does not exist"
         inode = decode_inode(body_of(value))
         directories = [inode.parent]
-        count = 1
+        count, rewrite = 1, False
         if is_directory(inode):
             usage = source.get(Family.USAGE, key)
             if usage is not None:
@@ -112,12 +113,8 @@ class Copier:
             names = names_inside(source, view, ino)
             directories = [one for one, _ in names]
             inode = local(source, view, ino, inode)
-            rows, hidden = self._backlinks(key, {one for one, _ in names}, inode.nlink)
+            rows, rewrite = self._backlinks(key, {one for one, _ in names}, inode.nlink)
             count += rows
-            if hidden and self._has(_INODE, key):
-                # The inode counts names in a detached tree, whose backlinks were hidden just now.
-                # The reaper subtracts only the names that the view has itself.
-                self.ctx.txn.put(_INODE, key, self.ctx.txn.encode(inode))
         if inode.xattr_bytes:
             for row, one in list(source.scan(Family.XATTR, key, keys.after_prefix(key))):
                 self.record(Family.XATTR, row, one)
@@ -127,23 +124,41 @@ class Copier:
             self.ctx.counters.size_bytes += inode.size
             for directory in sorted(set(directories)):
                 self.ctx.note_changed(view, directory, ino)
+        if rewrite:
+            self.ctx.txn.put(_INODE, key, self.ctx.txn.encode(inode))
         self.record(_INODE, key, value[:BORN_BYTES] + self.ctx.txn.encode(inode))
         return count
 
     def _backlinks(self, key: bytes, inside: set[int], nlink: int) -> tuple[int, bool]:
         """Copy the backlinks of names that the view shows, and hide the others.
 
-        Returns how many rows there were, and whether any of them were hidden.
+        Returns how many rows there were, and whether the inode must be written at this version. Its
+        own record may count names whose backlinks are hidden now, which the reaper cannot subtract.
         """
         rows = list(self.source.scan(Family.BACKLINK, key, keys.after_prefix(key)))
         hidden = False
+        pinned = self._pin_may_show({int.from_bytes(row[-8:], "big") for row, _ in rows} - inside)
         for row, value in rows:
             if nlink > 1 and int.from_bytes(row[-8:], "big") in inside:
                 self.record(Family.BACKLINK, row, value)
             elif self.version is None and not self._has(Family.BACKLINK, row):
-                self.ctx.txn.set_row(Family.BACKLINK, row, whiteout(self.created))
+                if pinned:
+                    self.ctx.txn.delete(Family.BACKLINK, row)
+                else:
+                    self.ctx.txn.set_row(Family.BACKLINK, row, whiteout(self.created))
                 hidden = True
-        return len(rows), hidden
+        return len(rows), hidden and (pinned or self._has(_INODE, key))
+
+    def _pin_may_show(self, directories: set[int]) -> bool:
+        """Whether a pin may show one of the directories, because the view itself removed it.
+
+        Names in it must then end at this version, not at the view's birth.
+        """
+        txn, view = self.ctx.txn, self.number
+        if self.version or self.ctx.counters.format == FIRST_STATE_FORMAT or not txn.pins(view):
+            return False
+        tops = (list(upwards(txn, view, one))[-1] for one in sorted(directories))
+        return any(self._has(_INODE, keys.inode(view, top)) for top in tops)
 
     # ------------------------------------------------------------------ chunks
 
