@@ -364,13 +364,26 @@ async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:
     if not re.match(r"/.*[*?]", path, re.DOTALL) or await _names_something(fs, path):
         return [str(path)]
     found: list[str] = []
-    async for one in fs.glob(path, onerror=skipped):
+    async for one in fs.glob(await _literal_where_it_exists(fs, path), onerror=skipped):
         if len(found) == MATCHES_MAX:
             raise UsageError(
                 f"{path} matches more than {MATCHES_MAX} paths", hint="use a narrower pattern"
             )
         found.append(one)
     return found or [str(path)]
+
+
+async def _literal_where_it_exists(fs: ReadHandle, pattern: str) -> str:
+    """Escape the directories at the start of a pattern that exist under these very names.
+
+    Otherwise `/run[1]/*` would match the files of `/run1`.
+    """
+    literal = 0
+    for name in re.finditer(r"[^/]*[*?[][^/]*(?=/)", pattern):
+        if not await _names_something(fs, pattern[: name.end()]):
+            break
+        literal = name.end()
+    return re.sub(r"[*?[]", r"[\g<0>]", pattern[:literal]) + pattern[literal:]
 
 
 async def _names_something(fs: ReadHandle, path: str) -> bool:

@@ -377,3 +377,10 @@ def test_a_diff_below_a_path_that_one_side_lacks(nokv: Callable[..., Done]) -> N
     assert nokv("diff", "sided", "/sided", "old") == (0, "D  .\nD  in\n", "")
     assert nokv("diff", "sided", "/sided", "never").code == 1
     assert nokv("diff", "sided", "/never", "old").code == 1
+
+
+def test_a_directory_with_brackets_wins_over_the_pattern(nokv: Callable[..., Done]) -> None:
+    for name in ("run[1]", "run1", "run2"):
+        assert nokv("mkdir", "-p", f"/brackets/{name}/in").code == 0
+    assert nokv("ls", "-d", "/brackets/run[1]/*").out == "/brackets/run[1]/in\n"
+    assert nokv("ls", "-d", "/brackets/run[2]/*").out == "/brackets/run2/in\n"
