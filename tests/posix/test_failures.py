@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -208,6 +209,7 @@ os.kill(os.getpid(), int(sys.argv[2]))"""
 
 
 @LOST
+@pytest.mark.allow_logs("/f is damaged")
 def test_a_damaged_object_is_an_error(
     tmp_path: Path, binding: str, check_log: Callable[..., None]
 ) -> None:
@@ -225,6 +227,8 @@ def test_a_damaged_object_is_an_error(
         done = namespace.run("cat", f"{namespace.directory}/f")
         assert ("Input/output error" in done.stderr, done.stdout) == (True, "")
         assert namespace.shell("cat $M/g; stat -c %s $M/f") == "fine\n100000\n"
+        stats = json.loads(namespace.nokv("stats", str(namespace.directory), "--json"))
+        assert stats["damaged_reads"]
         namespace.unmount()
 
 
