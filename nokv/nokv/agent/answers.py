@@ -55,6 +55,6 @@ def _literal(value: object) -> str:
 
 def to_json(answer: Any) -> str:  # noqa: ANN401  any structure that a verb returns
     """Return an answer as compact JSON. Bytes that are not UTF-8 become `\\udcXX`."""
-    plain = msgspec.to_builtins(answer.compact() if isinstance(answer, Fields) else answer)
+    plain = msgspec.to_builtins(answer)
     text = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
     return text.encode("utf-8", "backslashreplace").decode()

@@ -11,7 +11,7 @@ from mcp.server import ServerRequestContext
 from mcp.server.lowlevel import Server
 
 from nokv import __version__
-from nokv.agent.answers import to_json
+from nokv.agent.answers import Fields, to_json
 from nokv.agent.arguments import check, schema
 from nokv.agent.context import root_of
 from nokv.agent.verbs import TOOLS, Verb, Verbs
@@ -110,7 +110,8 @@ async def _answer(verbs: Verbs[AsyncClient], verb: Verb[Any, Any], given: dict[s
     """Return the answer to a call as JSON, within the limits of time and size."""
     try:
         async with asyncio.timeout(CALL_S):
-            text = to_json(await verbs.perform(verb, check(verb.takes, given)))
+            answer = await verbs.perform(verb, check(verb.takes, given))
+            text = to_json(answer.compact() if isinstance(answer, Fields) else answer)
     except TimeoutError as error:
         if isinstance(error, NokvError):
             raise

@@ -18,7 +18,7 @@ def add_common(parser: argparse.ArgumentParser) -> None:
     """Add the options that every verb has."""
     add_at(parser)
     add_cluster(parser)
-    parser.add_argument("--json", action="store_true", help="print the answer as agents get it")
+    parser.add_argument("--json", action="store_true", help="print the answer as one JSON object")
 
 
 def with_verb(name: str, show: Callable[[Any], None]) -> Callable[[argparse.Namespace], int]:

@@ -34,6 +34,8 @@ def test_answers_are_tables_for_people_and_json_for_programs(capsys: Captured) -
     assert capsys.readouterr().out.splitlines()[1].split() == ["adam", "3", "0.3"]
     assert main(["catalog", "/runs"]) == 0
     assert "0.1, 0.2, 0.3" in capsys.readouterr().out
+    assert main(["catalog", "/runs", "--json"]) == 0
+    assert [0.1, 0.2, 0.3] in [row[-1] for row in json.loads(capsys.readouterr().out)["rows"]]
 
 
 def test_a_wrong_field_names_the_nearest(capsys: Captured) -> None:

@@ -233,7 +233,7 @@ def test_agents_get_the_catalog_as_one_row_for_each_count(fs: Client) -> None:
     one = {"a b": "x y", "n": 1, "ok": True, "tag": "adam"}
     two = {"n": "1", "ok": "true", "tag": "it's"}
     fs.publish("/d", {"1.json": json.dumps(one).encode(), "2.json": json.dumps(two).encode()})
-    assert json.loads(to_json(Verbs(fs).catalog("/d"))) == {
+    assert json.loads(to_json(Verbs(fs).catalog("/d").compact())) == {
         "columns": ["files", "fields"],
         "rows": [[2, "n=1|'1' ok='true'|true tag=adam|'it''s'"], [1, "\"a b\"='x y'"]],
     }
