@@ -376,7 +376,14 @@ class SyncReadHandle(Facade[R]):
         return SyncWatch(self._owner, watch)
 
     def open(
-        self, path: AnyPath, mode: str = "rb", *, buffering: int = -1, encoding: str = "utf-8"
+        self,
+        path: AnyPath,
+        mode: str = "rb",
+        *,
+        buffering: int = -1,
+        encoding: str = "utf-8",
+        errors: str | None = None,
+        newline: str | None = None,
     ) -> Any:  # noqa: ANN401  depends on the mode, as for the builtin
         """Open a file for reading (`rb`, `r`) or writing (`wb`, `xb`, `ab`, `w`, `x`, `a`).
 
@@ -386,7 +393,9 @@ class SyncReadHandle(Facade[R]):
         A file open for writing becomes visible when it is closed. It is unchanged after `abort()`,
         after an exception inside its `with`, and if it is never closed.
         """
-        return open_file(self._owner, self._handle(), path, mode, buffering, encoding)
+        return open_file(
+            self._owner, self._handle(), path, mode, buffering, (encoding, errors, newline)
+        )
 
 
 class SyncReadOnlyHandle(SyncReadHandle[R]):

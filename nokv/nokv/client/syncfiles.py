@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import logging
+import sys
 import warnings
 from collections import deque
 from collections.abc import Coroutine
@@ -27,6 +29,11 @@ _LOG: Final = logging.getLogger("nokv.client")
 
 READ_BUFFER_BYTES: Final = 1024 * 1024
 """Buffer of a reader. Each refill is one call to the event loop's thread."""
+
+WITHOUT_MARK: Final = {"utf-8-sig": "utf-8"} | {
+    name: f"{name}-{sys.byteorder[0]}e" for name in ("utf-16", "utf-32")
+}
+"""The encodings that begin with a byte-order mark, each with the one of the text after it."""
 
 WRITE_BUFFER_BYTES: Final = 1024 * 1024
 """Written bytes that are buffered before they are passed to the event loop's thread."""
@@ -261,9 +268,14 @@ class TextWriterFile(io.TextIOWrapper):
 
 
 def open_file(
-    owner: Runner, handle: ReadHandle, path: AnyPath, mode: str, buffering: int, encoding: str
+    owner: Runner,
+    handle: ReadHandle,
+    path: AnyPath,
+    mode: str,
+    buffering: int,
+    codec: tuple[str, str | None, str | None] = ("utf-8", None, None),
 ) -> io.IOBase:
-    """Open a file; see `SyncReadHandle.open`.
+    """Open a file; see `SyncReadHandle.open`. `codec` has its `encoding`, `errors` and `newline`.
 
     Raises:
         InvalidArgument: the mode is unknown, or text is to be unbuffered.
@@ -274,16 +286,24 @@ def open_file(
         message = "text files cannot be unbuffered"
         raise InvalidArgument(message)
     binary = mode.replace("t", "") + "b" if text else mode
+    encoding, errors, newline = codec
+    mark = b""
+    if text and "r" not in mode and (plain := WITHOUT_MARK.get(codecs.lookup(encoding).name)):
+        # TextIOWrapper decides by the position in a file, which a writer does not have.
+        mark, encoding = "".encode(encoding), plain
+        if "a" in mode and owner.run(handle.exists(path)) and owner.run(handle.stat(path)).size:
+            mark = b""
     opened = owner.run(_open(handle, path, binary))
     if isinstance(opened, AsyncWriter):
         writer = WriterFile(owner, opened)
-        return TextWriterFile(writer, encoding) if text else writer
+        writer.write(mark)
+        return TextWriterFile(writer, encoding, errors, newline) if text else writer
     raw = ReaderFile(owner, opened)
     if buffering == 0:
         return raw
     size = READ_BUFFER_BYTES if buffering < 2 else buffering
     buffered = io.BufferedReader(raw, size)
-    return io.TextIOWrapper(buffered, encoding=encoding) if text else buffered
+    return io.TextIOWrapper(buffered, encoding, errors, newline) if text else buffered
 
 
 async def _open(handle: ReadHandle, path: AnyPath, mode: str) -> AsyncReader | AsyncWriter:

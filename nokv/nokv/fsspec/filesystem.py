@@ -342,7 +342,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> io.IOBase:
         del kwargs  # about caches and transactions
         if mode == "rb":
-            raw = open_file(self.owner, self.reader, path, mode, 0, "")
+            raw = open_file(self.owner, self.reader, path, mode, 0)
             return NokvFile(self, cast("ReaderFile", raw), block_size)
         if mode == "xb" and self.exists(path):  # the file's close checks it again, atomically
             message = f"{path} already exists"
@@ -350,7 +350,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         if mode == "ab" and self.writer.held is not None:
             message = f"{path}: a transaction cannot append to files"
             raise NotSupported(message, hint="append before or after the transaction")
-        return open_file(self.owner, self.writer, path, mode, -1, "")
+        return open_file(self.owner, self.writer, path, mode, -1)
 
     def open(
         self,
