@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from nokv import default_cluster
 from nokv._guard import need_extra
-from nokv.cli.main import EXIT_FAILED, complain
+from nokv.cli.main import EXIT_FAILED, complain, filled
 from nokv.cli.relative import resolve
 from nokv.errors import (
     ConfigError,
@@ -339,7 +339,7 @@ def new_path(text: str) -> str:
 
     Shells complete arguments of this type. Text that is not a path remains as it is.
     """
-    return re.sub("//+", "/", text) if text.startswith("/") else text
+    return re.sub("//+", "/", text) if filled(text).startswith("/") else text
 
 
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:

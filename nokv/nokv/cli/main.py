@@ -19,6 +19,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from math import inf
+from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
@@ -304,6 +305,7 @@ class Parser(argparse.ArgumentParser):
         # `ls -h` and `du -h` replace the short form of --help.
         super().__init__(**{"allow_abbrev": False, "conflict_handler": "resolve", **options})
         self._words: list[str] = []
+        self.register("type", Path, lambda text: Path(filled(text)))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # noqa: ANN401
         """Parse the arguments. Unlike the base class, report unknown ones here."""
@@ -367,6 +369,16 @@ def add_action(
         name, help=summary, description=f"{summary[0].upper()}{summary[1:]}."
     )
     return parser
+
+
+def filled(text: str) -> str:
+    """Argument type: a path. Refuse an empty one, as from an unset variable.
+
+    It would mean the working directory or the root.
+    """
+    if not text:
+        raise argparse.ArgumentTypeError("the path is empty")
+    return text
 
 
 def _seconds(text: str) -> float:

@@ -25,7 +25,7 @@ from nokv.cli.client import (
     show_waiting,
     size_bytes,
 )
-from nokv.cli.main import one_line
+from nokv.cli.main import filled, one_line
 from nokv.errors import ConfigError, UsageError
 from nokv.user_folders import home
 
@@ -54,7 +54,9 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         metavar="CLUSTER",
         help="addresses of nodes, as host:port,host:port (default: as for every command)",
     )
-    parser.add_argument("directory", metavar="DIR", help="an existing directory of this machine")
+    parser.add_argument(
+        "directory", type=filled, metavar="DIR", help="an existing directory of this machine"
+    )
     parser.add_argument(
         "--absent-ttl",
         type=seconds,
@@ -297,7 +299,9 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
 
 def add_umount(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv umount`."""
-    parser.add_argument("directory", metavar="DIR", help="the directory given to nokv mount")
+    parser.add_argument(
+        "directory", type=filled, metavar="DIR", help="the directory given to nokv mount"
+    )
     parser.set_defaults(run=_umount)
 
 

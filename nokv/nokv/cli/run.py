@@ -24,7 +24,7 @@ from nokv.cli.client import (
     warning_if_partial,
     with_client,
 )
-from nokv.cli.main import EXIT_FAILED, add_cluster, complain
+from nokv.cli.main import EXIT_FAILED, add_cluster, complain, filled
 from nokv.cli.mount import SMALL_OBJECTS_BYTES, WAIT_S
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.relative import find, resolve
@@ -68,7 +68,6 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "--from",
         dest="original",
         type=new_path,
-        default="",
         metavar="PATH",
         help="the directory to copy, or with --accept, the new path of the original (default: the"
         " present one, in a mount)",
@@ -81,7 +80,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--on",
-        default="",
+        type=filled,
         metavar="DIR",
         help="show the namespace in this directory of the machine, for the command alone (default:"
         " the mount that you are in)",
@@ -249,7 +248,7 @@ def _begin(options: argparse.Namespace) -> int:
             raise UsageError(message, hint=hint)
         options.original = here.path
     resolve(options, ("original",))
-    place = _place(options.on, here)
+    place = _place(options.on or "", here)
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
     program = Program(options.command, source, place.directory)
     show_waiting()

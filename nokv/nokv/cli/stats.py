@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
+from nokv.cli.main import filled
 from nokv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -28,7 +29,9 @@ MORE_COLUMNS: Final = ("not stored", "waiting")
 
 def add_stats(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv stats`."""
-    parser.add_argument("directory", metavar="DIR", help="the directory given to nokv mount")
+    parser.add_argument(
+        "directory", type=filled, metavar="DIR", help="the directory given to nokv mount"
+    )
     parser.add_argument(
         "--json", action="store_true", help="print all counters since the start as a JSON object"
     )

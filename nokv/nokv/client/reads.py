@@ -413,6 +413,7 @@ class ReadHandle:
             onerror: as in `walk`, for each directory that the pattern leads into.
         """
         parts = tuple(decode_name(part) for part in components(pattern))
+        has_slash = parts[-1:] == (".",) and os.fsdecode(pattern).endswith("/")
         seen: set[str] = set()
         closed: set[str] = set()
 
@@ -431,7 +432,7 @@ class ReadHandle:
                 levels.append(self._matches(*found, skip))
             elif found[0] not in seen:
                 seen.add(found[0])
-                yield found[0] or "/"
+                yield found[0].removesuffix(".") if has_slash else found[0] or "/"
 
     async def _matches(
         self, base: str, parts: tuple[str, ...], skip: Callable[[PermissionDenied, str], None]

@@ -402,7 +402,7 @@ def create(
     `certs` gets an authority and certificates for the nodes and one client.
 
     Raises:
-        DataDirectoryError: the folder already contains a cluster.
+        DataDirectoryError: the folder already contains a cluster, or other files under its names.
         ConfigError: a setting is invalid.
     """
     from nokv.admin.init import StoreSpec, init_cluster, join
@@ -412,10 +412,17 @@ def create(
     if (path / "cluster.json").exists():
         message = f"{path} already contains a cluster"
         raise DataDirectoryError(message, hint="start it with: nokv up")
-    path.mkdir(parents=True, exist_ok=True)
     store = store or Store()
+    own = {path / f"node-{member.node}": "node.toml" for member in members}
     if store.kind == "local" and not store.bucket:
         store = store._replace(bucket=str(path / "store"))
+    if store.kind == "local" and store.bucket == str(path / "store"):
+        own[path / "store"] = "volume.json"
+    for folder, mark in own.items():  # `nokv down --remove` would delete them
+        if folder.is_dir() and any(folder.iterdir()) and not (folder / mark).exists():
+            message = f"{folder} has other files, and the cluster needs this name"
+            raise DataDirectoryError(message, hint="choose a new directory with --dir")
+    path.mkdir(parents=True, exist_ok=True)
     addresses = [
         MemberAddress(member.node, member.peer_address, member.rpc_address) for member in members
     ]

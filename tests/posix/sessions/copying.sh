@@ -13,7 +13,7 @@ tar df all.tar -C unpacked; list unpacked | diff expected -
 rsync -aH --modify-window=-1 source/ synced; list synced | diff expected -
 rsync -aHi source/ synced; rsync -aHci source/ synced
 
-echo changed >> source/events.py; rm source/hard; rsync -aHi --delete source/ synced | sort
+echo changed >> source/events.py; rm source/hard; rsync -aHi --modify-window=-1 --delete source/ synced | sort
 rsync -a --inplace source/events.py copied; cmp source/events.py copied/events.py
 cp -u source/events.py copied; cp --backup=numbered source/events.py copied; ls copied
 install -m 751 -o 3 -g 4 all.tar installed; stat -c '%a %u %g' installed

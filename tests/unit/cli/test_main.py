@@ -309,6 +309,14 @@ def test_the_doctor_without_a_working_directory(
     assert main(["doctor"]) == 0
 
 
+@pytest.mark.parametrize("name", ["store", "node-1"])
+def test_up_takes_over_no_folder_of_the_user(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).mkdir()
+    (tmp_path / name / "mine").touch()
+    assert main(["up", "--dir", str(tmp_path), "--free-ports"])
+    assert not (tmp_path / "cluster.json").exists()
+
+
 def test_a_moved_folder_does_not_start_on_an_empty_store(tmp_path: Path) -> None:
     old = create(tmp_path / "old", [NodePorts(1, *free_ports(3))])
     claim(read_identity(old.node_path(1) / "data").cluster.volume)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def add_index(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv index`."""
     parser.add_argument(
-        "path", nargs="?", type=new_path, default="", metavar="PATH",
+        "path", nargs="?", type=new_path, metavar="PATH",
         help="the directory (default: the root)",
     )  # fmt: skip
     parser.add_argument(
@@ -50,7 +50,7 @@ async def _index(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.rule:
         save_rules(list(rules.items()))
     context = await Context.of(fs, options.at or None)
-    index = index_of(context, context.path(options.path))
+    index = index_of(context, context.path(options.path or ""))
     while options.wait:
         try:
             await index.ask(lambda _: None)

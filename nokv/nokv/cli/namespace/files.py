@@ -29,7 +29,7 @@ from nokv.cli.client import (
     with_client,
     with_reader,
 )
-from nokv.cli.main import EXIT_FAILED, add_cluster, complain
+from nokv.cli.main import EXIT_FAILED, add_cluster, complain, filled
 from nokv.cli.namespace.names import is_target_directory, replace_name
 from nokv.errors import (
     AlreadyExists,
@@ -82,7 +82,7 @@ STANDARD: Final = "-"
 def add_put(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv put`."""
     parser.add_argument(
-        "sources", nargs="+", metavar="LOCAL",
+        "sources", nargs="+", type=filled, metavar="LOCAL",
         help="a local file or directory, or - for standard input",
     )  # fmt: skip
     parser.add_argument(
@@ -421,7 +421,7 @@ def add_get(parser: argparse.ArgumentParser) -> None:
     )
     # Not nargs="?", with which argparse gives every argument to `paths`.
     parser.add_argument(
-        "local", default=".", metavar="[LOCAL]",
+        "local", default=".", type=filled, metavar="[LOCAL]",
         help="a new local path, or a directory to copy into (default: the current one); - means"
         " standard output",
     ).required = False  # fmt: skip
@@ -449,8 +449,6 @@ class _Directory(NamedTuple):
 async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
     if options.local == STANDARD:
         return await each(options.paths, lambda path: copy_out(fs, path))
-    if not options.local:
-        raise UsageError("the local path is empty", hint="write . for the current directory")
     refuse_same_names(options.paths)
     base, into = _place(options.local)
     if into and base.is_symlink():
@@ -558,6 +556,9 @@ def _make_link(local: Path, target: str) -> None:
         if os.path.lexists(local) and not (local.is_symlink() or local.is_file()):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         aside.symlink_to(target)
+        is_taken = os.path.lexists(local) and os.path.exists(aside)  # noqa: PTH110 - never raises
+        if is_taken and os.path.samestat(aside.stat(), local.lstat()):
+            raise FileExistsError(errno.EEXIST, "The link would replace the file that it leads to")
         aside.replace(local)
     except OSError as error:
         aside.unlink(missing_ok=True)

@@ -241,7 +241,7 @@ def _time(ns: int) -> str:
 def add_tree(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv tree`."""
     parser.add_argument(
-        "path", nargs="?", type=Existing, default="", metavar="PATH",
+        "path", nargs="?", type=Existing, metavar="PATH",
         help="a directory (default: the root)",
     )  # fmt: skip
     parser.add_argument(

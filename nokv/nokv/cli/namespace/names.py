@@ -6,6 +6,7 @@ import argparse
 import os
 import posixpath
 import shlex
+import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -31,6 +32,8 @@ from nokv.errors import (
     IsADirectory,
     NotADirectory,
     NotFound,
+    PermissionDenied,
+    TooManyLinks,
     UsageError,
 )
 
@@ -233,6 +236,8 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
             there = await fs.lstat(target)
             if is_same(moved, there):
                 raise InvalidArgument(f"{source} and {target} are the same file")
+            if stat.S_ISLNK(moved.mode) and not options.exchange:
+                await _refuse_own_target(fs, source, target)
         try:
             await fs.rename(source, target, replace=replace, exchange=options.exchange)
         except (CrossesShard, CrossesView):
@@ -346,6 +351,17 @@ async def _ln(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each([path], one) if options.symbolic else await each([target], one, target=path)
 
 
+async def _refuse_own_target(fs: AsyncClient, target: str, path: str) -> None:
+    """Raise InvalidArgument if a link to `target` would replace the file that it leads to."""
+    try:
+        found, there = await fs.stat(target), await fs.lstat(path)
+    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks):
+        return
+    if is_same(found, there):
+        message = f"the link would replace {path}, which is the file that it leads to"
+        raise InvalidArgument(message, hint="choose another name for the link")
+
+
 async def _link_path(fs: AsyncClient, target: str, path: str, *, symbolic: bool) -> str:
     """Return the path of a new link: `path`, or a name in it if it is a directory.
 
@@ -374,6 +390,9 @@ async def replace_name(fs: AsyncClient, path: str, target: str, *, symbolic: boo
     from nokv.types.commands import Atomic, InnerOp, Link, Rename, Symlink, Unlink
     from nokv.types.values import At
 
+    if symbolic and target:
+        absolute = posixpath.join(posixpath.dirname(path), target)
+        await _refuse_own_target(fs, posixpath.normpath(absolute), path)
     above, name = split(path)
     parent, aside = At(path=above), hidden_name()
     ops: tuple[InnerOp, ...] = (Symlink(parent, aside, encode_name(target)),)

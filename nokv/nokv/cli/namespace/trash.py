@@ -45,7 +45,12 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     add_cluster(restore)
     restore.set_defaults(run=with_client(_restore))
     empty = add_action(actions, "empty", "delete entries of the trash permanently")
-    empty.add_argument("entries", nargs="*", metavar="ENTRY", help="ids or paths (default: all)")
+    empty.add_argument(
+        "entries",
+        nargs="*",
+        metavar="ENTRY",
+        help="an id, or a path: its newest entry (default: all)",
+    )
     empty.add_argument(
         "--older-than", type=duration_ns, default=0, metavar="TIME",
         help="only entries older than this: 7d, 12h",
@@ -178,12 +183,15 @@ def replaced_fields(replaced: Replaced | None) -> dict[str, Any] | None:
 
 
 async def _empty(fs: AsyncClient, options: argparse.Namespace) -> int:
-    rows = await fs.trash.list()
+    rows = before = await fs.trash.list()
     if options.entries:
         rows = tuple(_find(rows, name) for name in options.entries)
     last_ns = time.time_ns() - options.older_than
     removed = await fs.trash.empty(row for row in rows if row.trashed_wall_ns <= last_ns)
     print(f"{output.plural(removed, 'entry', 'entries')} deleted permanently")
+    paths = {name.rstrip("/") for name in options.entries}
+    if older := [_id(row) for row in before if _path(row) in paths and row not in rows]:
+        print(f"older entries of the same paths remain: {' '.join(older)}")
     return 0
 
 

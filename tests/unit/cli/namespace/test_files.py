@@ -384,3 +384,55 @@ def test_a_directory_with_brackets_wins_over_the_pattern(nokv: Callable[..., Don
         assert nokv("mkdir", "-p", f"/brackets/{name}/in").code == 0
     assert nokv("ls", "-d", "/brackets/run[1]/*").out == "/brackets/run[1]/in\n"
     assert nokv("ls", "-d", "/brackets/run[2]/*").out == "/brackets/run2/in\n"
+
+
+@pytest.mark.parametrize(
+    "line", ["publish _ /p", "put -r _ /p", "tree _", "grep x _", "status --dir _", "umount _"]
+)
+def test_an_empty_path_is_not_the_working_directory(nokv: Callable[..., Done], line: str) -> None:
+    assert nokv(*["" if word == "_" else word for word in line.split()]).code == 2
+    assert nokv("stat", "/p").code == 1
+
+
+def test_a_link_does_not_replace_the_file_that_it_leads_to(nokv: Callable[..., Done]) -> None:
+    assert nokv("put", "--parents", __file__, "/own/w").code == 0
+    assert nokv("ln", "-s", "w", "/own/l").code == 0
+    for target, path in (("/own/w", "/own/"), ("w", "/own/w"), ("l", "/own/w")):
+        assert nokv("ln", "-sf", target, path).code == 1
+    assert nokv("ln", "-sf", "w", "/own/l").code == 0
+    assert nokv("cat", "/own/l").code == 0
+
+
+def test_a_copied_or_moved_link_does_not_replace_its_file(
+    nokv: Callable[..., Done], tmp_path: Path
+) -> None:
+    assert nokv("put", "--parents", __file__, "/farm/data/f").code == 0
+    assert (
+        nokv("mkdir", "/farm/view").code == nokv("ln", "-s", "../data/f", "/farm/view/f").code == 0
+    )
+    assert nokv("mv", "/farm/view/f", "/farm/data/").code == 1
+    assert nokv("cp", "-r", "/farm/view/.", "/farm/data").code == 1
+    assert nokv("cat", "/farm/view/f").code == 0
+    assert nokv("get", "-r", "/farm/data", tmp_path).code == 0
+    assert nokv("get", "-r", "/farm/view/.", tmp_path / "data").code == 1
+    assert (tmp_path / "data/f").read_bytes()
+
+
+def test_a_pattern_with_a_slash_names_directories(
+    nokv: Callable[..., Done], tmp_path: Path
+) -> None:
+    for path in ("/slashed/d/f", "/slashed/file"):
+        assert nokv("put", "--parents", __file__, path).code == 0
+    assert nokv("get", "-r", "/slashed/*/", tmp_path).code == 0
+    assert [path.name for path in tmp_path.iterdir()] == ["d"]
+    assert nokv("rm", "-r", "/slashed/*/").code == 0
+    assert nokv("ls", "/slashed").out == "file\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_a_text_has_one_byte_order_mark(loopback: str, encoding: str) -> None:
+    with connect_sync(loopback) as fs:
+        for mode in "awa":
+            with fs.open(f"/{encoding}", mode, encoding=encoding, newline="") as file:
+                file.write("1\r\n")
+        assert fs.read_bytes(f"/{encoding}") == "1\r\n1\r\n".encode(encoding)
