@@ -217,7 +217,7 @@ async def create_backup(
         OSError: the file cannot be written.
     """
     if to is not None and not to.parent.is_dir():
-        raise FileNotFoundError(errno.ENOENT, "No such directory", str(to.parent))
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(to.parent))
     if to is not None and not slot:
         check_absent(to)
 

@@ -419,7 +419,8 @@ def create(
     if store.kind == "local" and store.bucket == str(path / "store"):
         own[path / "store"] = "volume.json"
     for folder, mark in own.items():  # `nokv down --remove` would delete them
-        if folder.is_dir() and any(folder.iterdir()) and not (folder / mark).exists():
+        # Empty directories do not count, because a disk may be mounted for a node's data.
+        if not (folder / mark).exists() and not all(one.is_dir() for one in folder.rglob("*")):
             message = f"{folder} has other files, and the cluster needs this name"
             raise DataDirectoryError(message, hint="choose a new directory with --dir")
     path.mkdir(parents=True, exist_ok=True)
