@@ -95,7 +95,7 @@ class TrashCan(Part):
 
         Raises:
             AlreadyExists: the name is taken.
-            NotFound: the entry no longer exists, or the directory for it is missing.
+            NotFound: the entry is not in the trash, or its directory is missing.
         """
         op = RestoreTrash(*id_of(entry), *_place(path))
         return expect((await self._restore(op)).value, Made).attr

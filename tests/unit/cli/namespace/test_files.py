@@ -406,15 +406,17 @@ def test_a_link_does_not_replace_the_file_that_it_leads_to(nokv: Callable[..., D
 def test_a_copied_or_moved_link_does_not_replace_its_file(
     nokv: Callable[..., Done], tmp_path: Path
 ) -> None:
-    assert nokv("put", "--parents", __file__, "/farm/data/f").code == 0
+    assert nokv("put", "--parents", __file__, "/linked/data/f").code == 0
     assert (
-        nokv("mkdir", "/farm/view").code == nokv("ln", "-s", "../data/f", "/farm/view/f").code == 0
+        nokv("mkdir", "/linked/view").code
+        == nokv("ln", "-s", "../data/f", "/linked/view/f").code
+        == 0
     )
-    assert nokv("mv", "/farm/view/f", "/farm/data/").code == 1
-    assert nokv("cp", "-r", "/farm/view/.", "/farm/data").code == 1
-    assert nokv("cat", "/farm/view/f").code == 0
-    assert nokv("get", "-r", "/farm/data", tmp_path).code == 0
-    assert nokv("get", "-r", "/farm/view/.", tmp_path / "data").code == 1
+    assert nokv("mv", "/linked/view/f", "/linked/data/").code == 1
+    assert nokv("cp", "-r", "/linked/view/.", "/linked/data").code == 1
+    assert nokv("cat", "/linked/view/f").code == 0
+    assert nokv("get", "-r", "/linked/data", tmp_path).code == 0
+    assert nokv("get", "-r", "/linked/view/.", tmp_path / "data").code == 1
     assert (tmp_path / "data/f").read_bytes()
 
 
