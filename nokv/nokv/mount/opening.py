@@ -223,8 +223,10 @@ class Opening:
 
         Return None for a file with several names, because this mount may just have removed one.
         """
+        if node.is_directory or node.name is None:
+            return None
         directory = self._nodes.directories(node)[:1]
-        if node.is_directory or node.name is None or not directory:
+        if not directory:
             return None
         attr = await self._scan(who).find(caller, directory[0], directory[0].at, node.name[1])
         if attr is None or not node.is_of(attr) or attr.version < node.version or attr.nlink > 1:

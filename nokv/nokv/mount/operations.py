@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from nokv.client import AsyncClient
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect
+from nokv.client.copies import ACCESS_LIST
 from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody
 from nokv.client.paths import decode_name, join
 from nokv.errors import (
@@ -120,7 +121,6 @@ ACCESS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)
 CAPABILITY: Final = b"security.capability"
 """What a program may do that this file contains (capabilities(7)). Writing to the file ends it."""
 
-ACCESS_LIST: Final = b"system.posix_acl_access"
 ACCESS_LISTS: Final = {ACCESS_LIST: 1, b"system.posix_acl_default": 2}
 """The bits of `Attr.acls`."""
 
