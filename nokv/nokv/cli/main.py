@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import io
 import os
 import re
 import signal
@@ -149,6 +150,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         # The next opened file would get the number of standard output, and receive what is printed.
         sys.stderr.write("nokv: standard output is closed\n")
         return EXIT_USAGE
+    if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
+        # With PYTHONUNBUFFERED, Python silently drops the rest after a write that was cut short.
+        sys.stdout = open(sys.stdout.fileno(), "w", 1, "utf-8", closefd=False)  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
         # Write names that are not UTF-8 as their original bytes.
         reconfigure = getattr(stream, "reconfigure", None)

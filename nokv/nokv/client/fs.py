@@ -34,7 +34,16 @@ from nokv.client.files.upload import (
     file_info,
     propose_uploads,
 )
-from nokv.client.paths import AnyPath, at, components, decode_name, encode_name, join, split
+from nokv.client.paths import (
+    AnyPath,
+    at,
+    components,
+    decode_name,
+    encode_name,
+    is_root,
+    join,
+    split,
+)
 from nokv.client.placing import ShardHandle
 from nokv.client.readonly import PinnedView
 from nokv.client.runs import RunHandle
@@ -163,6 +172,8 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             parents: also create missing parents, with mode 0o755.
             exist_ok: do not fail if the directory exists.
         """
+        if exist_ok and is_root(path):
+            return await self.stat(path)
         parent, name = split(path)
         try:
             if parents and parent:

@@ -78,6 +78,11 @@ def _components_checked(raw: bytes) -> Components:
     return tuple(parts)
 
 
+def is_root(path: AnyPath) -> bool:
+    """Return whether a path names the root directory. Raises as `components`."""
+    return all(name == b"." for name in components(path))
+
+
 def split(path: AnyPath) -> tuple[Components, bytes]:
     """Return the components of the parent directory, and the last name of `path`.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import inspect
 import io
@@ -329,7 +330,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         if not isinstance(lpath, (str, os.PathLike)):
             async with self.reader.open(rpath) as file:
                 async for data in file.chunks():
-                    lpath.write(data)
+                    _write_all(lpath, data)
             return
         try:
             await asyncio.to_thread(os.makedirs, Path(lpath).parent, exist_ok=True)
@@ -612,3 +613,16 @@ def compressed(file: io.IOBase, compression: str) -> Any:
 def _omit(error: OSError) -> None:
     if not isinstance(error, OMITTED):
         raise error
+
+
+def _write_all(file: BinaryIO, data: bytes) -> None:
+    """Write all bytes, also to a file without a buffer, which may take only a part of them."""
+    if not isinstance(file, io.RawIOBase):
+        file.write(data)
+        return
+    rest = memoryview(data)
+    while rest:
+        written = file.write(rest)
+        if written is None:
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        rest = rest[written:]

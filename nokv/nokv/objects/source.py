@@ -147,7 +147,10 @@ class FileObjectSource:
         data = bytearray()
         while len(data) < n_bytes:
             wanted = n_bytes - len(data)
-            more = await loop.run_in_executor(self._threads, self._file.read, wanted)
+            more: object = await loop.run_in_executor(self._threads, self._file.read, wanted)
+            if more is None:  # no data at the moment, which is not the end
+                message = f"{self.label} is a non-blocking file"
+                raise InvalidArgument(message, hint="call os.set_blocking(file.fileno(), True)")
             if not more:
                 break
             if not isinstance(more, (bytes, bytearray, memoryview)) or len(more) > wanted:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gzip
+import io
 import multiprocessing
 import pickle
 from collections.abc import Callable
@@ -283,6 +284,20 @@ def test_an_exception_leaves_the_file_as_it_was(fs: NokvFileSystem, mode: str) -
         write()
     assert fs.find("/") == ["/f"]
     assert fs.cat("/f") == b"old"
+
+
+def test_get_into_a_file_that_takes_little_at_a_time(fs: NokvFileSystem) -> None:
+    taken = bytearray()
+
+    class Narrow(io.RawIOBase):
+        def write(self, data):
+            taken.extend(data[:3])
+            return len(data[:3])
+
+    fs.makedirs("/", exist_ok=True)
+    fs.pipe_file("/f", b"0123456789")
+    fs.get_file("/f", Narrow())
+    assert taken == b"0123456789"
 
 
 def test_put_and_get(fs: NokvFileSystem, tmp_path: Path) -> None:

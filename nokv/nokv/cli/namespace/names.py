@@ -83,6 +83,8 @@ def _run_mkdir(options: argparse.Namespace) -> int:
 
 
 async def _mkdir(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.paths import is_root
+
     mode: int = options.mode
 
     async def one(path: str) -> None:
@@ -96,6 +98,8 @@ async def _mkdir(fs: AsyncClient, options: argparse.Namespace) -> int:
                 there = next(one for one in await fs.shards.list() if one.number == options.shard)
                 if not options.parents or path.rstrip("/") not in there.placed:
                     raise
+            return
+        if options.parents and is_root(path):
             return
         try:
             made = await fs.mkdir(path, int(mode), parents=options.parents)

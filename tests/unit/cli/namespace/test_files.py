@@ -18,7 +18,7 @@ from nokv.cli.namespace import files
 from nokv.cli.namespace.files import _read_pipe, _scan
 from nokv.client.files import bundles
 from nokv.client.files.local_tree import CLAMPED
-from nokv.errors import NotFound, ObjectStoreDenied, UploadFailed
+from nokv.errors import InvalidArgument, NotFound, ObjectStoreDenied, UploadFailed
 from nokv.types.limits import PATH_BYTES_MAX, UINT63_MAX
 
 
@@ -270,6 +270,37 @@ def test_a_full_disk_is_named(nokv: Callable[..., Done], tmp_path: Path) -> None
         1,
         b"nokv: standard output: no space left on device\n",
     )
+
+
+@pytest.mark.parametrize("line", ["cat /cut", "get /cut -", "config example"])
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_output_that_is_cut_short_is_an_error(
+    nokv: Callable[..., Done], tmp_path: Path, line: str, unbuffered: str
+) -> None:
+    (tmp_path / "f").write_bytes(bytes(100_000))
+    assert nokv("put", tmp_path / "f", "/cut").code == 0
+    limited = f"ulimit -f 1; exec {sys.executable} -m nokv {line} > {tmp_path}/out"
+    environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
+    done = subprocess.run(["sh", "-c", limited], env=environment, capture_output=True, check=False)
+    assert done.returncode == 1, done.stderr
+
+
+@pytest.mark.usefixtures("nokv")
+def test_a_pause_in_a_non_blocking_pipe_is_not_its_end() -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"the first part")
+    os.set_blocking(reading, False)
+    with connect_sync() as fs, open(reading, "rb") as source, open(writing, "wb"):
+        with pytest.raises(InvalidArgument):
+            fs.write_bytes("/paused", source)
+        assert not fs.exists("/paused")
+
+
+def test_the_root_is_an_existing_directory(nokv: Callable[..., Done]) -> None:
+    assert nokv("mkdir", "-p", "/", "//", "/.").code == 0
+    assert nokv("mkdir", "/").code == 1
+    with connect_sync() as fs:
+        assert fs.mkdir("/", parents=True, exist_ok=True).inode == 1
 
 
 def test_get_into_an_existing_tree(nokv: Callable[..., Done], tmp_path: Path) -> None:
