@@ -372,21 +372,23 @@ async def mounted(bench: Bench) -> None:
     with ExitStack() as stack:
         path = Path(tempfile.mkdtemp(prefix="mount-", dir=bench.directory))
         stack.callback(_remove, str(path))
-        for name in ("buckets", "local", "mount"):
+        for name in ("buckets", "local", "mount", "absent"):
             (path / name).mkdir()
         server = stack.enter_context(MinIO(path / "buckets"))
         os.environ.update(server.environment)
         store = Store("s3", "bench", server.endpoint, region=REGION)
         cluster = bench.cluster(stack, 3, store=store)
         await asyncio.to_thread(mount.prepare, path / "local")
-        stack.enter_context(mount.mounted(cluster.addresses, path / "mount", path / "log"))
+        tops = {path / "mount": (), path / "absent": ("--absent-ttl", "60")}
+        for top, options in tops.items():
+            stack.enter_context(mount.mounted(cluster.addresses, top, path / "log", *options))
         processes = {
-            "mount": [int(os.getxattr(path / "mount", mounts.PROCESS_XATTR))],
+            "mount": [int(os.getxattr(top, mounts.PROCESS_XATTR)) for top in tops],
             "nodes": list(itertools.chain(*_process_groups(cluster))),
             "store": [server.pid],
         }
         async with nokv.connect(cluster.addresses) as fs:
-            places = mount.Places(fs, path / "mount", path / "local", processes)
+            places = mount.Places(fs, path / "mount", path / "absent", path / "local", processes)
             size_mib = min(512, int(170 * bench.seconds))
             found = await mount.measure(places, works, bench.seconds, size_mib, bench.repeats)
     mount.show(found, bench.facts)

@@ -45,6 +45,8 @@ class Work(NamedTuple):
     """Whether to measure it with four programs, too."""
     cold: bool = False
     """Whether mount and client use each other's files, of which they know nothing."""
+    absent: bool = False
+    """Whether to use the mount with `--absent-ttl`."""
 
 
 # ---------------------------------------------------------------- the same through the client
@@ -57,6 +59,10 @@ async def _create(fs: AsyncClient, top: str, seconds: float) -> float:
         await fs.exists(path)
         await fs.create(path)
     return number + 1
+
+
+async def _create_unasked(fs: AsyncClient, top: str, seconds: float) -> float:
+    return len([await fs.create(f"{top}/{number}") for number in turns(seconds)])
 
 
 async def _mkdir(fs: AsyncClient, top: str, seconds: float) -> float:
@@ -151,6 +157,7 @@ async def _clone(fs: AsyncClient, top: str, _: float) -> float:
 WORK: Final = (
     Work("crossing", "a call that the mount answers alone", "1/s", None),
     Work("create", "create and close", "1/s", _create),
+    Work("create-absent", "the same with --absent-ttl", "1/s", _create_unasked, absent=True),
     Work("stat", "stat again within a second", "1/s", _stat),
     Work("rename", "rename", "1/s", _rename),
     Work("unlink", "unlink", "1/s", _unlink, cold=True),
@@ -179,6 +186,8 @@ class Places(NamedTuple):
     fs: AsyncClient
     mount: Path
     """Where the whole namespace is mounted."""
+    absent: Path
+    """The same with `--absent-ttl`."""
     local: Path
     """A directory of the local filesystem."""
     processes: dict[str, list[int]]
@@ -227,10 +236,10 @@ def prepare(local: Path) -> None:
 
 
 @contextmanager
-def mounted(addresses: str, directory: Path, log: Path) -> Iterator[None]:
+def mounted(addresses: str, directory: Path, log: Path, *options: str) -> Iterator[None]:
     """Mount the whole namespace during a block."""
     nokv = [sys.executable, "-m", "nokv"]
-    daemon = ["mount", addresses, str(directory), "--daemon", "--log", str(log)]
+    daemon = ["mount", addresses, str(directory), "--daemon", "--log", str(log), *options]
     subprocess.run([*nokv, *daemon], check=True)
     try:
         yield
@@ -268,6 +277,7 @@ def _line(places: Places, work: Work, callers: int) -> Measured:
 
 async def _measure(places: Places, one: Measured, turn: str, amount: float) -> None:
     work, callers = one.work, one.callers
+    turn += "-absent" * work.absent
     clients, mounts = f"client-{turn}", f"mount-{turn}"
     if work.cold:
         clients, mounts = mounts, clients
@@ -281,7 +291,8 @@ async def _measure(places: Places, one: Measured, turn: str, amount: float) -> N
         one.client.values.append(_value(work, rate))
         await asyncio.to_thread(os.sync)
     before = {name: cpu_s(pids) for name, pids in places.processes.items()}
-    done, rate = await _program(work.name, places.mount / mounts, callers, amount)
+    top = places.absent if work.absent else places.mount
+    done, rate = await _program(work.name, top / mounts, callers, amount)
     one.mount.values.append(_value(work, rate))
     for name, pids in places.processes.items():
         one.cpu_us[name].append((cpu_s(pids) - before[name]) / done * 1e6)

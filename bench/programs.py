@@ -155,6 +155,7 @@ def _run(*command: str) -> Callable[[str, float], float]:
 WORKS: Final[dict[str, Callable[[str, float], float]]] = {
     "crossing": _crossing,
     "create": _create,
+    "create-absent": _create,
     "stat": _stat,
     "rename": _rename,
     "unlink": _unlink,

@@ -55,6 +55,7 @@ what it lacks: locks between machines, and mappings of files that are open for a
 ONLY_DIRECT: Final = {
     "test_two_machines_count_under_locks[pyfuse3]": "its locks hold on one machine only",
     "test_absent_names_are_remembered[pyfuse3]": "it ignores --absent-ttl",
+    "test_names_in_a_new_directory_are_absent_without_a_read[pyfuse3]": "it ignores --absent-ttl",
     "test_a_killed_program_does_not_wait_for_the_store[pyfuse3]": "it does not name the program",
     "test_a_quota[pyfuse3]": "it has no fallocate(2)",
     "test_a_mount_that_was_paused_for_longer_than_its_session[pyfuse3]": "it has local locks",

@@ -49,6 +49,11 @@ class OneFile:
         await asyncio.sleep(1000 if self.how == "hang" else 0.1)
         return bytes(size)
 
+    def not_at_once(self, *_: object) -> None: ...
+
+    absent_s = 0.0
+    getattr_at_once = read_at_once = is_idle = release_at_once = check_xattr = not_at_once
+
     async def flush(self, *_: int) -> None: ...
 
     async def release(self, *_: int) -> None: ...

@@ -103,7 +103,7 @@ def test_absent_names_are_remembered(namespace: Namespace) -> None:
     """With `--absent-ttl`. A program that creates such a name finds what is there."""
     namespace.mount("--absent-ttl", "600")
     nokv = " ".join(NOKV)
-    namespace.shell(f"""mkdir $M/absent
+    namespace.shell(f"""{nokv} mkdir /absent
         for name in seen file directory; do test ! -e $M/absent/$name; done
         {nokv} mkdir /absent/seen /absent/directory /absent/new
         echo old | {nokv} put - /absent/file
@@ -111,6 +111,17 @@ def test_absent_names_are_remembered(namespace: Namespace) -> None:
         {sys.executable} -c 'import os
 os.makedirs(os.environ["M"] + "/absent/directory", exist_ok=True)'
         echo more >> $M/absent/file; grep old $M/absent/file""")
+    namespace.unmount()
+
+
+def test_names_in_a_new_directory_are_absent_without_a_read(namespace: Namespace) -> None:
+    """With `--absent-ttl`, until a program lists the directory or makes the name."""
+    namespace.mount("--absent-ttl", "600")
+    nokv = " ".join(NOKV)
+    namespace.shell(f"""cd $M; mkdir new; touch new/own
+        {nokv} mkdir /new/unseen /new/made /new/listed
+        test ! -e new/unseen; mkdir -p new/made; test -d new/made
+        ls -l new | grep listed; test -d new/listed""")
     namespace.unmount()
 
 
@@ -225,6 +236,17 @@ def test_a_signal_unmounts(namespace: Namespace, number: signal.Signals) -> None
         namespace.signal(number)
         assert process.wait(30) == 0
     assert namespace.run("findmnt", str(namespace.directory)).returncode == 1
+
+
+def test_a_mount_under_nohup_outlives_its_terminal(namespace: Namespace) -> None:
+    command = ("nohup", *NOKV, "mount", str(namespace.directory), *namespace.binding)
+    with namespace.start(*command, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert "is ready" in process.stdout.readline()
+        namespace.signal(signal.SIGHUP)
+        namespace.shell("echo stored > $M/hung-up")
+        namespace.unmount()
+        assert process.wait(30) == 0
 
 
 def test_the_second_signal_ends_a_mount_in_use(namespace: Namespace) -> None:

@@ -150,7 +150,8 @@ class Kernel:
             return bytes(await self.fs.read(handle, 0, 99))
         async with self._locks.setdefault(node, asyncio.Lock()):
             if node not in self._pages:
-                self._pages[node] = bytes(await self.fs.read(handle, 0, 99))
+                data = self.fs.read_at_once(handle, 0, 99)
+                self._pages[node] = bytes(data or await self.fs.read(handle, 0, 99))
             return self._pages[node]
 
     async def write(self, node: int, handle: int, data: bytes, *, append: bool) -> None:
@@ -259,11 +260,14 @@ class Program:
         self._stored()
 
     async def close(self) -> None:
+        fs = self._kernel.fs
         try:
-            await self._kernel.fs.flush(self._handle, self._lock.owner)
+            if not fs.is_idle(self._handle):
+                await fs.flush(self._handle, self._lock.owner)
             self._stored()
         finally:
-            await self._kernel.fs.release(self._handle, self._lock.owner)
+            if not fs.release_at_once(self._handle):
+                await fs.release(self._handle, self._lock.owner)
 
     async def lock(self) -> None:
         self._since = self._begun

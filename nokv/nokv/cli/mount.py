@@ -63,7 +63,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         default=0.0,
         metavar="SECONDS",
         help="how long programs may not see a name that another machine creates, if they looked for"
-        " it before; speeds up imports of Python (default: 0)",
+        " it before or made its directory; speeds up imports of Python, tar and git (default: 0)",
     )
     parser.add_argument(
         "--binding",

@@ -21,7 +21,7 @@ import msgspec
 from nokv.errors import ReadOnly, Stale
 from nokv.mount import protocol
 from nokv.mount.callers import is_killed, squashed
-from nokv.mount.calls import CALLS, Answer, sized
+from nokv.mount.calls import AT_ONCE, CALLS, Answer, sized
 from nokv.mount.metrics import Metrics
 from nokv.mount.mounts import NAMESPACE_XATTR, PROCESS_XATTR, STATS_XATTR, pid_namespace
 from nokv.mount.operations import Operations
@@ -66,6 +66,17 @@ def own_attribute(name: bytes, metrics: Metrics, operations: Operations) -> byte
     return msgspec.json.encode(metrics.stats(operations))
 
 
+def errno_of(error: Exception, request: protocol.Header) -> int:
+    """Return the answer to a request that has failed. Log what the errno does not explain."""
+    if not isinstance(error, OSError):
+        _LOG.error("%s failed", Opcode(request.opcode).name, exc_info=error)
+        return errno.EIO
+    code = error.errno if error.errno and error.errno <= ERRNO_MAX else errno.EIO
+    if code == errno.EIO or (code == errno.ESTALE and request.node == ROOT_NODE):
+        _LOG.warning("%s: %s", Opcode(request.opcode).name, error)
+    return code
+
+
 class Binding:
     """Answers the requests of one mount."""
 
@@ -77,6 +88,7 @@ class Binding:
         squash: str = "",
         metrics: Metrics | None = None,
     ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._squash = squash
         self._operations = operations
         self._snapshots = snapshots
@@ -110,9 +122,25 @@ class Binding:
         if header.opcode not in CALLS:
             self._reply(header.unique, b"", errno.ENOSYS)
             return
+        fs = self._find(header, arguments)
+        if header.opcode in AT_ONCE and fs is self._operations and self._at_once(header, arguments):
+            return
         self.metrics.begin(header)
-        task = asyncio.create_task(self._work(self._find(header, arguments), header, arguments))
+        task = self._loop.create_task(self._work(fs, header, arguments))
         self._running[header.unique] = header, task
+
+    def _at_once(self, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
+        """Answer a request that needs no waiting. Return False if it does."""
+        begun_s, code = time.monotonic(), 0
+        try:
+            data = AT_ONCE[header.opcode](self._operations, header.node, arguments)
+        except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
+            data, code = b"", errno_of(error, header)
+        if data is None:
+            return False
+        self._reply(header.unique, data, code)
+        self.metrics.count(header.opcode, begun_s, data, code)
+        return True
 
     def _answer_about_itself(self, unique: int, wanted: protocol.GetXattr) -> None:
         """Return an attribute that needs neither the cluster nor permissions."""
@@ -162,45 +190,32 @@ class Binding:
         header: protocol.Header,
         arguments: Any,  # noqa: ANN401
     ) -> None:
-        answer, code = Answer(b""), 0
+        call, unique, code = CALLS[header.opcode], header.unique, 0
+        who = Who(header.uid, header.gid, header.pid)
+        if self._squash:
+            who = squashed(who, self._squash)
         try:
             if fs is None:
                 raise ReadOnly
-            answer = await self._call(fs, header, arguments)
-        except OSError as error:
-            code = error.errno if error.errno and error.errno <= ERRNO_MAX else errno.EIO
-            if code == errno.EIO or (code == errno.ESTALE and header.node == ROOT_NODE):
-                _LOG.warning("%s: %s", Opcode(header.opcode).name, error)
-        except Exception:  # noqa: BLE001 - without a reply, the program would wait for ever
-            _LOG.exception("%s failed", Opcode(header.opcode).name)
-            code = errno.EIO
-        del self._running[header.unique]
-        self.metrics.end(header, answer.data, code)
-        if watch := self._watches.pop(header.unique, None):
+            try:
+                result = await call(fs, who, header.node, arguments)
+            except Stale:
+                if header.node != ROOT_NODE:
+                    raise
+                await fs.follow_top()
+                result = await call(fs, who, header.node, arguments)
+        except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
+            result, code = b"", errno_of(error, header)
+        data = result.data if isinstance(result, Answer) else result
+        is_taken = unique not in self._released and self._reply(unique, data, code)
+        del self._running[unique]
+        self.metrics.end(header, data, code)
+        if watch := self._watches.pop(unique, None):
             watch.cancel()
-        if header.unique in self._released:
-            self._released.remove(header.unique)
-        elif self._reply(header.unique, answer.data, code):
-            return
-        if fs is not None:
-            await self._withdraw(fs, header, answer)
-
-    async def _call(
-        self,
-        fs: Operations,
-        header: protocol.Header,
-        arguments: Any,  # noqa: ANN401
-    ) -> Answer:
-        call = CALLS[header.opcode]
-        who = squashed(Who(header.uid, header.gid, header.pid), self._squash)
-        try:
-            result = await call(fs, who, header.node, arguments)
-        except Stale:
-            if header.node != ROOT_NODE:
-                raise
-            await fs.follow_top()
-            result = await call(fs, who, header.node, arguments)
-        return result if isinstance(result, Answer) else Answer(result)
+        if not is_taken:
+            self._released.discard(unique)
+            if fs is not None and isinstance(result, Answer):
+                await self._withdraw(fs, header, result)
 
     async def _withdraw(self, fs: Operations, header: protocol.Header, answer: Answer) -> None:
         """Undo what the kernel would undo later if it had taken the answer."""

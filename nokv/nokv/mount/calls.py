@@ -7,7 +7,9 @@ import fcntl
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+from msgspec import Struct
 
 from nokv.errors import NotFound, NotSupported
 from nokv.mount import protocol
@@ -21,7 +23,7 @@ from nokv.types.locks import LockKind
 from nokv.types.values import InodeFlag
 
 
-class Answer(NamedTuple):
+class Answer(Struct, frozen=True):
     """The data of a reply, and what the kernel refers to after it."""
 
     data: Data
@@ -47,7 +49,7 @@ def _attributes(entry: Entry) -> bytes:
 
 
 def _opened(opened: Opened) -> Answer:
-    return Answer(protocol.encode_opened(*opened), handle=opened.handle)
+    return Answer(protocol.encode_opened(opened.handle, opened.flags), handle=opened.handle)
 
 
 # ---------------------------------------------------------------- names
@@ -388,3 +390,44 @@ CALLS: Final[dict[int, Call]] = {
     Opcode.COPY_FILE_RANGE: _copy,
     Opcode.COPY_FILE_RANGE_64: _copy_64,
 }
+
+
+# ---------------------------------------------------------------- without waiting
+
+
+def _lookup_at_once(fs: Operations, node: int, args: protocol.Name) -> bytes | None:
+    absent_s = fs.known_absent_s(node, args.name) if fs.absent_s else 0.0
+    return protocol.encode_absent(absent_s) if absent_s else None
+
+
+def _getattr_at_once(fs: Operations, node: int, _: protocol.GetAttr) -> bytes | None:
+    entry = fs.getattr_at_once(node)
+    return None if entry is None else _attributes(entry)
+
+
+def _read_at_once(fs: Operations, _: int, args: protocol.Read) -> Data | None:
+    return fs.read_at_once(args.handle, args.offset, args.size)
+
+
+def _flush_at_once(fs: Operations, _: int, args: protocol.Flush) -> bytes | None:
+    return b"" if fs.is_idle(args.handle) else None
+
+
+def _release_at_once(fs: Operations, _: int, args: protocol.Release) -> bytes | None:
+    return b"" if fs.release_at_once(args.handle) else None
+
+
+def _getxattr_at_once(fs: Operations, node: int, args: protocol.GetXattr) -> None:
+    fs.check_xattr(node, args.name)
+
+
+AT_ONCE: Final[dict[int, Callable[[Operations, int, Any], Data | None]]] = {
+    Opcode.LOOKUP: _lookup_at_once,
+    Opcode.GETATTR: _getattr_at_once,
+    Opcode.READ: _read_at_once,
+    Opcode.FLUSH: _flush_at_once,
+    Opcode.RELEASE: _release_at_once,
+    Opcode.GETXATTR: _getxattr_at_once,
+}
+"""Frequent requests that the mount can mostly answer from its memory, which is faster without a
+task. Each function returns None, and changes nothing, if the request needs its `CALLS`."""

@@ -114,7 +114,9 @@ class Contents:
     @property
     def changes(self) -> tuple[Unpublished, ...]:
         """The unpublished changes, oldest first."""
-        return tuple(one for one in (self.sending, self.dirty) if one is not None)
+        if self.sending is None:
+            return () if self.dirty is None else (self.dirty,)
+        return (self.sending,) if self.dirty is None else (self.sending, self.dirty)
 
     @property
     def memory_bytes(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import logging
 import os
 import time
@@ -152,21 +153,25 @@ class Device:
         """
         loop = asyncio.get_running_loop()
         self._ended = ended = loop.create_future()
-        now_ns = empty_ns = time.monotonic_ns()  # when no request was waiting
+        empty_ns = time.monotonic_ns()  # when no request was waiting
+        read, buffer = io.FileIO(self._fd, closefd=False).readinto, self._buffer
 
         def readable() -> None:
-            nonlocal now_ns, empty_ns
+            nonlocal empty_ns
             SENT_NS.set(empty_ns)
             try:
                 for _ in range(BURST):
                     now_ns = time.monotonic_ns()
-                    if length := self._read():
-                        receive(self._buffer[:length])
+                    length = read(buffer)
+                    if length is None:
+                        empty_ns = now_ns
+                        break
+                    receive(buffer[:length])
                     if length >= LARGE_BYTES:
                         break
-            except BlockingIOError:
-                empty_ns = now_ns
             except OSError as error:
+                if error.errno == errno.ENOENT:  # the request was interrupted before it was read
+                    return
                 loop.remove_reader(self._fd)
                 if ended.done():
                     return
@@ -184,15 +189,6 @@ class Device:
         asyncio.get_running_loop().remove_reader(self._fd)
         if not self._ended.done():
             self._ended.set_result(None)
-
-    def _read(self) -> int:
-        """Return the length of the next request; 0 if it was interrupted before it was read."""
-        try:
-            return os.readv(self._fd, [self._buffer])
-        except OSError as error:
-            if error.errno in {errno.ENOENT, errno.EINTR}:
-                return 0
-            raise
 
     def reply(self, unique: int, data: Data = b"", error: int = 0) -> bool:
         """Answer a request. Return False if the kernel does not wait for the answer any more.

@@ -7,6 +7,7 @@ import errno
 import logging
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from functools import cached_property
 from math import inf
 from typing import Final
 
@@ -134,11 +135,8 @@ class File:
         self.contents: Final = Contents(attr, fresh=fresh)
         self.handles: Final[set[Handle]] = set()
         self.locks: Final = Locks()
-        self.locking: Final = asyncio.Lock()
-        """Held while a command about locks is under way, so that `locks` follows their order."""
-        self.closing: Final = asyncio.Lock()
-        """Held while the locks of a closed handle are released. The kernel does not wait for that,
-        but close(2) promises that they are free."""
+        self.was_locked = False
+        """Whether a program has asked for a lock, or written as if under one."""
         self.lock_session: Session | None = None
         """The session that holds the locks; None for a file that is not locked in the cluster."""
         self._files = files
@@ -148,8 +146,8 @@ class File:
         """When the kernel has dropped the pages that another machine has changed."""
         self._read_end: int | None = None
         """Where the kernel has filled up a page with zeros, because the file ended there."""
-        self._dropping_end = asyncio.Lock()
-        """Held until the kernel has dropped that page."""
+        self._is_dropping_end = False
+        """Whether the kernel is dropping that page."""
         self.at = At(attr.view, attr.inode)
         self._body = BodyReader(body, files.memory) if body is not None else None
         self._local: DiskRanges | None = None
@@ -165,11 +163,46 @@ class File:
         self._is_due = False
         """Whether a publish was started that has not begun."""
         self._publishing = asyncio.Lock()
-        self._appending = asyncio.Lock()
+
+    # Most files are only read, so these locks are made at their first use.
+
+    @cached_property
+    def locking(self) -> asyncio.Lock:
+        """Held while a command about locks is under way, so that `locks` follows their order."""
+        return asyncio.Lock()
+
+    @cached_property
+    def closing(self) -> asyncio.Lock:
+        """Held while the locks of a closed handle are released.
+
+        The kernel does not wait for that, but close(2) promises that they are free.
+        """
+        return asyncio.Lock()
+
+    @cached_property
+    def _dropping_end(self) -> asyncio.Lock:
+        """Held until the kernel has dropped the page with the old end of the file."""
+        return asyncio.Lock()
+
+    @cached_property
+    def _appending(self) -> asyncio.Lock:
         """Held while bytes are appended, and while a program reads what was appended."""
-        self._exchange = asyncio.Lock()
-        """Held while a command that publishes, or the read of a body, is under way. So each body
-        clearly includes a publish or not."""
+        return asyncio.Lock()
+
+    @cached_property
+    def _exchange(self) -> asyncio.Lock:
+        """Held while a command that publishes, or the read of a body, is under way.
+
+        So each body clearly includes a publish or not.
+        """
+        return asyncio.Lock()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the file has a name, no unpublished changes, and never had a lock."""
+        contents = self.contents
+        is_changed = contents.dirty is not None or self._publishing.locked()
+        return not (is_changed or contents.unnamed or self.was_locked)
 
     def close(self) -> None:
         """Release everything."""
@@ -194,6 +227,18 @@ class File:
                 await self.publish()
                 data = await self._read(offset, size)
                 assert data is not None, "nothing is appended meanwhile"
+        return data
+
+    def read_at_once(self, offset: int, size: int) -> Data | None:
+        """Return what `read` would if all bytes are in the published map, else None."""
+        reader = self._body
+        if reader is None or not reader.body.is_inline or not self.is_idle:
+            return None
+        if not self._is_current():
+            return None
+        data, end = reader.body.inline(offset, size), reader.body.size
+        if len(data) < size:
+            self._read_end = min(end, self._read_end or end)
         return data
 
     async def _read(self, offset: int, size: int) -> Data | None:
@@ -265,7 +310,7 @@ class File:
     @property
     def hides_bytes(self) -> bool:
         """Whether the kernel would show zeros in place of new bytes if it knew of them."""
-        if self._dropping_end.locked():
+        if self._is_dropping_end:
             return True
         return self._read_end is not None and self._read_end < self._size
 
@@ -286,7 +331,11 @@ class File:
         async with self._dropping_end:
             if self._read_end is not None:
                 page, self._read_end = self._read_end // PAGE_BYTES * PAGE_BYTES, None
-                await self._drop_end(page, last, byte)
+                self._is_dropping_end = True
+                try:
+                    await self._drop_end(page, last, byte)
+                finally:
+                    self._is_dropping_end = False
 
     @property
     def _size(self) -> int:

@@ -95,6 +95,7 @@ class Locking:
     async def bind(self, handle: Handle) -> None:
         """Treat a write like one under a lock of the present session."""
         file = handle.file
+        file.was_locked = True
         if file.lock_session is None and not file.contents.unnamed:
             file.lock_session = await self._requests.session(file.at)
         file.locks.users.add(handle)

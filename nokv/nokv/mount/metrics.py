@@ -86,7 +86,10 @@ class Metrics:
 
     def end(self, request: Header, data: Data, code: int) -> None:
         """Count the answer to a request: its data, or an errno."""
-        opcode, begun_s = self._begun.pop(request.unique)
+        self.count(*self._begun.pop(request.unique), data, code)
+
+    def count(self, opcode: int, begun_s: float, data: Data, code: int) -> None:
+        """Count a request and its answer together. `begun_s` is a monotonic time."""
         self._durations[opcode].observe(time.monotonic() - begun_s)
         if code:
             self._errors[code] += 1

@@ -178,6 +178,10 @@ class Nodes:
             raise CrossesView(message)
         return self._nodes[number]
 
+    def known(self, number: int) -> Node | None:
+        """Return a node, or None if the kernel has forgotten it."""
+        return self._nodes.get(number)
+
     def named(self, parent: int, name: bytes) -> Node | None:
         """Return the node that the kernel was last given for a name."""
         return self._named.get((parent, name))
@@ -265,6 +269,11 @@ class Nodes:
                 found.append(At(place[0].view, place[0].inode, place[1], follow=False))
         return found
 
+    def path(self, directory: Node) -> At | None:
+        """Return the whole path of a directory, which has one name; None for a top."""
+        place = None if directory.is_top else self.place(directory.name)
+        return None if place is None else At(place[0].view, place[0].inode, place[1], follow=False)
+
     def directories(self, node: Node) -> list[Node]:
         """Return the directories above a node, nearest first; a directory itself comes first."""
         found = [node] if node.is_directory else []
@@ -303,9 +312,9 @@ class Nodes:
             directory, part = above.name
             above = self._nodes.get(directory)
             parts.append(part)
-        if above is None or sum(len(part) + 1 for part in parts) > PATH_BYTES_MAX:
+        if above is None or sum(map(len, parts)) + len(parts) > PATH_BYTES_MAX:
             return None
-        return above, tuple(reversed(parts))
+        return above, tuple(parts[::-1])
 
 
 def _key(view: int, inode: int) -> int:

@@ -20,7 +20,9 @@ import asyncio
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
+
+from msgspec import Struct
 
 from nokv.client.cluster.options import expect
 from nokv.client.files.bodies import OpenBody
@@ -72,7 +74,7 @@ ELSEWHERE: Final = (NotFound, NotADirectory, IsADirectory, InvalidArgument, TooM
 """Errors for a path that does not lead to the expected file any more."""
 
 
-class Found(NamedTuple):
+class Found(Struct, frozen=True):
     """What the kernel has found under a name."""
 
     attr: Attr
@@ -82,7 +84,7 @@ class Found(NamedTuple):
     """Which of R_OK, W_OK and X_OK the caller has; None: unknown."""
 
 
-class _Kept(NamedTuple):
+class _Kept(Struct, frozen=True):
     who: Who
     found: Found
     end: asyncio.TimerHandle
@@ -354,9 +356,7 @@ class Opening:
 
     def _place(self, directory: Node) -> At | None:
         """Return the whole path of a directory, or None if it need not or cannot be checked."""
-        if self._requests.options.at_version:
-            return None
-        return next(iter(self._nodes.paths(directory, 0)), None)
+        return None if self._requests.options.at_version else self._nodes.path(directory)
 
     def _names(self, node: Node) -> list[At]:
         """Return the whole paths of the names that the kernel may have used."""

@@ -36,6 +36,7 @@ from nokv.errors import (
     ReadOnly,
     Stale,
 )
+from nokv.mount.absent import NewDirectories
 from nokv.mount.callers import Callers, groups_in
 from nokv.mount.contents import SET_GID
 from nokv.mount.files import File, Files, Handle
@@ -183,6 +184,7 @@ class Operations:
         self._valid_s = valid_s
         self._valid_ns = int(valid_s * 1e9)
         self.absent_s: Final = absent_s
+        self._new_directories = NewDirectories(absent_s)
         self._invalidate = invalidate or _without_kernel
         self._drop_end = drop_end or _without_kernel
         self._forget_attributes = forget_attributes
@@ -265,6 +267,10 @@ class Operations:
         entry = await self._current(self._entry(found.attr, parent, name))
         return replace(entry, name_s=self._opening.keep(who, self._nodes.get(entry.node), found))
 
+    def known_absent_s(self, parent: int, name: bytes) -> float:
+        """Return how long a name counts as absent without `lookup`; 0: it may exist."""
+        return self._new_directories.absent_s(parent, name, time.monotonic())
+
     def _is_covered(self, parent: int, name: bytes, *, above: bool = False) -> bool:
         """Return whether another directory is shown at a name; with `above`, at it or below it."""
         if self._cover is None or name not in self._cover.path:
@@ -303,6 +309,7 @@ class Operations:
         op, until_s = Mkdir(directory.at, name, mode & 0o7777, umask), self._until_s()
         entry = await self._make(who, directory, name, op)
         self._nodes.get(entry.node).kept = entry.attr, until_s
+        self._new_directories.add(entry.node, until_s - self._valid_s)
         return entry
 
     async def symlink(self, who: Who, parent: int, name: bytes, target: bytes) -> Entry:
@@ -321,6 +328,7 @@ class Operations:
         """Give a file of `create_unnamed` its first name."""
         self._opening.check_parent(who, directory)
         await self._access(who, directory, os.W_OK | os.X_OK)
+        self._new_directories.making(directory.id, name)
         directory.changes += 1
         try:
             attr = await self._files[node.id].gain_name(directory.at, name)
@@ -366,6 +374,7 @@ class Operations:
         self._need_free(new_parent, new_name)
         source, target = self._nodes.get(parent), self._nodes.get(new_parent)
         await self._keep_readable(new_parent, new_name)
+        self._new_directories.making(new_parent, new_name)
         op = Rename(source.at, name, target.at, new_name, flags)
         moved = self._named((parent, name), (new_parent, new_name))
         parents = [source] if source is target else [source, target]
@@ -382,12 +391,11 @@ class Operations:
     async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
         """Return the attributes of an inode."""
         del handle
+        if (entry := self._kept(node)) is not None:
+            return await self._current(entry)
         found, now_s = self._nodes.get(node), time.monotonic()
         file, changes = self._files.get(node), found.changes
         is_local = file is not None and file.contents.unnamed
-        if found.kept is not None and now_s < found.kept[1] and not is_local:
-            attr, until_s = found.kept
-            return await self._current(self._shown(found, attr, until_s - now_s))
         if node == ROOT_NODE:
             await self._check_top()
         if file is None and (
@@ -407,6 +415,19 @@ class Operations:
             file.lose_name()
         assert file is not None
         return self._local(node, file)
+
+    def getattr_at_once(self, node: int) -> Entry | None:
+        """Return what `getattr` would, or None if that has to wait."""
+        file = self._files.get(node)
+        return None if file is not None and file.hides_bytes else self._kept(node)
+
+    def _kept(self, node: int) -> Entry | None:
+        """Return the attributes of an inode if they are known and still valid."""
+        found, file = self._nodes.get(node), self._files.get(node)
+        if found.kept is None or (file is not None and file.contents.unnamed):
+            return None
+        valid_s = found.kept[1] - time.monotonic()
+        return self._shown(found, found.kept[0], valid_s) if valid_s > 0 else None
 
     async def setattr(self, who: Who, node: int, changes: Changes, handle: int | None) -> Entry:
         """Set attributes.
@@ -494,24 +515,11 @@ class Operations:
         return below + [replace(root, path=(b"..",) * n) for n in range(1, len(self._top.path) + 1)]
 
     async def getxattr(self, who: Who, node: int, name: bytes) -> bytes:
-        """Return the value of an extended attribute.
-
-        The kernel asks for the access lists of every inode. Most have none, as their attributes
-        have just shown. It also asks for the capabilities of each file that a program writes.
-        """
-        _refuse_label(name)
-        found = self._nodes.get(node)
+        """Return the value of an extended attribute."""
+        self.check_xattr(node, name)
+        found, now_ns = self._nodes.get(node), time.monotonic_ns()
         if name == PATH_XATTR.encode():
             return await self._where(found)
-        if found.view == NOWHERE:
-            raise NoAttribute
-        now_ns = time.monotonic_ns()
-        since_ns = now_ns - self._valid_s * 1e9
-        is_list = name in ACCESS_LISTS
-        if is_list and found.read_ns > since_ns and not found.acls & ACCESS_LISTS[name]:
-            raise NoAttribute
-        if name == CAPABILITY and found.incapable_ns > since_ns:
-            raise NoAttribute
         try:
             value = await self._requests.read(GetXattr(found.at, name), self._caller(who, found))
         except NoAttribute:
@@ -522,6 +530,22 @@ class Operations:
         if name == ACCESS_LIST:
             found.acl_groups = groups_in(data)
         return data
+
+    def check_xattr(self, node: int, name: bytes) -> None:
+        """Raise the error of `getxattr` if it is known without asking the cluster.
+
+        The kernel asks for the access lists of every inode. Most have none, as their attributes
+        have just shown. It also asks for the capabilities of each file that a program writes.
+        """
+        _refuse_label(name)
+        found, since_ns = self._nodes.get(node), time.monotonic_ns() - self._valid_ns
+        if name == CAPABILITY and found.incapable_ns > since_ns:
+            raise NoAttribute
+        is_list = name in ACCESS_LISTS
+        if is_list and found.read_ns > since_ns and not found.acls & ACCESS_LISTS[name]:
+            raise NoAttribute
+        if found.view == NOWHERE and name != PATH_XATTR.encode():
+            raise NoAttribute
 
     async def _where(self, node: Node) -> bytes:
         """Return the value of PATH_XATTR."""
@@ -629,7 +653,7 @@ class Operations:
         directory = self._nodes.get(parent)
         op = Create(directory.at, name, mode & 0o7777, umask)
         try:
-            attr = await self._new(who, directory, op)
+            attr = await self._new(who, directory, name, op)
         except AlreadyExists:
             if flags & os.O_EXCL:
                 raise
@@ -681,6 +705,10 @@ class Operations:
                 _LOG.error("%s is damaged; check the volume: nokv fsck --deep", path)
             raise io_error(error) from error
 
+    def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
+        """Return what `read` would, or None if that may have to wait."""
+        return self._handle(handle).file.read_at_once(offset, size)
+
     async def write(
         self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
     ) -> int:
@@ -727,6 +755,11 @@ class Operations:
         opened.check()
         await self._check_directory(opened)
 
+    def is_idle(self, handle: int) -> bool:
+        """Return whether `flush` has nothing to publish, to unlock or to report."""
+        opened = self._handles[handle]
+        return opened.lost is None and opened.file.is_idle
+
     async def fsync(self, handle: int) -> None:
         """Publish what was written."""
         opened = self._handle(handle)
@@ -763,11 +796,23 @@ class Operations:
                     await self._locking.unlock(file, lock)
         if opened.writes or len(file.handles) == 1:
             await file.publish()
+        self._remove(opened)
+
+    def release_at_once(self, handle: int) -> bool:
+        """Do what `release` would. Return False, and do nothing, if that may have to wait."""
+        if not self._handles[handle].file.is_idle:
+            return False
+        self._remove(self._handles.pop(handle))
+        return True
+
+    def _remove(self, opened: Handle) -> None:
+        """Forget a handle, and close its file if it was the last one."""
+        file = opened.file
         file.handles.remove(opened)
         if not file.handles:
             del self._files[opened.node]
-            with suppress(KeyError):  # the kernel has forgotten the file
-                node = self._nodes.get(opened.node)
+            node = self._nodes.known(opened.node)
+            if node is not None:
                 node.version = max(node.version, file.contents.attr.version)
                 node.kept = None
             file.close()
@@ -859,6 +904,7 @@ class Operations:
                 raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
             return
         opened = self._handle(handle)
+        opened.file.was_locked = True
         if lock.kind == LockKind.RECORD:
             opened.lock_owners.add(lock.owner)
         async with opened.file.closing:
@@ -913,6 +959,7 @@ class Operations:
         during the whole listing appears exactly once.
         """
         listing = self._listings[handle]
+        self._new_directories.drop(listing.node.id)
         plus = plus and (cookie < ATTRIBUTES_MAX or listing.node.is_searched)
         found = await listing.entries(cookie, plus=plus, limit=limit)
         self._forget_surplus()
@@ -974,10 +1021,8 @@ class Operations:
 
     def _path_of(self, node: int) -> str:
         """Return the path of a file in the mount, for messages."""
-        name = None
-        with suppress(KeyError):  # the kernel has forgotten the file
-            name = self._nodes.get(node).name
-        place = self._nodes.place(name)
+        found = self._nodes.known(node)
+        place = self._nodes.place(found.name if found is not None else None)
         return "a file without a name" if place is None else decode_name(join(place[1]))
 
     def _open(self, node: int, file: File, *, writes: bool, flags: int) -> Opened:
@@ -1028,7 +1073,7 @@ class Operations:
 
     def _caller(self, who: Who, *nodes: Node, gid: int | None = None) -> Caller:
         """Return the caller of a request about inodes. `gid`: a group that the request names."""
-        return self._callers.get(who, self._groups(nodes, gid))
+        return self._callers.get(who, self._groups(nodes, gid) if who.uid else ())
 
     def _groups(self, nodes: Sequence[Node], gid: int | None) -> Iterator[int]:
         """Yield the groups that may decide about a request."""
@@ -1054,10 +1099,11 @@ class Operations:
             await self._requests.read(Access(node.at, mask), caller)
 
     async def _make(self, who: Who, directory: Node, name: bytes, op: Op) -> Entry:
-        return self._entry(await self._new(who, directory, op), directory.id, name)
+        return self._entry(await self._new(who, directory, name, op), directory.id, name)
 
-    async def _new(self, who: Who, directory: Node, op: Op) -> Attr:
+    async def _new(self, who: Who, directory: Node, name: bytes, op: Op) -> Attr:
         """Run a command that makes a name, and return the attributes of its inode."""
+        self._new_directories.making(directory.id, name)
         result = await self._change_names(who, op, [directory], links=isinstance(op, Mkdir))
         return expect(result.value, Made).attr
 

@@ -10,7 +10,9 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum, IntFlag
 from functools import lru_cache
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from nokv.mount.values import Entry, Listed
 from nokv.types.values import Attr
@@ -126,37 +128,41 @@ FS_XFLAG_APPEND: Final = 0x10
 # ---------------------------------------------------------------- requests
 
 
-class Nothing(NamedTuple):
+class _Message(msgspec.Struct, gc=False):
+    """A part of a request. A named tuple would take longer to create."""
+
+
+class Nothing(_Message):
     """Arguments of READLINK, STATFS and DESTROY."""
 
 
-class Name(NamedTuple):
+class Name(_Message):
     """Arguments of LOOKUP, UNLINK, RMDIR and REMOVEXATTR."""
 
     name: bytes
 
 
-class Forget(NamedTuple):
+class Forget(_Message):
     """Arguments of FORGET."""
 
     lookups: int
 
 
-class BatchForget(NamedTuple):
+class BatchForget(_Message):
     """Arguments of BATCH_FORGET: pairs of a node and its number of lookups."""
 
     nodes: int
     pairs: bytes
 
 
-class GetAttr(NamedTuple):
+class GetAttr(_Message):
     """Arguments of GETATTR."""
 
     flags: int
     handle: int
 
 
-class SetAttr(NamedTuple):
+class SetAttr(_Message):
     """Arguments of SETATTR."""
 
     fields: int
@@ -172,14 +178,14 @@ class SetAttr(NamedTuple):
     gid: int
 
 
-class SymLink(NamedTuple):
+class SymLink(_Message):
     """Arguments of SYMLINK."""
 
     name: bytes
     target: bytes
 
 
-class MakeNode(NamedTuple):
+class MakeNode(_Message):
     """Arguments of MKNOD."""
 
     mode: int
@@ -188,7 +194,7 @@ class MakeNode(NamedTuple):
     name: bytes
 
 
-class MakeDirectory(NamedTuple):
+class MakeDirectory(_Message):
     """Arguments of MKDIR."""
 
     mode: int
@@ -196,7 +202,7 @@ class MakeDirectory(NamedTuple):
     name: bytes
 
 
-class Rename(NamedTuple):
+class Rename(_Message):
     """Arguments of RENAME."""
 
     new_parent: int
@@ -204,7 +210,7 @@ class Rename(NamedTuple):
     new_name: bytes
 
 
-class Rename2(NamedTuple):
+class Rename2(_Message):
     """Arguments of RENAME2."""
 
     new_parent: int
@@ -213,21 +219,21 @@ class Rename2(NamedTuple):
     new_name: bytes
 
 
-class Link(NamedTuple):
+class Link(_Message):
     """Arguments of LINK."""
 
     node: int
     name: bytes
 
 
-class Open(NamedTuple):
+class Open(_Message):
     """Arguments of OPEN and OPENDIR."""
 
     flags: int
     open_flags: int
 
 
-class Create(NamedTuple):
+class Create(_Message):
     """Arguments of CREATE and TMPFILE."""
 
     flags: int
@@ -237,7 +243,7 @@ class Create(NamedTuple):
     name: bytes
 
 
-class Read(NamedTuple):
+class Read(_Message):
     """Arguments of READ, READDIR and READDIRPLUS."""
 
     handle: int
@@ -248,7 +254,7 @@ class Read(NamedTuple):
     flags: int
 
 
-class Write(NamedTuple):
+class Write(_Message):
     """Arguments of WRITE."""
 
     handle: int
@@ -260,7 +266,7 @@ class Write(NamedTuple):
     data: bytes
 
 
-class Release(NamedTuple):
+class Release(_Message):
     """Arguments of RELEASE and RELEASEDIR."""
 
     handle: int
@@ -269,21 +275,21 @@ class Release(NamedTuple):
     lock_owner: int
 
 
-class Flush(NamedTuple):
+class Flush(_Message):
     """Arguments of FLUSH."""
 
     handle: int
     lock_owner: int
 
 
-class Fsync(NamedTuple):
+class Fsync(_Message):
     """Arguments of FSYNC and FSYNCDIR."""
 
     handle: int
     flags: int
 
 
-class SetXattr(NamedTuple):
+class SetXattr(_Message):
     """Arguments of SETXATTR."""
 
     size: int
@@ -292,20 +298,20 @@ class SetXattr(NamedTuple):
     value: bytes
 
 
-class GetXattr(NamedTuple):
+class GetXattr(_Message):
     """Arguments of GETXATTR."""
 
     size: int
     name: bytes
 
 
-class ListXattr(NamedTuple):
+class ListXattr(_Message):
     """Arguments of LISTXATTR."""
 
     size: int
 
 
-class Lock(NamedTuple):
+class Lock(_Message):
     """Arguments of GETLK, SETLK and SETLKW."""
 
     handle: int
@@ -317,19 +323,19 @@ class Lock(NamedTuple):
     flags: int
 
 
-class Access(NamedTuple):
+class Access(_Message):
     """Arguments of ACCESS."""
 
     mask: int
 
 
-class Interrupt(NamedTuple):
+class Interrupt(_Message):
     """Arguments of INTERRUPT: the number of another request."""
 
     unique: int
 
 
-class Init(NamedTuple):
+class Init(_Message):
     """Arguments of INIT. Linux 5.17 and later send `more`, which begins with the upper flags."""
 
     major: int
@@ -339,7 +345,7 @@ class Init(NamedTuple):
     more: bytes
 
 
-class Ioctl(NamedTuple):
+class Ioctl(_Message):
     """Arguments of IOCTL."""
 
     handle: int
@@ -351,7 +357,7 @@ class Ioctl(NamedTuple):
     data: bytes
 
 
-class Allocate(NamedTuple):
+class Allocate(_Message):
     """Arguments of FALLOCATE."""
 
     handle: int
@@ -360,7 +366,7 @@ class Allocate(NamedTuple):
     mode: int
 
 
-class Seek(NamedTuple):
+class Seek(_Message):
     """Arguments of LSEEK."""
 
     handle: int
@@ -368,7 +374,7 @@ class Seek(NamedTuple):
     whence: int
 
 
-class CopyRange(NamedTuple):
+class CopyRange(_Message):
     """Arguments of COPY_FILE_RANGE."""
 
     handle: int
@@ -380,7 +386,7 @@ class CopyRange(NamedTuple):
     flags: int
 
 
-class Layout(NamedTuple):
+class Layout(msgspec.Struct, frozen=True):
     """The form of a request's arguments: numbers, then names ended by NUL, then other bytes."""
 
     kind: Callable[..., Any]
@@ -449,7 +455,7 @@ LAYOUTS: Final[dict[int, Layout]] = {
 HEADER: Final = Struct("<IIQQIIIHH")
 
 
-class Header(NamedTuple):
+class Header(_Message):
     """What every request begins with."""
 
     length: int
@@ -473,7 +479,7 @@ def decode_header(message: memoryview) -> Header:
     """
     if len(message) < HEADER.size:
         raise Malformed(f"{len(message)} bytes are shorter than a header")
-    return Header._make(HEADER.unpack_from(message))
+    return Header(*HEADER.unpack_from(message))
 
 
 def decode(header: Header, message: memoryview) -> Any:  # noqa: ANN401 - one of the classes above

@@ -18,11 +18,12 @@ from typing import Any, Final, TypeVar, cast
 
 import pyfuse3
 import pyfuse3.asyncio
+from msgspec.structs import replace
 from pyfuse3 import EntryAttributes, FileInfo, RequestContext, SetattrFields, StatvfsData
 
 from nokv.errors import NotFound, ReadOnly, Stale
 from nokv.mount import mounts
-from nokv.mount.binding import ERRNO_MAX, KILLED_POLL_S, OWN_XATTRS, own_attribute
+from nokv.mount.binding import KILLED_POLL_S, OWN_XATTRS, errno_of, own_attribute
 from nokv.mount.callers import is_killed, squashed
 from nokv.mount.calls import storable_time
 from nokv.mount.metrics import Metrics
@@ -211,13 +212,8 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         self._metrics.begin(header)
         try:
             yield answer
-        except OSError as error:
-            code = error.errno if error.errno and error.errno <= ERRNO_MAX else errno.EIO
-            if code == errno.EIO or (code == errno.ESTALE and node == ROOT_NODE):
-                _LOG.warning("%s: %s", name.upper(), error)
-        except Exception:  # noqa: BLE001 - see above
-            _LOG.exception("%s failed", name.upper())
-            code = errno.EIO
+        except Exception as error:  # noqa: BLE001 - see above
+            code = errno_of(error, header)
         self._metrics.end(header, answer[0] if answer else b"", code)
         if code:
             raise pyfuse3.FUSEError(code)
@@ -234,7 +230,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         name = method.__name__
         who = squashed(Who(ctx.uid, ctx.gid, ctx.pid), self._squash)
         if as_root and not who.is_squashed:
-            who = who._replace(uid=0, gid=0)
+            who = replace(who, uid=0, gid=0)
         with self._request(name, node):
             fs = self._find(node, *arguments)
             call = getattr(fs, name, None)

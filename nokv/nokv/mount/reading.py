@@ -60,7 +60,7 @@ class BodyReader:
         if offset >= end:
             return b""
         if self.body.is_inline:
-            return await self.body.view(offset, end - offset)
+            return self.body.inline(offset, end - offset)
         run = self._runs.pop(offset, 0)
         self._runs[end] = run + end - offset
         if len(self._runs) > RUNS:

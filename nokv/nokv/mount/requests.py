@@ -8,7 +8,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.options import Options, ask, count_volume, expect, routed, with_placed
+from nokv.client.cluster.options import (
+    Options,
+    ask,
+    change,
+    count_volume,
+    expect,
+    routed,
+    with_placed,
+)
 from nokv.client.cluster.session import Session
 from nokv.client.files.bodies import OpenBody, look_up, open_body
 from nokv.errors import CrossesShard, ReadOnly, SessionExpired, Stale
@@ -42,16 +50,23 @@ class Requests:
     def __init__(self, core: Core, options: Options) -> None:
         self.core: Final = core
         self.options: Final = options
+        self._asking = options
+        """The options with the caller of the last read, who probably makes the next one."""
         self.commands = 0
         """Increases when a command is sent, and when it has ended."""
         self.clock: Final = FileClock(time.time_ns)
+
+    def _as(self, caller: Caller) -> Options:
+        if self._asking.caller != caller:
+            self._asking = self.options._replace(caller=caller)
+        return self._asking
 
     async def read(self, request: Read, caller: Caller = ROOT) -> ReadValue:
         """Read the present state, or that of the snapshot."""
         if self.options.at_version and hasattr(request, "at_version"):
             request = replace(request, at_version=self.options.at_version)
         try:
-            options = self.options._replace(caller=caller)
+            options = self._as(caller)
             value = (await ask(self.core, options, request))[1]
             if self.core.router.sharded and not options.at_version:
                 value = await with_placed(self.core, options, value)
@@ -76,9 +91,7 @@ class Requests:
         try:
             result: Result | None
             if session is None:
-                result = await core.shards.run(
-                    op, lambda one: one.propose(op, (), deadline_s, caller), caller=caller
-                )
+                result = await change(core, self._as(caller), op)
             else:
                 core = await core.shards.core(session.shard)
                 result = await core.submit(session, op, (), deadline_s, caller=caller)
@@ -118,15 +131,17 @@ class Requests:
             return expect(await self.read(GetAttr(at), caller), AttrReply), None
         map_bytes = MAP_BYTES if with_map else 0
         request = Lookup(directory, name, self.options.at_version, map_bytes, path)
-        options = self.options
+        options, asking = self.options, self._as(caller)
         try:
+            if not self.core.router.sharded:
+                try:
+                    return await look_up(self.core, options, request, asking)
+                except CrossesShard:
+                    self.core.router.sharded = True
             reply, body = await routed(
-                self.core,
-                options._replace(caller=caller),
-                request,
-                lambda core: look_up(core, options, request, caller),
+                self.core, asking, request, lambda core: look_up(core, options, request, asking)
             )
-            if self.core.router.sharded and not options.at_version:
+            if not options.at_version:
                 found = await with_placed(self.core, options, reply)
                 reply = expect(found, AttrReply)
             return reply, body

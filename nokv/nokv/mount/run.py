@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from nokv._signals import heeded
 from nokv.client import AsyncClient
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect
@@ -267,7 +268,7 @@ def _unmount_on_signals(directory: str, device: Device | Pyfuse) -> None:
         else:
             tasks.append(asyncio.create_task(_unmount(directory, force=bool(tasks))))
 
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in heeded(signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         loop.add_signal_handler(number, stop)
 
 

@@ -46,7 +46,7 @@ FOPEN_CACHE_DIR: Final = 8
 """The kernel may keep the names of an opened directory."""
 
 
-class Who(NamedTuple):
+class Who(Struct, frozen=True, gc=False):
     """The process that made a request."""
 
     uid: int
@@ -74,7 +74,7 @@ class Entry(Struct, frozen=True, gc=False):
     """The size without holes; None: not known."""
 
 
-class Opened(NamedTuple):
+class Opened(Struct, frozen=True, gc=False):
     """An open file or directory."""
 
     handle: int

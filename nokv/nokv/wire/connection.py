@@ -12,7 +12,9 @@ import os
 import ssl
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
+
+from msgspec import Struct
 
 from nokv.errors import (
     CursorTooOld,
@@ -60,7 +62,7 @@ OnFrame = Callable[["ResponseBody | NokvError", int], None]
 """
 
 
-class _Call(NamedTuple):
+class _Call(Struct, frozen=True):
     answer: asyncio.Future[ResponseBody]
     deadline: float
     """In the event loop's time."""

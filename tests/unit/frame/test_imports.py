@@ -18,6 +18,7 @@ from nokv._guard import EXTRAS
 VOCABULARY = {"nokv.types", "nokv.errors"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
+    "nokv._signals": set(),
     "nokv.types": set(),
     "nokv.errors": {"nokv.types"},
     "nokv.user_folders": {"nokv.errors"},
@@ -34,7 +35,8 @@ ARROWS: dict[str, set[str]] = {
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.user_folders"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
     "nokv.monitoring": {"nokv.wire"},
-    "nokv.mount": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"},
+    "nokv.mount": VOCABULARY
+    | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"},
     # Made and managed from outside the nodes; the image format is the store's.
     "nokv.backup": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"},
@@ -43,7 +45,7 @@ ARROWS: dict[str, set[str]] = {
     # The worker process of a node talks RPC like any client, through the client's connection.
     "nokv.server": VOCABULARY
     | {"nokv._guard", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
-    | {"nokv_replication", "nokv.backup", "nokv.monitoring"},
+    | {"nokv._signals", "nokv_replication", "nokv.backup", "nokv.monitoring"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
@@ -55,7 +57,7 @@ ARROWS: dict[str, set[str]] = {
 # These start programs and tie parts together. The command line does so inside functions only.
 TIES = {"nokv.__main__", "nokv.cli", "nokv.testing", "nokv_campaign"}
 EAGER_IN_CLI = {
-    *("nokv.cli", "nokv._guard", "nokv.errors", "nokv.types"),
+    *("nokv.cli", "nokv._guard", "nokv._signals", "nokv.errors", "nokv.types"),
     *("nokv.default_cluster", "nokv.user_folders"),
 }
 

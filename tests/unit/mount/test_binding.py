@@ -167,6 +167,12 @@ class Refusing:
 
     def forget(self, *_: object) -> None: ...
 
+    def refuse_at_once(self, *_: object) -> None:
+        raise PermissionError(errno.EACCES, "refused")
+
+    known_absent_s = getattr_at_once = read_at_once = refuse_at_once
+    is_idle = release_at_once = check_xattr = refuse_at_once
+
 
 @pytest.mark.allow_logs("damaged")
 @given(st.lists(st.tuples(st.sampled_from([*LAYOUTS, 1000]), st.binary(max_size=90))))

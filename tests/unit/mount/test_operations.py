@@ -75,11 +75,13 @@ async def make(
 
 
 async def close(fs: Operations, handle: int) -> None:
-    """close(2) of the last descriptor."""
+    """close(2) of the last descriptor, as the direct binding does it."""
     try:
-        await fs.flush(handle, 0)
+        if not fs.is_idle(handle):
+            await fs.flush(handle, 0)
     finally:
-        await fs.release(handle, 0)
+        if not fs.release_at_once(handle):
+            await fs.release(handle, 0)
 
 
 async def names(fs: Operations, node: int = 1, cookie: int = 0) -> list[bytes]:

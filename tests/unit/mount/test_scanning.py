@@ -60,7 +60,7 @@ def test_attributes_in_order_are_read_in_pages() -> None:
         found = [(await fs.getattr(ROOT, node, None)).attr for node in nodes[:499]]
         assert cluster.reads - before < 30
         assert found == expected[:499]
-        await fs.unlink(USER._replace(uid=0), 1, b"link")
+        await fs.unlink(Who(0, USER.gid, USER.pid), 1, b"link")
         assert (await fs.getattr(ROOT, nodes[499], None)).attr.nlink == 1
 
     run(test)

@@ -55,7 +55,9 @@ class Kernel:
 
     async def read(self, name: bytes) -> bytes:
         _, handle = await self.open(name, os.O_RDONLY)
+        at_once = self.fs.read_at_once(handle, 0, 1 << 20)
         data = await self.fs.read(handle, 0, 1 << 20)
+        assert at_once in (None, data)
         await close(self.fs, handle)
         return data
 

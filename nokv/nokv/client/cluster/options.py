@@ -68,7 +68,7 @@ class Options(NamedTuple):
     snapshot: str = ""
     """The name of the snapshot whose version is `at_version`."""
     caller: Caller | None = None
-    """The user and groups whose permissions apply to reads; None: the client's own."""
+    """The user and groups whose permissions apply; None: the client's own."""
 
 
 async def routed(
@@ -137,13 +137,15 @@ async def change(
     Raises:
         NokvError: the error of the command.
     """
-    deadline_s, about = options.deadline_s, (op, predicates)
+    deadline_s, caller, about = options.deadline_s, options.caller, (op, predicates)
     if not core.router.sharded or (not core.shard and core.shards.knows_no_way(about)):
         try:
-            return await core.propose(op, predicates, deadline_s, local=not core.shard)
+            return await core.propose(op, predicates, deadline_s, caller, local=not core.shard)
         except CrossesShard:
             core.router.sharded = True
-    return await routed(core, options, about, lambda one: one.propose(op, predicates, deadline_s))
+    return await routed(
+        core, options, about, lambda one: one.propose(op, predicates, deadline_s, caller)
+    )
 
 
 async def query(core: Core, options: Options, read: Read) -> tuple[int, ReadValue]:

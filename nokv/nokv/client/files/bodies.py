@@ -22,7 +22,7 @@ from nokv.objects.port import Data
 from nokv.objects.read import READ_BYTES_MAX, Chunks, find_packed, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.reads import PRESENT, AttrReply, BodyMap, BodyMapReply, GetAttr, Lookup
-from nokv.types.values import At, Attr, Caller, StoredChunk
+from nokv.types.values import At, Attr, StoredChunk
 from nokv.wire.rpc import Consistency
 
 TRIES: Final = 8
@@ -147,16 +147,24 @@ async def read_at(
 async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int) -> Data:
     """Read an existing range. Without objects in it, this does not open the object store."""
     if n_bytes <= INLINE_BYTES_CAP and not any(chunk.objects for chunk in chunks.values()):
-        out = bytearray(n_bytes)
-        for target, data in plan_read(chunks, offset, n_bytes).inline:
-            out[target : target + len(data)] = data
-        return out
+        return _read_inline(chunks, offset, n_bytes)
     reader = await core.reader()
     packed = find_packed(chunks, attr.size, attr.sha256)
     if packed is not None:
         (data,) = await reader.read_packed([packed])
         return data[offset : offset + n_bytes]
     return await reader.view(chunks, offset, n_bytes)
+
+
+def _read_inline(chunks: Chunks, offset: int, n_bytes: int) -> Data:
+    """Read an existing range of a map that names no objects."""
+    extents = chunks[0].extents if 0 in chunks else ()
+    if extents and not extents[0].offset and offset + n_bytes <= extents[0].length:
+        return extents[0].data[offset : offset + n_bytes]  # as for most small files
+    out = bytearray(n_bytes)
+    for target, data in plan_read(chunks, offset, n_bytes).inline:
+        out[target : target + len(data)] = data
+    return out
 
 
 def _same_body(one: Attr, other: Attr) -> bool:
@@ -229,6 +237,11 @@ class OpenBody:
         if not self._whole:
             return self.size
         return sum(extent.length for one in self._chunks.values() for extent in one.extents)
+
+    @property
+    def has_holes(self) -> bool:
+        """Whether the file may have holes. A map that is not in memory may show some."""
+        return not self._whole or self.stored_bytes < self.size
 
     def close(self) -> None:
         """Release the body when the last read in progress has ended."""
@@ -326,6 +339,11 @@ class OpenBody:
             chunks = await self.lookup(offset, n_bytes)
             return await read_mapped(self._core, self.attr, chunks, offset, n_bytes)
 
+    def inline(self, offset: int, length: int) -> Data:
+        """Return what `view` would, for a body that `is_inline`."""
+        assert self.is_inline
+        return _read_inline(self._chunks, offset, max(0, min(length, self.size - offset)))
+
     async def readinto(self, offset: int, out: memoryview) -> int:
         """Read into `out` from `offset` and return the number of bytes. Raises as `read`."""
         check_range(offset, len(out))
@@ -384,16 +402,16 @@ async def open_body(core: Core, options: Options, at: At) -> OpenBody:
 
 
 async def look_up(
-    core: Core, options: Options, request: Lookup, caller: Caller
+    core: Core, options: Options, request: Lookup, asking: Options
 ) -> tuple[AttrReply, OpenBody | None]:
-    """Look up a name for `caller`, and open the file if the reply has its map.
+    """Look up a name with `asking`, and open the file with `options` if the reply has its map.
 
     Without a session the file is not opened, because nothing would retain its objects.
 
     Raises:
         NokvError: the errors of the lookup.
     """
-    asking, session = options._replace(caller=caller), core.session_now
+    session = core.session_now
     if not request.map_bytes or session is None or not session.valid:
         return expect((await query(core, asking, request))[1], AttrReply), None
     hold = session.floors.begin(session.now_ns())
