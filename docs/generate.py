@@ -265,7 +265,8 @@ def _value(cls: type[Any]) -> str:
     known = {*names, *dir(tuple)}
     names += [name for name in dir(cls) if name[0] != "_" and name not in known]
     text = f"### {cls.__name__}\n\n{one_line(inspect.getdoc(cls))}\n\n"
-    plain = ", ".join(f"`{name}`" for name in names if not meanings.get(name))
+    shown = {name: name + "()" * inspect.isroutine(getattr(cls, name, None)) for name in names}
+    plain = ", ".join(f"`{shown[name]}`" for name in names if not meanings.get(name))
     rows = [f"`{name}`: {meanings[name]}" for name in names if meanings.get(name)]
     return text + "".join(f"- {row}\n" for row in [*filter(None, [plain]), *rows])
 

@@ -326,6 +326,9 @@ def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:
         await fs.symlink("below/f", "/tree/link")
         await fs.link("/tree/below/f", "/tree/second")
         await fs.chmod("/tree", 0o2750)
+        await fs.write_bytes("/tree/sparse", BIG)
+        await fs.truncate("/tree/sparse", 20 << 20)
+        await fs.set_quota("/tree/below", entries=3)
 
     async def check(fs: AsyncClient) -> None:
         assert not await fs.exists("/tree")
@@ -336,6 +339,10 @@ def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:
         assert await fs.getxattr("/data/v/tree/below/f", "user.note") == b"kept"
         assert stat.S_IMODE((await fs.stat("/data/v/tree")).mode) == 0o2750
         assert await fs.read("/moved") == BIG
+        assert (await fs.quota("/data/v/tree/below")).entries_max == 3
+        async with fs.open("/data/v/tree/sparse") as sparse:
+            assert sparse.body.stored_bytes < len(BIG) + (1 << 20)
+            assert await sparse.read() == BIG.ljust(20 << 20, b"\0")
         names = [name async for name in _names(fs, "/data/v")]
         assert not [name for name in names if name.startswith(".tree")]
         assert not [one for one in await fs.snapshots.list() if one.name.startswith("mv-")]

@@ -125,3 +125,15 @@ def test_up_forgets_removed_nodes(nokv: Nokv, default: Path) -> None:
     assert ClusterFolder(default).pid(3) == 0
     assert nokv("down", "--remove").code == 0
     assert not default.exists()
+
+
+def test_a_node_under_nohup_outlives_its_terminal(tmp_path: Path) -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with LocalCluster.start(1, directory=tmp_path / "cluster") as cluster:
+            cluster.kill(1, signal.SIGHUP)
+            with sdk.connect_sync(cluster.addresses) as fs:
+                fs.mkdir("/after")
+            assert cluster.is_running(1)
+    finally:
+        signal.signal(signal.SIGHUP, before)

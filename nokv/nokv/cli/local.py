@@ -18,6 +18,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv._guard import need_extra
+from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.main import one_line
 from nokv.default_cluster import default_folder
@@ -216,7 +217,7 @@ def _interruptible() -> Iterator[Callable[[], None]]:
     received: list[int] = []
     before = {
         number: signal.signal(number, lambda number, _: received.append(number))
-        for number in STOP_SIGNALS
+        for number in heeded(*STOP_SIGNALS)
     }
 
     def check() -> None:
@@ -472,7 +473,7 @@ def _watch(cluster: LocalCluster, parent: int) -> None:
 
 
 def _on_signals(handler: Callable[[int, FrameType | None], None] | signal.Handlers) -> None:
-    for number in STOP_SIGNALS:
+    for number in heeded(*STOP_SIGNALS):
         signal.signal(number, handler)
 
 

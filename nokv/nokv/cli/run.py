@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from nokv._signals import heeded
 from nokv.cli import output, relative
 from nokv.cli.client import (
     SnapshotName,
@@ -364,7 +365,7 @@ async def _serve(
         )
     )
     loop = asyncio.get_running_loop()
-    for number in SIGNALS:
+    for number in heeded(*SIGNALS):
         loop.add_signal_handler(number, _pass_on, program, number)
     renewing = asyncio.create_task(_renew(fs, run.name))
     ending = asyncio.create_task(program.ended())

@@ -62,7 +62,7 @@ from nokv.errors import (
     Unavailable,
     from_wire,
 )
-from nokv.objects.source import SourceLike, refuse_text
+from nokv.objects.source import SourceLike, WithHoles, refuse_text
 from nokv.objects.upload import Progress
 from nokv.types.commands import (
     TIME_NOW,
@@ -544,8 +544,10 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         except CrossesShard:
             past = self if at is None else self.at(at)
         async with past.open(source) as reader:
-            mode = reader.body.attr.mode & 0o7777 & ~self._umask
-            return await self.write_bytes(target, reader.chunks(), mode=mode, if_absent=not replace)
+            body = reader.body
+            data = WithHoles(reader.chunks()) if body.has_holes else reader.chunks()
+            mode = body.attr.mode & 0o7777 & ~self._umask
+            return await self.write_bytes(target, data, mode=mode, if_absent=not replace)
 
     async def put_file(
         self,

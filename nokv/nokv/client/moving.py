@@ -27,6 +27,7 @@ from nokv.errors import (
     LockHeld,
     NotADirectory,
     NotFound,
+    NotPermitted,
     PredicateFailed,
     SourceChanged,
     Stale,
@@ -235,6 +236,7 @@ class _Copying:
                     await self._copy_all(batch, target)
                     batch = []
             await self._copy_all(batch, target)
+            await self._copy_quota(source, target)
         elif kind == FileType.SYMLINK:
             await fs.symlink(await self._shown.readlink(source), target)
         elif kind != FileType.REGULAR:
@@ -249,6 +251,19 @@ class _Copying:
         place = at(target, follow=False)
         ops = await attributes_of(self._shown, source, attr, place, fs.core.caller)
         await change(fs.core, Options(fs.core.config.deadline_s), Atomic(tuple(ops)))
+
+    async def _copy_quota(self, source: str, target: str) -> None:
+        """Give a directory the present quota of another one, as a clone would have it."""
+        try:
+            quota = await self._fs.quota(source)
+        except (NotFound, NotADirectory):  # it is only in the snapshot
+            return
+        entries, size_bytes = quota.entries_max or None, quota.size_bytes_max or None
+        if entries or size_bytes:
+            try:
+                await self._fs.set_quota(target, entries=entries, size_bytes=size_bytes)
+            except NotPermitted:
+                log.warning("the copy of %s has no quota: only root can set one", source)
 
     async def _copy_all(self, entries: list[Entry], target: str) -> None:
         """Copy entries of one directory: files with one name several at once, then the others."""

@@ -22,9 +22,10 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import contextmanager
+from itertools import islice
 from operator import attrgetter, methodcaller
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from nokv.client.arguments import checked, checked_methods
 from nokv.client.cluster.core import ClientConfig
@@ -53,10 +54,14 @@ from nokv.types.values import Caller
 P = ParamSpec("P")
 T = TypeVar("T")
 H = TypeVar("H")
+F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R", bound=ReadHandle)
 
 ITEMS: Final = 256
 """Items that an iterator fetches from the event loop's thread at a time."""
+
+PATHS: Final = 1024
+"""Paths that `read_many` takes from an iterator at a time."""
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
 _abandoned: list[object] = []
@@ -119,8 +124,8 @@ class Owner:
             raise Unavailable("the client is closed", hint="connect again")
         if threading.current_thread() is self._thread:
             work.close()
-            message = "the synchronous client was called from its own event loop"
-            raise InvalidArgument(message, hint="use nokv.connect in asynchronous code")
+            message = "the synchronous client was called by a callback, in its own event loop"
+            raise InvalidArgument(message, hint="make the call later, or use a second client")
         done = asyncio.run_coroutine_threadsafe(work, loop)
         try:
             return done.result()
@@ -239,6 +244,34 @@ def _sync(
     return call
 
 
+def _listing_iterators(method: F) -> F:
+    """Make a method read iterators in the caller's thread, because they may use the client too."""
+
+    def listed(value: object) -> object:
+        return list(value) if isinstance(value, Iterator) else value
+
+    @functools.wraps(method)
+    def call(*args: object, **kwargs: object) -> object:
+        return method(*map(listed, args), **{name: listed(one) for name, one in kwargs.items()})
+
+    return cast("F", call)
+
+
+def _in_batches(read_many: F) -> F:
+    """Make `read_many` take its paths in the caller's thread, in parts: they may never end."""
+
+    @functools.wraps(read_many)
+    def call(self: object, paths: object, **kwargs: object) -> Iterator[object]:
+        if not isinstance(paths, Iterable) or isinstance(paths, Sequence):
+            yield from read_many(self, paths, **kwargs)
+            return
+        coming = iter(paths)
+        while batch := list(islice(coming, PATHS)):
+            yield from read_many(self, batch, **kwargs)
+
+    return cast("F", call)
+
+
 def _sync_iterator(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]], items: int = ITEMS
 ) -> Callable[Concatenate[Facade[Any], P], Iterator[T]]:
@@ -349,7 +382,8 @@ class SyncReadHandle(Facade[R]):
     glob = _sync_iterator(ReadHandle.glob)
     read = _sync(ReadHandle.read)
     read_bytes = _sync(ReadHandle.read_bytes)
-    read_many = _sync_iterator(ReadHandle.read_many, 1)  # several would need memory for all of them
+    # One at a time, because several would need memory for all of them.
+    read_many = _in_batches(_sync_iterator(ReadHandle.read_many, 1))
     read_text = _sync(ReadHandle.read_text)
     get_file = _sync(ReadHandle.get_file)
     get_files = _sync_iterator(ReadHandle.get_files)
@@ -462,7 +496,7 @@ class SyncTrashCan(Facade[TrashCan]):
     list = _sync(TrashCan.list)
     restore = _sync(TrashCan.restore)
     exchange = _sync(TrashCan.exchange)
-    empty = _sync(TrashCan.empty)
+    empty = _listing_iterators(_sync(TrashCan.empty))
     keep = _sync(TrashCan.keep)
 
 
@@ -514,7 +548,7 @@ class Client(SyncReadHandle[AsyncClient]):
     session_id = _sync(AsyncClient.session_id)
     mkdir = _sync(AsyncClient.mkdir)
     create = _sync(AsyncClient.create)
-    bulk_create = _sync(AsyncClient.bulk_create)
+    bulk_create = _listing_iterators(_sync(AsyncClient.bulk_create))
     mknod = _sync(AsyncClient.mknod)
     symlink = _sync(AsyncClient.symlink)
     link = _sync(AsyncClient.link)

@@ -91,6 +91,19 @@ class BytesSource:
         """Do nothing: views of the data may still be in use."""
 
 
+class WithHoles:
+    """Marks an asynchronous iterator of bytes whose long runs of zeros shall not be stored."""
+
+    sparse = True
+
+    def __init__(self, iterator: AsyncIterator[bytes]) -> None:
+        self._iterator = iterator
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        """Return the iterator."""
+        return self._iterator
+
+
 class IteratorSource:
     """An asynchronous iterator of bytes. Its items may have any size."""
 

@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from nokv._guard import EXIT_REFUSED
+from nokv._signals import heeded
 from nokv.server import channel
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import further_shards
@@ -118,7 +119,8 @@ class Supervisor:
 
         Blocks the handled signals in this process, because it waits for them explicitly.
         """
-        signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
+        watched = heeded(*_WATCHED)
+        signal.pthread_sigmask(signal.SIG_BLOCK, watched)
         self._shard = self._start("nokv.server.shard", self._shard_end.fileno())
         self._shard_end.close()
         self._match_shards()
@@ -131,8 +133,9 @@ class Supervisor:
                 return code if code >= 0 else 128 - code
             for kept in self._kept():
                 kept.mind()
-            arrived = signal.sigtimedwait(_WATCHED, self._patience_s())
+            arrived = signal.sigtimedwait(watched, self._patience_s())
             if arrived is not None and arrived.si_signo in _STOP:
+                log.info("received %s", signal.Signals(arrived.si_signo).name)
                 return self._stop()
             if arrived is not None and arrived.si_signo == signal.SIGUSR1:
                 self._match_shards()

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import inspect
 import io
+import itertools
 import os
 import random
 import threading
@@ -305,6 +306,17 @@ def test_after_close(served: Served) -> None:
     client.close()
     with pytest.raises(Unavailable, match="closed"):
         client.stat("/a")
+
+
+def test_an_iterator_of_the_client_is_an_argument_of_another_call(fs: Client) -> None:
+    fs.publish("/d", {"a": b"1", "b": b"2"})
+    expected = [("/d/a", b"1"), ("/d/b", b"2")]
+    assert list(fs.read_many(fs.glob("/d/*"))) == expected
+    assert list(fs.read_many(paths=(one.path for one in fs.scandir("/d")))) == expected
+    assert next(fs.read_many(itertools.cycle(fs.glob("/d/*")))) == expected[0]
+    fs.bulk_create("/d", names=(f"{one.name}2" for one in fs.scandir("/d")))
+    assert fs.listdir("/d") == ["a", "a2", "b", "b2"]
+    assert fs.trash.empty(fs.trash.put(path) for path in fs.glob("/d/*2")) == 2
 
 
 def test_a_call_from_the_clients_own_loop_is_refused(fs: Client) -> None:

@@ -53,11 +53,16 @@ def add_certs(parser: argparse.ArgumentParser) -> None:
         )
 
 
+def _days(options: argparse.Namespace, default: int) -> int:
+    days: int | None = options.days
+    return default if days is None else days
+
+
 def _init(options: argparse.Namespace) -> int:
     from nokv.admin import certs
 
     cluster = options.cluster or _cluster_of(options.config)
-    made = certs.make_authority(options.dir, cluster, options.days or certs.CA_DAYS)
+    made = certs.make_authority(options.dir, cluster, _days(options, certs.CA_DAYS))
     _tell(made)
     print(f"keep {made.key} secret and off the nodes: it can create a certificate for any node")
     print(f"next: nokv certs node NUMBER --dir {options.dir}")
@@ -68,7 +73,7 @@ def _node(options: argparse.Namespace) -> int:
     from nokv.admin import certs
 
     hosts = options.host or certs.HOSTS
-    made = certs.make_node(options.dir, options.number, hosts, options.days or certs.LEAF_DAYS)
+    made = certs.make_node(options.dir, options.number, hosts, _days(options, certs.LEAF_DAYS))
     _tell(made)
     print(f"add this to node.toml of node {options.number}, with the paths on that machine:\n")
     print("[tls]")
@@ -80,7 +85,7 @@ def _node(options: argparse.Namespace) -> int:
 def _client(options: argparse.Namespace) -> int:
     from nokv.admin import certs
 
-    made = certs.make_client(options.dir, options.name, options.days or certs.LEAF_DAYS)
+    made = certs.make_client(options.dir, options.name, _days(options, certs.LEAF_DAYS))
     _tell(made)
     print("set these for the client, with the paths on its machine:\n")
     for name in ("ca", "cert", "key"):

@@ -127,9 +127,10 @@ def _record(options: argparse.Namespace) -> int:
 
 
 def _state(options: argparse.Namespace) -> int:
+    from nokv.default_cluster import is_locked
     from nokv.kv.errors import StoreFailed
     from nokv.kv.lmdb_store import open_reader
-    from nokv.server.datadir import state_path
+    from nokv.server.datadir import LOCK_FILE, state_path
     from nokv.state.store.families import Family
 
     families = list(Family)
@@ -142,7 +143,7 @@ def _state(options: argparse.Namespace) -> int:
     if not path.is_dir():
         raise NotFound(f"{options.data_dir} contains no state", hint="name a node's data_dir")
     try:
-        with open_reader(path) as reader:
+        with open_reader(path, at_rest=not is_locked(options.data_dir / LOCK_FILE)) as reader:
             for family in families:
                 for count, (key, value) in enumerate(reader.scan(family, b"", END)):
                     if count == options.limit:

@@ -67,6 +67,7 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[st
         (("node", "1"), "nokv certs init"),
         (("init", "--cluster", "no/name"), "'no/name' is no name of a cluster"),
         (("init", "--cluster", CLUSTER, "--days", "-1"), "-1 days"),
+        (("init", "--cluster", CLUSTER, "--days", "0"), "0 days"),
         (("init", "--config", "/nowhere/node.toml"), "/nowhere/node.toml: No such file"),
     ],
 )

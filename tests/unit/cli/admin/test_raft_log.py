@@ -259,6 +259,8 @@ class TestVerify:
         assert found.returncode == 2
         assert "was cut short" in found.stdout
         assert "nokv member --help" in found.stdout
+        shown = [sys.executable, "-c", code, "debug", "state", str(node.data_dir)]
+        assert subprocess.run(shown, check=False, capture_output=True, timeout=60).returncode == 1
 
 
 class TestSkip:
