@@ -48,7 +48,7 @@ class AwsSettings:
     def region(self) -> str:
         """The region for buckets whose own region is unknown."""
         configured = self._session.get_config_variable("region")
-        return os.environ.get("AWS_REGION") or configured or REGION_DEFAULT
+        return _clean(os.environ.get("AWS_REGION") or configured, "region") or REGION_DEFAULT
 
     @property
     def endpoint(self) -> str:
@@ -57,23 +57,24 @@ class AwsSettings:
             return ""
         profile = self._session.get_scoped_config()
         services = self._session.full_config.get("services", {}).get(profile.get("services"), {})
-        return (
+        found: str = (
             os.environ.get("AWS_ENDPOINT_URL_S3")
             or os.environ.get("AWS_ENDPOINT_URL")
             or services.get("s3", {}).get("endpoint_url")
             or profile.get("endpoint_url")
             or ""
         )
+        return found.strip()
 
     def authorities(self) -> bytes:
         """Return the certificates of private authorities as PEM; b"" if none is configured."""
-        path = self._session.get_config_variable("ca_bundle")
+        path = (self._session.get_config_variable("ca_bundle") or "").strip()
         if not path:
             return b""
         try:
             return Path(path).expanduser().read_bytes()
         except OSError as error:
-            raise ObjectStoreError(
+            raise ObjectStoreDenied(
                 f"cannot read the certificates in {path}: {error.strerror}",
                 hint="correct AWS_CA_BUNDLE, or ca_bundle in ~/.aws/config",
             ) from None
@@ -96,9 +97,9 @@ class AwsSettings:
             self._session = _session()  # other programs may renew the token in the file
             expiry = now + CREDENTIAL_TTL
         self._last = {
-            "access_key_id": frozen.access_key,
-            "secret_access_key": frozen.secret_key,
-            "token": frozen.token,
+            "access_key_id": _clean(frozen.access_key, "access key id"),
+            "secret_access_key": frozen.secret_key.strip(),
+            "token": _clean(frozen.token, "session token") or None,
             "expires_at": expiry,
         }
         return self._last | {"expires_at": expiry and min(expiry, now + CREDENTIAL_TTL)}
@@ -122,6 +123,15 @@ class AwsSettings:
         except OSError:
             return ""
         return headers.get("x-amz-bucket-region") or ""
+
+
+def _clean(value: str | None, name: str) -> str:
+    """Return a value for a header, without the line end that a file may have left in it."""
+    text = (value or "").strip()
+    if not (text.isascii() and text.isprintable()):
+        message = f"the AWS {name} contains a line break or another invalid character"
+        raise ObjectStoreDenied(message, hint="correct it in the AWS_ variables or in ~/.aws")
+    return text
 
 
 def _session() -> _Untyped:

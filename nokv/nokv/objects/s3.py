@@ -394,20 +394,27 @@ class S3Store:
         }
         if authorities := self._settings.authorities():
             options["root_certificate"] = authorities
-        client: Obstore = importlib.import_module("obstore.store").S3Store(
-            self.bucket,
-            config={
-                "endpoint": url,
-                "aws_endpoint_url_s3": url,  # or the environment would decide
-                "virtual_hosted_style_request": True,  # the URL contains the bucket
-                "region": self.region,
-                "unsigned_payload": _is_protected(url),
-                "disable_bulk_delete": use == "single deletions",
-            },
-            credential_provider=self._credentials,
-            client_options=options,
-            retry_config={"max_retries": 0},
-        )
+        make = importlib.import_module("obstore.store").S3Store
+        try:
+            client: Obstore = make(
+                self.bucket,
+                config={
+                    "endpoint": url,
+                    "aws_endpoint_url_s3": url,  # or the environment would decide
+                    "virtual_hosted_style_request": True,  # the URL contains the bucket
+                    "region": self.region,
+                    "unsigned_payload": _is_protected(url),
+                    "disable_bulk_delete": use == "single deletions",
+                },
+                credential_provider=self._credentials,
+                client_options=options,
+                retry_config={"max_retries": 0},
+            )
+        except Exception as error:
+            reason = str(error).partition("\n")[0]
+            message = f"the settings for S3 are invalid: {reason}"
+            hint = "check the AWS_ variables, such as AWS_CA_BUNDLE, and ~/.aws/config"
+            raise ObjectStoreDenied(message, hint=hint) from error
         return client
 
     def _url(self, use: _Use) -> str:

@@ -97,6 +97,32 @@ def key_of(server: S3Mock) -> str:
     return server.seen[-1].headers["authorization"].partition("Credential=")[2].partition("/")[0]
 
 
+def test_line_ends_in_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN", "REGION"):
+        monkeypatch.setenv(f"AWS_{name}", "saved\r\n")
+    with s3_mock() as server:
+        use(server.url)
+        assert (key_of(server), server.seen[-1].region) == ("saved", "saved")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("AWS_ACCESS_KEY_ID", "two\nlines"),
+        ("AWS_REGION", "two\nlines"),
+        ("AWS_CHECKSUM_ALGORITHM", "md5"),
+        ("AWS_CA_BUNDLE", __file__),
+    ],
+    ids=("key", "region", "checksum", "authorities"),
+)
+def test_an_invalid_variable_is_not_retried(
+    name: str, value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(name, value)
+    with s3_mock() as server, pytest.raises(ObjectStoreDenied):
+        use(server.url)
+
+
 @pytest.mark.allow_logs("Refreshing temporary credentials failed")
 def test_credentials_are_renewed_before_they_expire(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
