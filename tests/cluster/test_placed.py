@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import os
 import stat
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -352,6 +353,18 @@ def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:
     assert main(["cp", "/data/v/tree/below/f", "/data/v/single"]) == 0
     assert main(["mv", "/data/v/single", "/moved"]) == 0
     run(check)
+
+
+def test_a_deep_tree_is_moved(run: Run) -> None:
+    deep = "d/" * (sys.getrecursionlimit() // 3) + "f"
+
+    async def work(fs: AsyncClient) -> None:
+        await fs.publish("/deep", {deep: b"x"})
+        await move_data(fs, "/deep", "/data/v/deep", replace=False)
+        assert await fs.read(f"/data/v/deep/{deep}") == b"x"
+        await fs.remove_tree("/data/v/deep")
+
+    run(work)
 
 
 class Killed(BaseException):

@@ -223,21 +223,32 @@ class _Copying:
         self._shown = fs if snapshot is None else fs.at(snapshot)
         self._linked: dict[tuple[int, int], str] = {}
         """The copy of each file with several names."""
+        self._directories: list[tuple[str, str, Attr]] = []
+        """Each directory with its copy, after the one above it."""
 
     async def copy(self, source: str, target: str, attr: Attr) -> None:
-        """Copy one name, and then its attributes."""
+        """Copy a name. Directories get their attributes last, the deepest ones first."""
+        await self._copy_one(source, target, attr)
+        for directory, copy, _ in self._directories:  # the list grows meanwhile
+            batch: list[Entry] = []
+            async for entry in self._shown.scandir(directory):
+                batch.append(entry)
+                if len(batch) == BATCH:
+                    await self._copy_all(batch, copy)
+                    batch = []
+            await self._copy_all(batch, copy)
+        for directory, copy, found in reversed(self._directories):
+            await self._copy_quota(directory, copy)
+            await self._copy_attributes(directory, copy, found)
+
+    async def _copy_one(self, source: str, target: str, attr: Attr) -> None:
+        """Copy a file with its attributes, or make a directory that is filled later."""
         fs, kind = self._fs, file_type(attr)
         if kind == FileType.DIRECTORY:
             await fs.mkdir(target, 0o700)
-            batch: list[Entry] = []
-            async for entry in self._shown.scandir(source):
-                batch.append(entry)
-                if len(batch) == BATCH:
-                    await self._copy_all(batch, target)
-                    batch = []
-            await self._copy_all(batch, target)
-            await self._copy_quota(source, target)
-        elif kind == FileType.SYMLINK:
+            self._directories.append((source, target, attr))
+            return
+        if kind == FileType.SYMLINK:
             await fs.symlink(await self._shown.readlink(source), target)
         elif kind != FileType.REGULAR:
             await fs.mknod(target, attr.mode, attr.rdev)
@@ -248,9 +259,12 @@ class _Copying:
             await fs.copy(source, target, at=self._snapshot, replace=False)
             if attr.nlink > 1:
                 self._linked[attr.view, attr.inode] = target
-        place = at(target, follow=False)
-        ops = await attributes_of(self._shown, source, attr, place, fs.core.caller)
-        await change(fs.core, Options(fs.core.config.deadline_s), Atomic(tuple(ops)))
+        await self._copy_attributes(source, target, attr)
+
+    async def _copy_attributes(self, source: str, target: str, attr: Attr) -> None:
+        core, place = self._fs.core, at(target, follow=False)
+        ops = await attributes_of(self._shown, source, attr, place, core.caller)
+        await change(core, Options(core.config.deadline_s), Atomic(tuple(ops)))
 
     async def _copy_quota(self, source: str, target: str) -> None:
         """Give a directory the present quota of another one, as a clone would have it."""
@@ -272,7 +286,7 @@ class _Copying:
 
         async def copy(entry: Entry) -> None:
             assert entry.attr is not None
-            await self.copy(entry.path, posixpath.join(target, entry.name), entry.attr)
+            await self._copy_one(entry.path, posixpath.join(target, entry.name), entry.attr)
 
         await in_parallel(alone, copy, PARALLEL)
         for entry in entries:

@@ -7,12 +7,16 @@ import asyncio
 import contextlib
 import dataclasses
 import errno
+import io
 import os
+import select
 import stat
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TextIO, TypeVar
 
 from nokv.cli import output
 from nokv.cli.client import (
@@ -118,10 +122,16 @@ def _standard_input() -> BinaryIO | AsyncIterator[bytes]:
 
     A blocking read(2) in a thread cannot be interrupted, so Ctrl-C would wait for the other end.
     """
-    fd = sys.stdin.fileno()
-    mode = os.fstat(fd).st_mode
-    waits = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(fd)
-    return _read_pipe(fd) if waits else sys.stdin.buffer
+    return _read_pipe(sys.stdin.fileno()) if _may_wait(sys.stdin) else sys.stdin.buffer
+
+
+def _may_wait(stream: TextIO) -> bool:
+    """Return whether a stream is a pipe, socket or terminal."""
+    try:
+        mode = os.fstat(stream.fileno()).st_mode
+    except io.UnsupportedOperation:  # a program that calls `main` has replaced it
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or stream.isatty()
 
 
 async def _read_pipe(fd: int) -> AsyncIterator[bytes]:
@@ -653,9 +663,7 @@ async def _copy_cited(fs: AsyncClient, uri: str, options: argparse.Namespace) ->
     end = sys.maxsize if options.length < 0 else start + options.length
     async with contextlib.aclosing(cited_bytes(context, uri)) as pieces:
         async for piece in pieces:
-            with _naming_output():
-                sys.stdout.buffer.write(piece[start:end])
-                sys.stdout.buffer.flush()
+            await _write_out(piece[start:end])
             start, end = max(0, start - len(piece)), end - len(piece)
             if end <= 0:
                 return
@@ -663,24 +671,43 @@ async def _copy_cited(fs: AsyncClient, uri: str, options: argparse.Namespace) ->
 
 async def copy_out(fs: ReadHandle, path: str, offset: int = 0, length: int = -1) -> None:
     """Write the verified bytes of a file, or of a range of it, to standard output."""
-    sys.stdout.flush()
-    out = sys.stdout.buffer
     async with fs.open(path, "rb") as file:
         file.seek(offset)
         left = file.size if length < 0 else length
         while left > 0 and (data := await file.read(min(left, PIECE_BYTES))):
-            with _naming_output():
-                out.write(data)
+            await _write_out(data)
             left -= len(data)
-    with _naming_output():
-        out.flush()
 
 
-@contextlib.contextmanager
-def _naming_output() -> Iterator[None]:
-    """Name standard output in errors, because a full disk is not that of the cluster."""
+async def _write_out(data: bytes) -> None:
+    """Write to standard output. The event loop keeps the session alive while a reader pauses."""
     try:
-        yield
+        sys.stdout.flush()
+        if _may_wait(sys.stdout):
+            await _write_in_thread(sys.stdout.fileno(), data)
+        else:
+            sys.stdout.buffer.write(data)
+            sys.stdout.buffer.flush()
     except OSError as error:
-        error.filename = "standard output"
+        error.filename = "standard output"  # a full disk is not that of the cluster
         raise
+
+
+async def _write_in_thread(fd: int, data: bytes) -> None:
+    """Write all bytes. Unlike with `asyncio.to_thread`, the process can end meanwhile."""
+    done: Future[None] = Future()
+    done.set_running_or_notify_cancel()
+
+    def write() -> None:
+        rest = memoryview(data)
+        try:
+            while rest:
+                select.select((), (fd,), ())  # the descriptor may be a non-blocking one
+                rest = rest[os.write(fd, rest) :]
+        except OSError as error:
+            done.set_exception(error)
+        else:
+            done.set_result(None)
+
+    threading.Thread(target=write, name="output", daemon=True).start()
+    await asyncio.wrap_future(done)

@@ -296,6 +296,25 @@ def test_a_pause_in_a_non_blocking_pipe_is_not_its_end() -> None:
         assert not fs.exists("/paused")
 
 
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_reader_that_pauses_does_not_hold_the_loop(monkeypatch, blocking: bool) -> None:
+    """The same loop reads the pipe here, so a blocked write would never end."""
+    data, (reading, writing) = os.urandom(1 << 20), os.pipe()
+    os.set_blocking(writing, blocking)
+
+    async def run() -> bytes:
+        sending, found = asyncio.create_task(files._write_out(data)), b""
+        while len(found) < len(data):
+            found += await anext(_read_pipe(reading))
+        await sending
+        return found
+
+    with open(writing, "w", encoding="utf-8") as out:
+        monkeypatch.setattr(sys, "stdout", out)
+        assert asyncio.run(run()) == data
+    os.close(reading)
+
+
 def test_the_root_is_an_existing_directory(nokv: Callable[..., Done]) -> None:
     assert nokv("mkdir", "-p", "/", "//", "/.").code == 0
     assert nokv("mkdir", "/").code == 1
