@@ -25,6 +25,8 @@ class Table(msgspec.Struct, omit_defaults=True):
     """Pass it as `after` to continue; empty: this was all."""
     note: str = ""
     """Says what was left out, and why."""
+    unread: str = ""
+    """The first file or directory that a search could not read."""
 
 
 class Fields(Table):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -39,6 +40,8 @@ from nokv.types.values import At, FileType
 AHEAD: Final = 2
 """Groups of files read in advance, for each request in flight."""
 
+BINARY: Final = "binary files"
+
 
 class Matches(NamedTuple):
     """What was found in one file."""
@@ -48,6 +51,21 @@ class Matches(NamedTuple):
     lines: list[tuple[int, str]]
     skipped: str = ""
     """Why the file was not searched."""
+
+
+class Skipped:
+    """The files and directories that were not searched."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self.unread = ""
+        """The first one that could not be read."""
+
+    def add(self, reason: str, path: str) -> None:
+        """Count one of them."""
+        self.counts[reason] += 1
+        if reason != BINARY:
+            self.unread = self.unread or path
 
 
 class Job(NamedTuple):
@@ -69,7 +87,7 @@ async def grep(context: Context, wanted: Grep) -> Table:
     limit = 0 if wanted.last else wanted.limit
     job = Job(context, compile_pattern(wanted.pattern), limit, citation_of(wanted.after))
     rows: list[tuple[str, list[tuple[int, str]]]] = []
-    skipped: Counter[str] = Counter()
+    skipped = Skipped()
     left = wanted.limit
     top = context.path(wanted.path)
     tops, unread = [top], ""
@@ -80,7 +98,7 @@ async def grep(context: Context, wanted: Grep) -> Table:
     async with aclosing(_search_all(job, _files(job, wanted, tops, skipped))) as results:
         async for found in results:
             if found.skipped:
-                skipped[found.skipped] += 1
+                skipped.add(found.skipped, found.path)
             if found.lines:
                 lines = found.lines[:left]
                 rows.append((str(Citation(found.path, found.generation)), lines))
@@ -88,13 +106,13 @@ async def grep(context: Context, wanted: Grep) -> Table:
             if not left:
                 reached = str(Citation(found.path, None, rows[-1][1][-1][0]))
                 break
-    counts = ", ".join(f"{count} {what}" for what, count in skipped.items())
+    counts = ", ".join(f"{count} {what}" for what, count in skipped.counts.items())
     note = "; ".join(filter(None, [counts and f"not searched: {counts}", unread]))
-    return Table(("uri", "lines"), rows, after=reached, note=note)
+    return Table(("uri", "lines"), rows, after=reached, note=note, unread=skipped.unread)
 
 
 async def _files(
-    job: Job, wanted: Grep, tops: list[str], skipped: Counter[str]
+    job: Job, wanted: Grep, tops: list[str], skipped: Skipped
 ) -> AsyncIterator[list[str]]:
     """Yield the paths of the files to search, as many together as a node maps at once."""
     fs, after = job.context.fs, job.after
@@ -102,8 +120,8 @@ async def _files(
         yield tops
         return
 
-    def closed(_: PermissionDenied) -> None:
-        skipped["closed directories"] += 1
+    def closed(error: PermissionDenied) -> None:
+        skipped.add("closed directories", os.fsdecode(error.filename or tops[0]))
 
     is_wanted = names_of(wanted.files or "*")
     batch = [after.path] if after.first else []
@@ -165,7 +183,7 @@ async def _search_group(job: Job, group: Group) -> list[Matches]:
 
 def _search_whole(job: Job, path: str, generation: int, data: bytes) -> Matches:
     if is_binary(data):
-        return Matches(path, generation, [], "binary files")
+        return Matches(path, generation, [], BINARY)
     search = job.search(path)
     search.feed(data, last=True)
     return Matches(path, generation, search.found)
@@ -182,7 +200,7 @@ async def _search_stream(job: Job, path: str) -> Matches:
             first = True
             async for piece in pieces:
                 if first and is_binary(piece):
-                    return Matches(path, file.generation, [], "binary files")
+                    return Matches(path, file.generation, [], BINARY)
                 first = False
                 await asyncio.to_thread(search.feed, piece)
                 if search.done:

@@ -45,7 +45,7 @@ class Changes:
         members = self._check_guard()
         if member.node <= members.highest:
             message = (
-                f"node id {member.node} was used before, and ids are never reused: choose"
+                f"node id {member.node} must be larger than that of every earlier member: choose"
                 f" {members.highest + 1} or a larger one"
             )
             raise MembershipRefused(message)

@@ -247,7 +247,7 @@ async def _run(core: Core, options: argparse.Namespace) -> int:
         waiting = await _ask(core, GetWaiting(), WaitingReply)
         if waiting.drops:
             bodies = output.plural(waiting.drops, "ended body waits", "ended bodies wait")
-            print(f"{bodies}, most for the grace period (reasons: nokv gc pending)")
+            print(f"{bodies}; for the reasons: nokv gc pending")
         if now.error:
             print(f"incomplete: {now.error}")
     return EXIT_FAILED if now.error else 0

@@ -53,7 +53,7 @@ def add_member(parser: argparse.ArgumentParser) -> None:
         "node",
         type=int,
         metavar="NUMBER",
-        help="a number that no member ever had; with --shard, that of a member",
+        help="larger than that of every earlier member; with --shard, that of a member",
     )
     add.add_argument(
         "--incarnation",

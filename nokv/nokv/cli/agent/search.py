@@ -56,6 +56,8 @@ def _show_matches(answer: Table) -> None:
         sys.stderr.write(f"nokv: there may be more: --after '{answer.after}'\n")
     if answer.note:
         sys.stderr.write(f"nokv: {answer.note}\n")
+    if answer.unread:
+        sys.stderr.write(f"nokv: could not read {output.shown(answer.unread)}\n")
 
 
 def add_resolve(parser: argparse.ArgumentParser) -> None:

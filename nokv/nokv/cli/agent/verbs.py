@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli.client import add_at, with_client
-from nokv.cli.main import add_cluster
+from nokv.cli.main import EXIT_FAILED, add_cluster
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -44,6 +44,6 @@ def with_verb(name: str, show: Callable[[Any], None]) -> Callable[[argparse.Name
             sys.stdout.write(to_json(answer) + "\n")
         else:
             show(answer)
-        return 0
+        return EXIT_FAILED if getattr(answer, "unread", "") else 0
 
     return with_client(run)

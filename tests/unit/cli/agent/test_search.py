@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 
 def test_grep_prints_citations_that_resolve_shows(nokv, tmp_path):
@@ -49,3 +50,16 @@ def test_cat_prints_all_that_a_citation_names(nokv, tmp_path):
     assert nokv("cat", f"{uri}#L2-4000", "--offset", "300000", "--length", "100").out == lines[3001]
     assert nokv("cat", f"{uri}#L4001")[:2] == (1, "")
     assert uri in nokv("resolve", uri).err
+
+
+def test_grep_fails_if_it_cannot_read_something(nokv, tmp_path, monkeypatch):
+    (tmp_path / "closed").mkdir(0o700)
+    (tmp_path / "binary").write_bytes(b"hit\0")
+    (tmp_path / "secret").write_bytes(b"hit\n")
+    assert nokv("publish", tmp_path, "/unread").code == 0
+    assert nokv("chmod", "755", "/unread").code == nokv("chmod", "600", "/unread/secret").code == 0
+    monkeypatch.setattr(os, "geteuid", lambda: 4321)
+    for path, unread in (("", "/closed"), ("/secret", "/secret")):
+        done = nokv("grep", "hit", f"/unread{path}", "--json")
+        assert (done.code, json.loads(done.out)["unread"]) == (1, f"/unread{unread}")
+    assert nokv("grep", "hit", "/unread/binary").code == 0

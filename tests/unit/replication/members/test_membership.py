@@ -133,7 +133,7 @@ class TestAdding:
         script = with_learner()
         remove(script, 4)
         script.settle()
-        assert "was used before" in refused(add(script, Member(4, 999, "elsewhere:1")))
+        assert "must be larger" in refused(add(script, Member(4, 999, "elsewhere:1")))
 
     def test_two_quick_changes_are_refused(self) -> None:
         script = leading()
