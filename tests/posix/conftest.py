@@ -66,7 +66,7 @@ ONLY_DIRECT: Final = {
     "test_the_kernel_forgets_a_file[pyfuse3-names]": "the test is about device.py",
     "test_a_mount_that_stood_still_opens_the_present_file[pyfuse3]": "it does not know the delay",
     "test_a_mount_can_be_killed_while_a_notification_waits[pyfuse3]": "the test is about device.py",
-    "test_a_directory_of_a_million_entries[pyfuse3]": "it looks up every name that it lists",
+    "test_a_directory_of_a_million_entries[pyfuse3]": "it keeps all inodes during a listing",
     "test_many_open_files[pyfuse3-100000]": "it takes too long",
     "test_wrong_directories[pyfuse3]": "nothing is mounted",
 }
