@@ -83,7 +83,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import Copied, CopyRange, GetQuota, QuotaReply
-from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, GROUPS_MAX
+from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, GROUPS_MAX, NAME_BYTES_MAX
 from nokv.types.locks import LockKind
 from nokv.types.reads import (
     Access,
@@ -269,6 +269,8 @@ class Operations:
 
     def known_absent_s(self, parent: int, name: bytes) -> float:
         """Return how long a name counts as absent without `lookup`; 0: it may exist."""
+        if len(name) > NAME_BYTES_MAX or self._nodes.get(parent).is_elsewhere:
+            return 0.0
         return self._new_directories.absent_s(parent, name, time.monotonic())
 
     def _is_covered(self, parent: int, name: bytes, *, above: bool = False) -> bool:
@@ -308,8 +310,12 @@ class Operations:
         directory = self._nodes.get(parent)
         op, until_s = Mkdir(directory.at, name, mode & 0o7777, umask), self._until_s()
         entry = await self._make(who, directory, name, op)
-        self._nodes.get(entry.node).kept = entry.attr, until_s
-        self._new_directories.add(entry.node, until_s - self._valid_s)
+        made = self._nodes.get(entry.node)
+        made.kept = entry.attr, until_s
+        # Another program may have found it before this result came, and made names in it. Only
+        # the cluster checks the permissions of a squashed caller.
+        if made.lookups == 1 and not who.is_squashed:
+            self._new_directories.add(entry.node, until_s - self._valid_s)
         return entry
 
     async def symlink(self, who: Who, parent: int, name: bytes, target: bytes) -> Entry:

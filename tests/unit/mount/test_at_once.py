@@ -7,7 +7,7 @@ import os
 import pytest
 from tests.unit.mount.test_operations import ROOT, close, make, run, write
 
-from nokv.errors import AlreadyExists, QuotaExceeded
+from nokv.errors import AlreadyExists, NotFound, QuotaExceeded
 from nokv.mount import absent
 from nokv.mount.absent import NewDirectories
 from nokv.mount.values import Lock
@@ -81,6 +81,12 @@ def test_each_way_to_make_a_name_ends_its_absence() -> None:
         assert not any(fs.known_absent_s(top, name) for name in names)
         assert fs.known_absent_s(top, b"other")
         assert not fs.known_absent_s(1, b"other")
+        assert not fs.known_absent_s(top, b"x" * 256)
+        await fs.unlink(ROOT, top, b"create")
+        await client.rename("/d", "/moved")
+        with pytest.raises(NotFound):
+            await fs.lookup(ROOT, top, b"create")
+        assert not fs.known_absent_s(top, b"other")  # only a lookup finds out where it is now
 
     run(test, absent_s=60.0)
 
