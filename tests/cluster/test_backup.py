@@ -23,10 +23,11 @@ from nokv.backup import create
 from nokv.backup.create import create_backup
 from nokv.backup.format import Manifest
 from nokv.backup.manage import manifests
+from nokv.cli import local
 from nokv.client.cluster.core import ClientConfig, Core
 from nokv.client.connect import Connecting
 from nokv.client.fs import AsyncClient
-from nokv.errors import ForeignVolume, NokvError, Unavailable
+from nokv.errors import ForeignVolume, NokvError, NotReady, Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, Store
 from nokv.local.ports import free_ports
@@ -248,6 +249,8 @@ class Beside:
             )
 
         await wait_for(told, "the original's notice that it was adopted")
+        with pytest.raises(NotReady):
+            await asyncio.to_thread(local._wait_ready, self.cluster.folder, lambda: None)
         async with nokv.connect(self.cluster.addresses, config=SHORT) as fs:
             with pytest.raises(ForeignVolume, match="has the volume: it was told"):
                 await fs.write_bytes("/late", b"x")

@@ -19,6 +19,8 @@ from nokv.objects.port import ObjectStore
 
 FORMAT: Final = 1
 GONE: Final = "gone/"
+ADOPTED: Final = "has the volume"
+"""In the reason why a cluster that was declared gone is not ready."""
 UNKNOWN: Final = "unknown"
 """Used instead of the adopting cluster if its declaration cannot be read."""
 
@@ -91,6 +93,6 @@ async def check_not_gone(store: ObjectStore, volume: str, cluster: str) -> None:
         return
     by = _read(data)
     raise ForeignVolume(
-        f"cluster {by} has the volume: it was told that this one, {cluster}, is gone",
+        f"cluster {by} {ADOPTED}: it was told that this one, {cluster}, is gone",
         hint=f"stop this one for good; if that one ends instead: nokv volume reclaim --gone {by}",
     )

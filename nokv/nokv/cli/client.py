@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import os
 import re
+import select
 import signal
 import stat
 import sys
@@ -235,27 +236,56 @@ def _cancelled_by_signals() -> Iterator[None]:
 
     The command line's own handler raises KeyboardInterrupt. In the middle of the event loop that
     can lose a callback for which the cleanup then waits for ever.
+
+    A task that waits for the reader of its output cannot be cancelled, so that write is ended.
     """
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     interrupt: dict[int, Callable[[int, FrameType | None], object]] = {}
 
+    is_cut = False
+
     def cancel(number: int, frame: FrameType | None) -> None:
+        nonlocal is_cut
+        is_cut = is_cut or _cut_full_output()
         try:
             interrupt[number](number, frame)
         except KeyboardInterrupt:
+            if number == signal.SIGINT:  # the second one
+                raise
             loop.call_soon_threadsafe(task.cancel)
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         handler = signal.getsignal(number)
         if callable(handler):
             interrupt[int(number)] = handler
             signal.signal(number, cancel)
     try:
         yield
+    except BrokenPipeError:
+        if is_cut:
+            raise asyncio.CancelledError from None
+        raise
     finally:
         for kept, handler in interrupt.items():
             signal.signal(kept, handler)
+        if is_cut:  # the interpreter flushes it again at exit
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def _cut_full_output() -> bool:
+    """If standard output takes no more bytes, make all writes to it fail. Return whether it did."""
+    try:
+        fd = sys.stdout.fileno()
+    except OSError:  # a program that calls `main` has replaced it
+        return False
+    if select.select((), (fd,), (), 0)[1]:
+        return False
+    reading, writing = os.pipe()
+    os.dup2(writing, fd)
+    os.close(reading)
+    os.close(writing)
+    return True
 
 
 class Skipped:

@@ -22,7 +22,7 @@ from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.main import one_line
 from nokv.default_cluster import default_folder
-from nokv.errors import ConfigError, DeadlineExceeded, NokvError, UsageError
+from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
@@ -185,7 +185,7 @@ def _start(
         _wait_upgraded(folder, check_interrupt)
         if options.shards > 1:
             asyncio.run(_add_shards(folder, options.shards))
-    except DeadlineExceeded:
+    except (DeadlineExceeded, NotReady):
         raise
     except BaseException:
         if folder is not None and idle:
@@ -345,10 +345,12 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
 
     Raises:
         ConfigError: a node exited.
+        NotReady: another cluster has adopted the volume.
         DeadlineExceeded: a node was not ready in time.
         KeyboardInterrupt: raised by `check_interrupt`.
     """
-    from nokv.local.cluster import POLL_S, READY_S, members_if_ready
+    from nokv.backup.gone import ADOPTED
+    from nokv.local.cluster import POLL_S, READY_S, ROUND_PROBE_S, members_if_ready, probe
 
     start_s = running_s = time.monotonic()
     left = list(folder.members)
@@ -371,8 +373,11 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
         ):
             message = f"node {exited[0]} exited:\n{folder.log_tail(exited[0], 3)}"
             raise ConfigError(message, hint=f"see its log: {folder.log_path(exited[0])}")
+        reason = probe(left[0].http_address, "/readyz", ROUND_PROBE_S)[1].decode().strip()
+        if ADOPTED in reason:
+            raise NotReady(reason, hint="the nodes run, for nokv volume reclaim; or: nokv down")
         if time.monotonic() > start_s + READY_S:
-            message = f"node {left[0].node} is still starting after {READY_S:g} s"
+            message = f"node {left[0].node} is not ready after {READY_S:g} s: {reason or 'silent'}"
             hint = f"see nokv status, and its log: {folder.log_path(left[0].node)}"
             raise DeadlineExceeded(message, hint=hint)
         time.sleep(POLL_S)

@@ -319,9 +319,8 @@ def test_copies(nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_copy_that_a_link_leads_into_its_source(nokv) -> None:
     nokv("mkdir", "-p", "/loop/sub/deep")
     nokv("ln", "-s", "loop", "/to-loop")
-    assert nokv("cp", "-r", "/to-loop", "/loop/sub/copy").code == 0
-    found = [one["path"] for one in nokv("ls", "-R", "--json", "/loop/sub/copy").json()]
-    assert found == ["/loop/sub/copy/sub", "/loop/sub/copy/sub/deep"]
+    assert nokv("cp", "-r", "/to-loop", "/loop/sub/copy").code == 1
+    assert nokv("ls", "/loop/sub").out == "deep\n"
 
 
 def test_get_into_the_current_directory(

@@ -94,6 +94,25 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await in_parallel(files, one, lambda file: file.source) or code
 
 
+async def _is_inside(fs: AsyncClient, path: str, directory: Attr) -> bool:
+    """Return whether a path, which may be new, leads to a directory or below it."""
+    from nokv.client.cluster.options import Options, ask, expect
+    from nokv.types.reads import AttrReply, GetAttr
+    from nokv.types.values import At
+
+    try:
+        here = await fs.stat(path if await fs.is_dir(path) else posixpath.dirname(path))
+        while not is_same(here, directory):
+            request = GetAttr(At(here.view, here.inode, (b"..",)))
+            _, value = await ask(fs.core, Options(fs.core.config.deadline_s), request)
+            below, here = here, expect(value, AttrReply).attr
+            if is_same(here, below):
+                return False
+    except NokvError:  # a directory above is closed to the caller, or the copy will fail anyway
+        return False
+    return True
+
+
 async def _tree(
     fs: AsyncClient,
     shown: ReadHandle,
@@ -105,13 +124,14 @@ async def _tree(
 ) -> int:
     """Create the directories and links of a tree, and add its files to `files`."""
     top = posixpath.normpath(source)
-    if f"{posixpath.normpath(target)}/".startswith(f"{top.rstrip('/')}/") and shown is fs:
+    attr = await shown.stat(top)
+    if shown is fs and await _is_inside(fs, posixpath.normpath(target), attr):
         message = f"{source} cannot be copied into itself"
         raise NotSupported(message, hint="clone it: nokv clone")
     code = 0
     skipped = Skipped()
     made: Attr | None = None
-    modes = {top: (await shown.stat(top)).mode & 0o7777}
+    modes = {top: attr.mode & 0o7777}
     async for directory, below, others in shown.walk(top, onerror=skipped):
         here = target.rstrip("/") + directory[len(top.rstrip("/")) :]
         try:
@@ -122,7 +142,7 @@ async def _tree(
             code = EXIT_FAILED
             continue
         made = made or there
-        # Skip the copy itself, which a symbolic link may have placed inside the source.
+        # Skip the copy itself, which may be inside the source if `_is_inside` could not tell.
         below[:] = [one for one in below if one.attr and not is_same(one.attr, made)]
         for entry in below:
             assert entry.attr is not None

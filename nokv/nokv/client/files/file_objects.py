@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Final, Generic, Protocol, Self, TypeVar
 
@@ -137,9 +138,20 @@ class AsyncReader:
             ObjectCorrupt, ObjectMissing, ObjectStoreError: the message names the object.
             ResultTooLarge: the range is larger than 1 GiB.
         """
-        data = await self.pread(self._position, self.size if size is None or size < 0 else size)
-        self._position += len(data)
-        return data
+        with self._taking(self.size if size is None or size < 0 else size) as (offset, n_bytes):
+            return await self.pread(offset, n_bytes)
+
+    @contextmanager
+    def _taking(self, size: int) -> Iterator[tuple[int, int]]:
+        """Yield the offset and length of the next bytes. A concurrent read gets those after."""
+        offset = self._position
+        n_bytes = max(0, min(size, self.size - offset))
+        self._position += n_bytes
+        try:
+            yield offset, n_bytes
+        except BaseException:
+            self._position = offset
+            raise
 
     async def pread(self, offset: int, size: int) -> bytes:
         """Return up to `size` bytes at `offset`; keep the position. Raises the errors of `read`."""
@@ -170,9 +182,8 @@ class AsyncReader:
             data = await self.read(len(out))
             out[: len(data)] = data
             return len(data)
-        n_bytes = await self.body.readinto(self._position, out)
-        self._position += n_bytes
-        return n_bytes
+        with self._taking(len(out)) as (offset, _):
+            return await self.body.readinto(offset, out)
 
     async def readline(self, size: Offset = -1) -> bytes:
         """Return the bytes up to and including the next newline, at most `size`; -1: no limit."""

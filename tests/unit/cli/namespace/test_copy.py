@@ -63,6 +63,10 @@ def test_cp(shell: Shell) -> None:
         assert await fs.read("/e/d/f") == b"old"
         assert await cp("-r", "/d", "/d/in") == 1
         assert "into itself" in shell.capsys.readouterr().err
+        await fs.symlink("/e", "/d/out")
+        await fs.symlink("/d", "/alias")
+        assert await cp("-r", "/d", "/alias/in/again") == 1
+        assert await cp("-r", "/d", "/d/out/beside") == 0
         assert await cp("/none", "/x") == 1
         with pytest.raises(SnapshotGone):
             await cp("--at", "none", "/d/f", "/x")

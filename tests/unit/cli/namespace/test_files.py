@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -127,6 +128,31 @@ def test_signals_end_a_download_cleanly(tmp_path: Path, number: int, *, backgrou
         assert process.stderr is not None
         assert process.stderr.read() == b""
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.usefixtures("nokv")
+@pytest.mark.parametrize(
+    ("line", "number"),
+    [("ls -l /wide", signal.SIGTERM), ("ls -l /wide", signal.SIGINT), ("cat /long", signal.SIGINT)],
+)
+def test_signals_end_a_command_whose_reader_pauses(line: str, number: int) -> None:
+    with connect_sync() as fs:
+        if not fs.exists("/wide"):
+            fs.mkdir("/wide")
+            fs.bulk_create("/wide", [f"{name:0200}" for name in range(1000)])
+            fs.write_bytes("/long", bytes(1 << 20))
+    reading, writing = os.pipe()
+    command = [sys.executable, "-m", "nokv", *line.split()]
+    with subprocess.Popen(command, stdout=writing, stderr=subprocess.PIPE) as process:
+        try:
+            while select.select((), (writing,), (), 0)[1]:
+                assert process.poll() is None
+            process.send_signal(number)
+            assert process.wait(60) == (130 if number == signal.SIGINT else -number)
+        finally:
+            os.close(reading)
+            os.close(writing)
+        assert process.communicate()[1] == b""
 
 
 def test_the_contents_of_a_directory(nokv: Callable[..., Done], tmp_path: Path) -> None:
