@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 from tests.cluster.conftest import Nokv
 
+from nokv import connect_sync
 from nokv.local.cluster import LocalCluster, probe
 from nokv.local.folder import ClusterFolder
 from nokv.local.ports import free_ports
@@ -493,6 +494,20 @@ def test_an_ephemeral_cluster_ends_with_its_parent() -> None:
         assert time.monotonic() < end, "the ephemeral cluster is still there"
         time.sleep(0.05)
     assert probe(node["http"], "/readyz")[0] == 0
+
+
+def test_an_ephemeral_cluster_outlives_a_node() -> None:
+    command = [sys.executable, "-m", "nokv.cli", "up", "--ephemeral", "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            nodes = json.loads(process.stdout.readline())["nodes"]
+            os.killpg(nodes[0]["pid"], signal.SIGKILL)
+            assert process.stderr.readline()
+            with connect_sync([node["rpc"] for node in nodes]) as fs:
+                fs.mkdir("/after")
+        finally:
+            process.terminate()
+        assert process.wait(60) == 0
 
 
 def test_nodes_die_with_a_killed_parent(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from nokv._guard import need_extra
 from nokv._signals import heeded
 from nokv.cli import output
-from nokv.cli.main import one_line
+from nokv.cli.main import complain, one_line
 from nokv.default_cluster import default_folder
 from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError
 
@@ -371,7 +371,7 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
             or len(exited) == len(left)
             or time.monotonic() > running_s + EXITED_S
         ):
-            message = f"node {exited[0]} exited:\n{folder.log_tail(exited[0], 3)}"
+            message = _exit_of(folder, exited[0])
             raise ConfigError(message, hint=f"see its log: {folder.log_path(exited[0])}")
         reason = probe(left[0].http_address, "/readyz", ROUND_PROBE_S)[1].decode().strip()
         if ADOPTED in reason:
@@ -469,12 +469,20 @@ def _ephemeral(options: argparse.Namespace) -> int:
 
 
 def _watch(cluster: LocalCluster, parent: int) -> None:
+    """Wait until the parent ends. A test may kill nodes, so only the end of the last one fails."""
+    running = list(cluster.nodes)
     while os.getppid() == parent:
-        for node in cluster.nodes:
-            if not cluster.is_running(node):
-                tail = cluster.folder.log_tail(node, 3)
-                raise ConfigError(f"node {node} exited:\n{tail}")
+        for node in [one for one in running if not cluster.is_running(one)]:
+            running.remove(node)
+            if not running:
+                raise ConfigError(_exit_of(cluster.folder, node))
+            complain(ConfigError(_exit_of(cluster.folder, node)))
         time.sleep(PARENT_POLL_S)
+
+
+def _exit_of(folder: ClusterFolder, node: int) -> str:
+    """Return that a node has exited, with the last lines of its log."""
+    return " | ".join([f"node {node} exited", *folder.log_tail(node, 3).splitlines()])
 
 
 def _on_signals(handler: Callable[[int, FrameType | None], None] | signal.Handlers) -> None:

@@ -365,3 +365,11 @@ def test_every_command_has_a_module_and_a_parser() -> None:
 
     help_text = parser_of(*COMMANDS).format_help()
     assert all(f"    {name}" in help_text for name in COMMANDS)
+
+
+def test_the_trash_knows_a_path_through_a_link(nokv) -> None:
+    nokv("mkdir", "-p", "/real/gone", "/unreal/gone")
+    nokv("ln", "-s", "real", "/current")
+    assert nokv("rm", "--trash", "/current/gone", "/unreal/gone").code == 0
+    assert nokv("trash", "restore", "/current/gone").code == 0
+    assert (nokv("ls", "/real").out, nokv("ls", "/unreal").out) == ("gone\n", "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import posixpath
 import re
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from nokv.cli import output
 from nokv.cli.client import duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
+from nokv.cli.namespace.names import is_same
 from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -108,17 +110,29 @@ def _path(row: TrashRow) -> str:
     return decode_name(row.path)
 
 
-def _find(rows: tuple[TrashRow, ...], name: str) -> TrashRow:
+async def _find(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> TrashRow:
     """Return the entry with this id, or the newest one of this path. May raise NotFound."""
     if _ID.fullmatch(name):
         found = [row for row in rows if _id(row) == name]
     else:
         path = name.rstrip("/")
-        found = [row for row in rows if _path(row) == path]
+        found = [row for row in rows if _path(row) == path] or [
+            row for row in rows if await _is_same_name(fs, _path(row), path)
+        ]
     if not found:
         message = f"{name} is not in the trash"
         raise NotFound(message, hint="list the entries: nokv trash list")
     return max(found, key=lambda row: row.trash)
+
+
+async def _is_same_name(fs: AsyncClient, one: str, other: str) -> bool:
+    """Return whether two paths lead to one name in one directory, as through a symbolic link."""
+    if posixpath.basename(one) != posixpath.basename(other):
+        return False
+    try:
+        return is_same(*[await fs.stat(posixpath.dirname(path)) for path in (one, other)])
+    except NokvError:
+        return False
 
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -127,7 +141,7 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = await fs.trash.list()
 
     async def one(name: str) -> None:
-        row, replaced = _find(rows, name), None
+        row, replaced = await _find(fs, rows, name), None
         path = options.to or _path(row)
         where = output.shown(path)
         try:
@@ -185,7 +199,7 @@ def replaced_fields(replaced: Replaced | None) -> dict[str, Any] | None:
 async def _empty(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = before = await fs.trash.list()
     if options.entries:
-        rows = tuple(_find(rows, name) for name in options.entries)
+        rows = tuple([await _find(fs, rows, name) for name in options.entries])
     last_ns = time.time_ns() - options.older_than
     removed = await fs.trash.empty(row for row in rows if row.trashed_wall_ns <= last_ns)
     print(f"{output.plural(removed, 'entry', 'entries')} deleted permanently")
