@@ -24,6 +24,7 @@ from nokv.errors import (
     AlreadyExists,
     CrossesShard,
     Forbidden,
+    Immutable,
     LockHeld,
     NotEmpty,
     NotFound,
@@ -42,7 +43,7 @@ from nokv.types.commands import ExpireSession
 from nokv.types.locks import Unlock
 from nokv.types.reads import GetAttr, ReadDir
 from nokv.types.shards import shard_of
-from nokv.types.values import At, Caller
+from nokv.types.values import At, Caller, InodeFlag
 
 pytestmark = pytest.mark.cluster
 
@@ -353,6 +354,22 @@ def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:
     assert main(["cp", "/data/v/tree/below/f", "/data/v/single"]) == 0
     assert main(["mv", "/data/v/single", "/moved"]) == 0
     run(check)
+
+
+@pytest.mark.parametrize("tree", [False, True])
+def test_a_refused_move_changes_nothing(run: Run, tree: bool) -> None:
+    source, target = f"/fixed-{tree}", f"/data/v/kept-{tree}"
+
+    async def work(fs: AsyncClient) -> None:
+        for path in (source, target):
+            await (fs.mkdir(path) if tree else fs.write_bytes(path, path.encode()))
+        before = await fs.set_flags(source, InodeFlag.IMMUTABLE), await fs.stat(target)
+        with pytest.raises(Immutable):
+            await move_data(fs, source, target, replace=True)
+        assert (await fs.stat(source), await fs.stat(target)) == before
+        await fs.set_flags(source, 0)
+
+    run(work)
 
 
 def test_a_deep_tree_is_moved(run: Run) -> None:

@@ -17,7 +17,7 @@ from nokv.client.cluster.session import Session
 from nokv.client.entries import file_type
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import FileInfo, checked, propose_uploads
-from nokv.client.paths import AnyPath, components, encode_name, join, split
+from nokv.client.paths import AnyPath, components, encode_name, join, split, split_file
 from nokv.client.paths import at as address
 from nokv.client.reads import ReadHandle, shown_path
 from nokv.client.views import ViewHandle
@@ -106,7 +106,7 @@ class CopyHandle(ViewHandle):
         self, source: AnyPath, target: AnyPath, at: str | None, *, replace: bool
     ) -> FileInfo:
         """Copy a file inside one shard. Raises CrossesShard for two."""
-        parent, name = split(target)
+        parent, name = split_file(target)
         origin = await _origin(self if at is None else self.at(at), source)
         mode = CopyMode.REPLACE if replace else CopyMode.CREATE
         bits = origin.attr.mode & 0o7777 & ~self._core.config.umask

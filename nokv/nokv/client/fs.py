@@ -42,7 +42,10 @@ from nokv.client.paths import (
     encode_name,
     is_root,
     join,
+    needs_directory,
     split,
+    split_file,
+    split_old,
 )
 from nokv.client.placing import ShardHandle
 from nokv.client.readonly import PinnedView
@@ -54,6 +57,7 @@ from nokv.errors import (
     CrossesView,
     InvalidArgument,
     NoAttribute,
+    NotADirectory,
     NotFound,
     NotSupported,
     PredicateFailed,
@@ -220,7 +224,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         self, path: AnyPath, mode: int = FILE_MODE, *, predicates: tuple[Predicate, ...] = ()
     ) -> Attr:
         """Create an empty file. Raise AlreadyExists if the name is taken."""
-        parent, name = split(path)
+        parent, name = split_file(path)
         return await self._make(Create(At(0, 1, parent), name, mode, self._umask), predicates)
 
     async def bulk_create(
@@ -233,17 +237,17 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
 
     async def mknod(self, path: AnyPath, mode: int, rdev: Device = 0) -> Attr:
         """Create a FIFO, socket, device or regular file. `mode` includes the file type bits."""
-        parent, name = split(path)
+        parent, name = split_file(path)
         return await self._make(Mknod(At(0, 1, parent), name, mode, rdev, self._umask))
 
     async def symlink(self, target: str | bytes, path: AnyPath) -> Attr:
         """Create a symbolic link at `path` that points to `target`."""
-        parent, name = split(path)
+        parent, name = split_file(path)
         return await self._make(Symlink(At(0, 1, parent), name, encode_name(target)))
 
     async def link(self, source: AnyPath, path: AnyPath) -> Attr:
         """Create `path` as a hard link to the file `source`. Symbolic links are not followed."""
-        parent, name = split(path)
+        parent, name = split_file(path)
         return await self._make(Link(at(source, follow=False), At(0, 1, parent), name))
 
     # ------------------------------------------------------------ removing and moving
@@ -258,6 +262,9 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """Remove a file or symbolic link. With `missing_ok`, ignore a missing path."""
         parent, name = split(path)
         try:
+            if needs_directory(path):
+                await self.stat(path)  # fails unless it is one
+                split_file(path)
             await self._do(Unlink(At(0, 1, parent), name), predicates)
         except NotFound:
             if not missing_ok:
@@ -269,12 +276,12 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
 
     async def rmdir(self, path: AnyPath) -> None:
         """Remove an empty directory."""
-        parent, name = split(path)
+        parent, name = split_old(path)
         await self._do(Rmdir(At(0, 1, parent), name))
 
     async def remove_tree(self, path: AnyPath, *, missing_ok: bool = False) -> None:
         """Remove a directory and everything below it in one atomic change."""
-        parent, name = split(path)
+        parent, name = split_old(path)
         try:
             await self._do(RemoveTree(At(0, 1, parent), name))
         except NotFound:
@@ -303,8 +310,13 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             exchange: swap the two paths; `replace` is ignored.
             predicates: additional conditions.
         """
-        old, old_name = split(source)
-        new, new_name = split(target)
+        old, old_name = split_old(source)
+        new, new_name = split_old(target)
+        if needs_directory(source) or needs_directory(target):
+            path = join((*old, old_name))
+            if file_type(await self.lstat(path)) != FileType.DIRECTORY:
+                message = f"{decode_name(path)} is not a directory, but a path ends with a slash"
+                raise NotADirectory(message, hint="give the new path with the name of the file")
         flags = RenameFlag.EXCHANGE if exchange else RenameFlag(0 if replace else 1)
         op = Rename(At(0, 1, old), old_name, At(0, 1, new), new_name, int(flags))
         try:
@@ -456,6 +468,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """
         kind = _publish_mode(if_generation, if_absent=if_absent)
         refuse_text(data)
+        split_file(path)  # before the upload
         if isinstance(data, os.PathLike):
             found = await asyncio.to_thread(local_tree.check_file, os.fspath(data))
             if found.st_size >= ROOM_BYTES:
@@ -604,7 +617,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """
 
         def planned(local: str | os.PathLike[str], path: AnyPath) -> PlannedFile:
-            found, (parent, name) = local_tree.check_file(os.fspath(local)), split(path)
+            found, (parent, name) = local_tree.check_file(os.fspath(local)), split_file(path)
             mtime_ns = local_tree.mtime_of(found) if keep_times else NOW
             mode = found.st_mode & 0o7777 & ~self._umask
             return PlannedFile((*parent, name), Path(local), found.st_size, mode, mtime_ns, found)
@@ -631,7 +644,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         mtime_ns: int = NOW,
         predicates: tuple[Predicate, ...] = (),
     ) -> FileInfo:
-        parent, name = split(path)
+        parent, name = split_file(path)
         op = upload.op(
             At(0, 1, parent),
             name,
@@ -697,7 +710,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
     @arguments.checked
     @on_its_shard(first=True)
     async def _open_writer(self, path: AnyPath, kind: str) -> AsyncWriter:
-        split(path)
+        split_file(path)
         upload = await begin_upload(self._core, self._options.deadline_s)
 
         async def finish(done: BodyUpload) -> FileInfo:

@@ -20,11 +20,12 @@ from nokv.client.cluster.options import Options, change
 from nokv.client.copies import attributes_of, move_tree
 from nokv.client.entries import Entry, file_type
 from nokv.client.files.publish import in_parallel
-from nokv.client.paths import at, encode_name
+from nokv.client.paths import at, encode_name, split
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
     LockHeld,
+    NokvError,
     NotADirectory,
     NotFound,
     NotPermitted,
@@ -32,8 +33,8 @@ from nokv.errors import (
     SourceChanged,
     Stale,
 )
-from nokv.types.commands import Atomic, VersionIs
-from nokv.types.values import FileType
+from nokv.types.commands import Atomic, RemoveTree, Unlink, VersionIs
+from nokv.types.values import At, FileType
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -63,7 +64,7 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
     Raises:
         SourceChanged: the original was changed while it was copied.
     """
-    attr = await fs.lstat(source)
+    attr, (parent, name) = await fs.lstat(source), split(source)
     if file_type(attr) == FileType.DIRECTORY:
         path = posixpath.normpath(source)
         if fs.core.router.sharded and (
@@ -74,11 +75,13 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
         options = Options(fs.core.config.deadline_s)
         if await move_tree(fs.core, options, source, target, replace=replace):
             return
+        await _need_removable(fs, RemoveTree(At(0, 1, parent), name))
         async with _claimed(fs, source, target, tree=True) as mark:
             await _copy_aside(fs, mark, source, target, attr, replace=replace)
             # Nothing is written to the old path from now on.
             await fs.rename(source, _hidden(source, f"{mark}.old"))
         return
+    await _need_removable(fs, Unlink(At(0, 1, parent), name))
     async with _claimed(fs, source, target, tree=False) as mark:
         await _copy_aside(fs, mark, source, target, attr, replace=replace)
         where = at(source, follow=False)
@@ -86,6 +89,21 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
             await fs.unlink(source, predicates=(VersionIs(where, attr.version),))
         except PredicateFailed:
             raise _changed(source, target) from None
+
+
+async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree) -> None:
+    """Raise what a removal would, before the copy replaces the target. Change nothing.
+
+    The second removal in one change always fails, and takes back the first one.
+    """
+    try:
+        await change(fs.core, Options(fs.core.config.deadline_s), Atomic((removal, removal)))
+    except NotFound:
+        return
+    except NokvError as error:
+        error.message = error.message.removeprefix("operation 0: ")
+        raise
+    raise AssertionError("a name was removed twice")
 
 
 async def copy_tree(fs: AsyncClient, source: str, target: str) -> None:

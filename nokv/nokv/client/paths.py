@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import TypeAlias
 
-from nokv.errors import InvalidArgument, NameTooLong
+from nokv.errors import InvalidArgument, IsADirectory, NameTooLong
 from nokv.types.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
 from nokv.types.values import At
 
@@ -98,6 +98,37 @@ def split(path: AnyPath) -> tuple[Components, bytes]:
         message = f"{shown} cannot be created, moved or removed"
         raise InvalidArgument(message, hint="give a path below the root")
     return parts[:-1], parts[-1]
+
+
+def needs_directory(path: AnyPath) -> bool:
+    """Return whether a path ends with `/` or `/.`. Raises as `components`."""
+    return components(path)[-1:] == (b".",)
+
+
+def split_file(path: AnyPath) -> tuple[Components, bytes]:
+    """Like `split`, for something to create or write that is not a directory.
+
+    Raises:
+        IsADirectory: the path ends with a slash, as for open(2).
+    """
+    parent, name = split(path)
+    if needs_directory(path):
+        message = f"{_shown(encode_name(os.fspath(path)))} names a directory"
+        raise IsADirectory(message, hint="add the name of the file, or omit the last slash")
+    return parent, name
+
+
+def split_old(path: AnyPath) -> tuple[Components, bytes]:
+    """Like `split`, for a name to remove or rename.
+
+    Raises:
+        InvalidArgument: the path ends with `.`, as for rmdir(2).
+    """
+    raw = encode_name(os.fspath(path))
+    if raw.rstrip(b"/").endswith(b"/."):
+        message = f"{_shown(raw)} names the contents of a directory"
+        raise InvalidArgument(message, hint="omit the last .")
+    return split(path)
 
 
 def relative(path: str | bytes) -> Components:

@@ -11,11 +11,12 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from nokv.client.arguments import check, checked_methods
-from nokv.client.cluster.options import expect, query
+from nokv.client.cluster.options import ask, expect, query
 from nokv.client.copies import copy_to_trash
-from nokv.client.paths import AnyPath, split
+from nokv.client.paths import AnyPath, at, needs_directory, split, split_old
 from nokv.client.reads import ChangeHandle, Part
 from nokv.errors import CrossesShard, CrossesView, InvalidArgument, NokvError, NotFound
+from nokv.types.reads import GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of
 from nokv.types.trash import (
@@ -61,8 +62,10 @@ class TrashCan(Part):
             path: the file or directory.
             missing_ok: return None if the path does not exist.
         """
-        parent, name = split(path)
+        parent, name = split_old(path)
         try:
+            if needs_directory(path):
+                await ask(self._core, self._options, GetAttr(at(path)))  # fails unless it is one
             return expect((await self._do(Trash(At(0, 1, parent), name))).value, Trashed)
         except NotFound:
             if missing_ok:

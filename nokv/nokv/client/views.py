@@ -87,7 +87,7 @@ def lease_ns(ttl_s: float | None, *, hold: bool) -> int:
     ttl_s = LEASE_S if ttl_s is None else ttl_s
     if not SNAPSHOT_TTL_NS_MIN <= ttl_s * 1e9 <= SNAPSHOT_TTL_NS_MAX:
         message = f"a lease of {ttl_s} s is out of range"
-        hint = f"use 1 to {SNAPSHOT_TTL_NS_MAX // 10**9} s (a hundred years), or hold it: --hold"
+        hint = f"use 1 to {SNAPSHOT_TTL_NS_MAX // 10**9} s (a hundred years)"
         raise InvalidArgument(message, hint=hint)
     return int(ttl_s * 1e9)
 

@@ -271,7 +271,9 @@ def warnings(config: NodeConfig) -> list[str]:
     """Return what is valid in the settings, but will not work as expected on this machine."""
     found = [reserve_warning(config)]
     to = config.backup.to
-    if config.backup.every_ms and to != "bucket" and not Path(to.removeprefix("file:")).is_dir():
+    if "://" in to and not to.startswith("file:"):
+        found.append(f'backup.to: {to} cannot work: use "bucket", or "file:" and a directory')
+    elif config.backup.every_ms and to != "bucket" and not Path(to.removeprefix("file:")).is_dir():
         found.append(f"backup.to: {to.removeprefix('file:')} is not a directory: create it")
     return [one for one in found if one]
 

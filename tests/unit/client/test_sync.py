@@ -308,6 +308,33 @@ def test_after_close(served: Served) -> None:
         client.stat("/a")
 
 
+def test_a_final_slash_means_a_directory(fs: Client, tmp_path) -> None:
+    fs.publish("/d", {"f": b"old", "sub/g": b""})
+    (tmp_path / "local").touch()
+    refused = [
+        (IsADirectoryError, lambda: fs.write_bytes("/d/f/", b"new")),
+        (NotADirectoryError, lambda: fs.append("/d/f/", b"new")),
+        (IsADirectoryError, lambda: fs.open("/d/new/", "wb")),
+        (IsADirectoryError, lambda: fs.put_file(tmp_path / "local", "/d/new/")),
+        (IsADirectoryError, lambda: fs.put_files([(tmp_path / "local", "/d/new/")])),
+        (IsADirectoryError, lambda: fs.copy("/d/f", "/d/new/")),
+        (IsADirectoryError, lambda: fs.create("/d/new/")),
+        (IsADirectoryError, lambda: fs.link("/d/f", "/d/new/")),
+        (IsADirectoryError, lambda: fs.unlink("/d/sub/")),
+        (NotADirectoryError, lambda: fs.unlink("/d/f/")),
+        (NotADirectoryError, lambda: fs.trash.put("/d/f/")),
+        (NotADirectoryError, lambda: fs.rename("/d/f", "/d/new/")),
+        (NotADirectoryError, lambda: fs.rename("/d/f/", "/d/new")),
+        (InvalidArgument, lambda: fs.remove_tree("/d/sub/.")),
+    ]
+    for error, call in refused:
+        with pytest.raises(error):
+            call()
+    assert (fs.listdir("/d"), fs.read_bytes("/d/f")) == (["f", "sub"], b"old")
+    fs.rename("/d/sub/", "/d/other/")
+    fs.remove_tree("/d/other/")
+
+
 def test_an_iterator_of_the_client_is_an_argument_of_another_call(fs: Client) -> None:
     fs.publish("/d", {"a": b"1", "b": b"2"})
     expected = [("/d/a", b"1"), ("/d/b", b"2")]

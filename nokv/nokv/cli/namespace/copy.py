@@ -91,7 +91,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
                 message, hint="remove it, or name the file that it leads to"
             ) from None
 
-    return await in_parallel(files, one, lambda file: file.source) or code
+    return await in_parallel(files, one, lambda file: f"{file.source} to {file.target}") or code
 
 
 async def _is_inside(fs: AsyncClient, path: str, directory: Attr) -> bool:

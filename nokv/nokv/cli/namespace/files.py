@@ -27,6 +27,7 @@ from nokv.cli.client import (
     count,
     each,
     is_directory,
+    is_link,
     join,
     new_path,
     refuse_same_names,
@@ -224,6 +225,8 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
                 )
             except NotFound as error:
                 hint = error.hint or "create missing directories with --parents"
+                if await is_link(fs, upload.path):
+                    hint = "it is a symbolic link to nothing: remove it, or put to its target"
                 raise NotFound(error.message, hint=hint) from None
 
         async def store(batch: list[_Upload]) -> None:
