@@ -19,7 +19,7 @@ import nokv as sdk
 from nokv.cli import local
 from nokv.errors import ConfigError, Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
-from nokv.local.folder import ClusterFolder, create
+from nokv.local.folder import ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("quiet")]
@@ -137,3 +137,11 @@ def test_a_node_under_nohup_outlives_its_terminal(tmp_path: Path) -> None:
             assert cluster.is_running(1)
     finally:
         signal.signal(signal.SIGHUP, before)
+
+
+def test_a_cluster_behind_a_link_is_removed(nokv: Nokv, tmp_path: Path) -> None:
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to("real")
+    create(tmp_path / "link", [NodePorts(1, *free_ports(3))])
+    assert nokv("down", "--dir", tmp_path / "link", "--remove").code == 0
+    assert not any((tmp_path / "real").iterdir())

@@ -554,5 +554,5 @@ def remove(folder: ClusterFolder) -> None:
     if folder.owns_store:
         shutil.rmtree(folder.path / "store", ignore_errors=True)
     (folder.path / "cluster.json").unlink(missing_ok=True)
-    if not any(folder.path.iterdir()):
+    if not any(folder.path.iterdir()) and not (folder.path.is_symlink() or folder.path.is_mount()):
         folder.path.rmdir()

@@ -602,7 +602,8 @@ class ReadHandle:
         """Open a file: `async with fs.open(path) as f`, or `f = await fs.open(path)`.
 
         Modes for reading are `rb`, and `r` for UTF-8 text. The file shows one generation until it
-        is closed, even if it is replaced.
+        is closed, even if it is replaced. Text keeps its line ends. The synchronous client turns
+        them into `\\n` as the builtin `open` does, unless it gets `newline=""`.
 
         Modes for writing are `wb` (replace), `xb` (create) and `ab` (append), and `w`, `x` and `a`
         for text. The new contents become visible all at once when the file is closed. An exception

@@ -26,6 +26,7 @@ from nokv.errors import (
     NokvError,
     NotReady,
     Overloaded,
+    Stale,
     Unavailable,
 )
 from nokv.types.values import At
@@ -334,6 +335,10 @@ class Watch:
             failed.close()
             if not isinstance(failed.error, _PASSING):
                 self.close()
+                if isinstance(failed.error, Stale):
+                    message = f"{self._prefix or '/'} was removed or replaced"
+                    hint = "to follow a name that is replaced, watch the directory above it"
+                    raise Stale(message, hint=hint) from failed.error
                 raise failed.error
         self._core.check_open()
         loop = asyncio.get_running_loop()

@@ -102,7 +102,8 @@ class ClusterFolder:
             message = f"{self.path} contains no local cluster"
             raise DataDirectoryError(message, hint="create one with: nokv up") from None
         except (OSError, ValueError, KeyError, TypeError) as error:
-            message = f"{self.path}/cluster.json: {error}"
+            reason = f"it lacks the field {error}" if isinstance(error, KeyError) else error
+            message = f"{self.path}/cluster.json: {reason}"
             raise DataDirectoryError(
                 message, hint="restore this file, and keep the folder: it contains the data"
             ) from None

@@ -246,7 +246,7 @@ def add_tree(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "-L", "--level", type=count, default=0, metavar="N",
-        help="show at most N levels (default: all)",
+        help="show at most N levels (default, or 0: all)",
     )  # fmt: skip
     _common(parser)
     parser.set_defaults(run=with_reader(_tree))

@@ -40,7 +40,7 @@ def add_watch(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "-n", "--count", type=count, default=0, metavar="N",
-        help="exit after N changes (default: run until interrupted)",
+        help="exit after N changes (default, or 0: run until interrupted)",
     )  # fmt: skip
     parser.add_argument(
         "--bookmarks", action="store_true",
