@@ -7,6 +7,7 @@ token, so it is readable by its owner only and should be deleted afterwards.
 
 from __future__ import annotations
 
+import codecs
 import os
 import random
 import secrets
@@ -112,7 +113,9 @@ def join(
     """
     config = load(config_path, overrides)
     try:
-        cluster = msgspec.json.decode(join_file.read_bytes(), type=ClusterFile)
+        cluster = msgspec.json.decode(
+            join_file.read_bytes().removeprefix(codecs.BOM_UTF8), type=ClusterFile
+        )
     except OSError as error:
         raise ConfigError(f"{join_file}: {error.strerror}") from None
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:

@@ -268,6 +268,10 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
     from nokv.local.folder import ClusterFolder, create
 
     if not (path / "cluster.json").exists():
+        if any(path.glob("node-*/data/node.json")):
+            message = f"{path} has nodes, but no cluster.json"
+            hint = "if their first nokv up was killed, delete the folders node-*; or use --dir"
+            raise ConfigError(message, hint=hint)
         ports = _ports(range(1, (options.nodes or NODES) + 1), free=options.free_ports)
         _check_ports(ports)
         return create(path, ports, store=store._replace(region=find_region(store)))

@@ -373,3 +373,19 @@ def test_the_trash_knows_a_path_through_a_link(nokv) -> None:
     assert nokv("rm", "--trash", "/current/gone", "/unreal/gone").code == 0
     assert nokv("trash", "restore", "/current/gone").code == 0
     assert (nokv("ls", "/real").out, nokv("ls", "/unreal").out) == ("gone\n", "")
+
+
+@pytest.mark.parametrize("size", [3, 5_000_000])
+def test_a_tree_is_not_copied_through_a_link_to_a_file(nokv, tmp_path: Path, size: int) -> None:
+    old, new, top = tmp_path / "old", tmp_path / "new", f"/through-{size}"
+    for folder in (old, new):
+        folder.mkdir()
+    (old / "first").write_text("first")
+    (old / "latest").symlink_to("first")
+    (new / "latest").write_bytes(bytes(size))
+    (new / "other").write_text("other")
+    assert nokv("put", "-r", old, top).code == nokv("put", "-r", new, f"{top}-new").code == 0
+    assert nokv("put", "-r", f"{new}/.", top).code == 1
+    assert nokv("cat", f"{top}/first", f"{top}/other").out == "firstother"
+    assert nokv("get", "-r", f"{top}-new/.", old).code == 1
+    assert [(old / name).read_text() for name in ("first", "other")] == ["first", "other"]

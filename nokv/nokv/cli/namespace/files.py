@@ -168,6 +168,8 @@ class _Upload(NamedTuple):
     local: Path
     path: str
     found: os.stat_result
+    in_tree: bool = False
+    """Whether it was found in a directory, and not named by the user."""
 
 
 async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -203,7 +205,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         if failed:
             code = EXIT_FAILED
         uploads += [
-            _Upload(path, _below(target, below), st)
+            _Upload(path, _below(target, below), st, in_tree=bool(below))
             for below, path, st in local.files
             if not _is_in(below, failed)
         ]
@@ -211,23 +213,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
     with output.progress(f"put {output.plural(len(uploads), 'file')}", total) as done:
 
         async def one(upload: _Upload) -> None:
-            if not stat.S_ISREG(upload.found.st_mode):
-                message = f"{upload.local} is not a regular file"
-                hint = f"to store what a command writes: COMMAND | nokv put - {upload.path}"
-                raise NotSupported(message, hint=hint)
-            try:
-                await fs.put_file(
-                    upload.local,
-                    upload.path,
-                    if_absent=options.no_replace,
-                    keep_times=options.keep_times,
-                    progress=done,
-                )
-            except NotFound as error:
-                hint = error.hint or "create missing directories with --parents"
-                if await is_link(fs, upload.path):
-                    hint = "it is a symbolic link to nothing: remove it, or put to its target"
-                raise NotFound(error.message, hint=hint) from None
+            await _put_one(fs, upload, options, done)
 
         async def store(batch: list[_Upload]) -> None:
             nonlocal code
@@ -248,6 +234,35 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
                 done(sum(upload.found.st_size for upload in batch))
 
         return await in_parallel(_batches(uploads), store, _title) or code
+
+
+async def _put_one(
+    fs: AsyncClient, upload: _Upload, options: argparse.Namespace, done: Progress
+) -> None:
+    if not stat.S_ISREG(upload.found.st_mode):
+        message = f"{upload.local} is not a regular file"
+        hint = f"to store what a command writes: COMMAND | nokv put - {upload.path}"
+        raise NotSupported(message, hint=hint)
+    if upload.in_tree and not options.no_replace and await is_link(fs, upload.path):
+        raise _link_in_the_way(upload.path)
+    try:
+        await fs.put_file(
+            upload.local,
+            upload.path,
+            if_absent=options.no_replace,
+            keep_times=options.keep_times,
+            progress=done,
+        )
+    except NotFound as error:
+        hint = error.hint or "create missing directories with --parents"
+        if await is_link(fs, upload.path):
+            hint = "it is a symbolic link to nothing: remove it, or put to its target"
+        raise NotFound(error.message, hint=hint) from None
+
+
+def _link_in_the_way(path: str | Path) -> NotSupported:
+    """Return the error for a file of a tree that would replace the target of a link."""
+    return NotSupported(f"{path} is a symbolic link", hint="remove it, then copy again")
 
 
 def _parent(target: str, sources: int, *, tree: bool) -> str:
@@ -611,6 +626,8 @@ async def _take(fs: ReadHandle, entry: Entry, local: Path, downloads: list[_Down
         _make_link(local, await fs.readlink(entry.path))
     elif entry.is_file():
         assert entry.attr is not None
+        if os.path.islink(local):  # noqa: ASYNC240, PTH114 - never raises
+            raise _link_in_the_way(local)
         downloads.append(_Download(entry.path, local, entry.attr.size))
     else:
         message = f"{entry.path} is a device, FIFO or socket"

@@ -146,7 +146,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             continue
         age = output.duration(max(0.0, time.time() - row.created_wall_ns / 1e9))
         origin = output.shown(fields["origin_path"] or f"view {row.origin}")
-        lineage = f"of {origin}" if row.origin >= 0 else "of nothing"
+        lineage = f"of {origin}" if row.origin >= 0 else "without an origin"
         if row.depth > 1:
             lineage += f", {row.depth} deep"
         kind = "rolled back" if row.replaces >= 0 else "copy" if row.origin >= 0 else "workspace"

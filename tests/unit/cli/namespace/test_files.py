@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import select
 import signal
 import subprocess
@@ -89,9 +90,8 @@ def test_a_refused_file_does_not_stop_the_others_of_its_batch(
     assert nokv("ln", "-s", "/target", "/source/5").code == 0
     done = nokv("put", "-r", source, "/")
     assert (done.code, done.out) == (1, "")
-    assert done.err.startswith("nokv: /source/7: ")
-    assert done.err.count("nokv:") == 1
-    assert nokv("cat", "/target").out == "5" * 2000
+    assert sorted(re.findall(r"nokv: (/source/\d+)", done.err)) == ["/source/5", "/source/7"]
+    assert nokv("cat", "/target").out == "1" * 2000
     assert nokv("get", "-r", "/source", copy) == (0, "", "")
     assert not any((copy / "7").iterdir())
     for number in range(25):
