@@ -161,7 +161,7 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         assert [row.split("  ")[:3] for row in rows] == [
             ["/runs/8", "view 1", "copy of /runs/7"],
             ["/runs/9", "view 2", "copy of /runs/7"],
-            ["/ws", "view 3", "workspace of nothing"],
+            ["/ws", "view 3", "workspace without an origin"],
             ["/ws/a", "view 4", "copy of /runs/7"],  # of /runs/8, which changed nothing of its own
         ]
         row = json.loads((await shell(fs, views._list, parsed(workspace, "list", "--json")))[0])
