@@ -372,6 +372,31 @@ def test_a_refused_move_changes_nothing(run: Run, tree: bool) -> None:
     run(work)
 
 
+def test_a_copy_does_not_write_through_a_link(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.write_bytes("/copied", b"new")
+        await fs.write_bytes("/data/v/precious", b"old")
+        await fs.symlink("precious", "/data/v/to-precious")
+        with pytest.raises(NotSupported):
+            await fs.copy("/copied", "/data/v/to-precious")
+        assert await fs.read("/data/v/precious") == b"old"
+
+    run(work)
+
+
+def test_a_restore_without_its_directory_names_the_placed_path(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.publish("/data/v/lost", {"below/f": b""})
+        entry = await fs.trash.put("/data/v/lost/below/f")
+        await fs.remove_tree("/data/v/lost")
+        for path in (None, "/data/v/lost/below/g"):
+            with pytest.raises(NotFound, match="/data/v/lost"):
+                await fs.trash.restore(entry, path)
+        await fs.trash.empty([entry])
+
+    run(work)
+
+
 def test_a_deep_tree_is_moved(run: Run) -> None:
     deep = "d/" * (sys.getrecursionlimit() // 3) + "f"
 

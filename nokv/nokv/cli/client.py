@@ -46,6 +46,9 @@ _CENTURY_S: Final = 100 * 365 * 86_400
 
 OWN_CONFIG: Final = Path("node.toml")
 
+OUTPUT_POLL_S: Final = 0.2
+"""How often a command that got a signal checks whether it waits for its reader."""
+
 MATCHES_MAX: Final = 1 << 20
 """Maximum number of paths that one pattern may match."""
 
@@ -242,12 +245,17 @@ def _cancelled_by_signals() -> Iterator[None]:
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     interrupt: dict[int, Callable[[int, FrameType | None], object]] = {}
+    is_signalled = is_cut = False
 
-    is_cut = False
-
-    def cancel(number: int, frame: FrameType | None) -> None:
+    def check_output(*_: object) -> None:
         nonlocal is_cut
         is_cut = is_cut or _cut_full_output()
+
+    def cancel(number: int, frame: FrameType | None) -> None:
+        nonlocal is_signalled
+        is_signalled = True
+        signal.signal(signal.SIGALRM, check_output)  # the task may print more before it waits
+        signal.setitimer(signal.ITIMER_REAL, OUTPUT_POLL_S, OUTPUT_POLL_S)
         try:
             interrupt[number](number, frame)
         except KeyboardInterrupt:
@@ -269,6 +277,9 @@ def _cancelled_by_signals() -> Iterator[None]:
     finally:
         for kept, handler in interrupt.items():
             signal.signal(kept, handler)
+        if is_signalled:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            check_output()
         if is_cut:  # the interpreter flushes it again at exit
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 

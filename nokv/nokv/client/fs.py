@@ -556,6 +556,9 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             return await self._copy_here(source, target, at, replace=replace)
         except CrossesShard:
             past = self if at is None else self.at(at)
+        if replace and await self.is_symlink(target):  # refused within a shard, too
+            message = f"{decode_name(join(components(target)))} is a symbolic link"
+            raise NotSupported(message, hint="remove it, or name the file that it leads to")
         async with past.open(source) as reader:
             body = reader.body
             data = WithHoles(reader.chunks()) if body.has_holes else reader.chunks()

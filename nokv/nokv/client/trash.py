@@ -13,10 +13,24 @@ from msgspec.structs import replace
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.options import ask, expect, query
 from nokv.client.copies import copy_to_trash
-from nokv.client.paths import AnyPath, at, needs_directory, split, split_old
+from nokv.client.paths import (
+    AnyPath,
+    decode_name,
+    needs_directory,
+    split,
+    split_file,
+    split_old,
+)
 from nokv.client.reads import ChangeHandle, Part
-from nokv.errors import CrossesShard, CrossesView, InvalidArgument, NokvError, NotFound
-from nokv.types.reads import GetAttr
+from nokv.errors import (
+    CrossesShard,
+    CrossesView,
+    InvalidArgument,
+    NokvError,
+    NotADirectory,
+    NotFound,
+)
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of
 from nokv.types.trash import (
@@ -32,7 +46,7 @@ from nokv.types.trash import (
     TrashPage,
     TrashRow,
 )
-from nokv.types.values import At, Attr
+from nokv.types.values import At, Attr, FileType
 from nokv.types.views import CloneFirst
 
 Id = tuple[int, int]
@@ -65,7 +79,11 @@ class TrashCan(Part):
         parent, name = split_old(path)
         try:
             if needs_directory(path):
-                await ask(self._core, self._options, GetAttr(at(path)))  # fails unless it is one
+                request = GetAttr(At(0, 1, (*parent, name), follow=False))
+                attr = expect((await ask(self._core, self._options, request))[1], AttrReply).attr
+                if attr.mode >> 12 != FileType.DIRECTORY:
+                    message = f"{decode_name(name)} is not a directory"
+                    raise NotADirectory(message, hint="omit the last slash")
             return expect((await self._do(Trash(At(0, 1, parent), name))).value, Trashed)
         except NotFound:
             if missing_ok:
@@ -100,7 +118,7 @@ class TrashCan(Part):
             AlreadyExists: the name is taken.
             NotFound: the entry is not in the trash, or its directory is missing.
         """
-        op = RestoreTrash(*id_of(entry), *_place(path))
+        op = RestoreTrash(*id_of(entry), *await self._place(entry, path))
         return expect((await self._restore(op)).value, Made).attr
 
     async def _restore(self, op: RestoreTrash) -> Result:
@@ -112,13 +130,15 @@ class TrashCan(Part):
         )
         try:
             return await core.propose(op, (), deadline_s)
-        except NotFound:
-            rows = () if op.parent else await self.list()
+        except NotFound as error:
+            if op.parent is not None:
+                raise self._core.shards.told(core.shard, error) from None
+            rows = await self.list()
             paths = [row.path for row in rows if id_of(row) == (op.view, op.trash)]
             if not paths or not paths[0].startswith(b"/"):
                 raise
-            parent, name = _place(paths[0])
-            return await self._restore(replace(op, parent=parent, name=name))
+            parent, name = split(paths[0])
+            return await self._restore(replace(op, parent=At(0, 1, parent), name=name))
         except CrossesView as error:
             if isinstance(error, CrossesShard) or not await core.speaks(CloneFirst.SINCE):
                 raise
@@ -134,6 +154,17 @@ class TrashCan(Part):
             raise
         await self.empty([(op.view, op.trash)])
         return result
+
+    async def _place(self, entry: Entry, path: AnyPath | None) -> tuple[At | None, bytes]:
+        """Return the directory and name for an entry. Only a directory may get a final slash."""
+        if path is None:
+            return None, b""
+        is_file = needs_directory(path) and any(
+            id_of(row) == id_of(entry) and row.file_type != FileType.DIRECTORY
+            for row in await self.list()
+        )
+        parent, name = split_file(path) if is_file else split(path)
+        return At(0, 1, parent), name
 
     async def _need_beside(self, op: RestoreTrash) -> None:
         """Raise CrossesShard if the new place is on another shard than the trash."""
@@ -158,7 +189,7 @@ class TrashCan(Part):
         Returns:
             The entry of the replaced file or directory, or None if the path was free.
         """
-        op = RestoreTrash(*id_of(entry), *_place(path), exchange=True)
+        op = RestoreTrash(*id_of(entry), *await self._place(entry, path), exchange=True)
         return expect((await self._restore(op)).value, Published).replaced
 
     async def empty(self, entries: Iterable[Entry] | None = None) -> int:
@@ -186,13 +217,6 @@ class TrashCan(Part):
             raise InvalidArgument(message, hint="use 0 s to a hundred years")
         async for core in self._core.shards.every():
             await self._do_in(core.shard, KeepTrash(int(keep_s * 1e9)))
-
-
-def _place(path: AnyPath | None) -> tuple[At | None, bytes]:
-    if path is None:
-        return None, b""
-    parent, name = split(path)
-    return At(0, 1, parent), name
 
 
 class TrashHandle(ChangeHandle):

@@ -311,7 +311,13 @@ def test_after_close(served: Served) -> None:
 def test_a_final_slash_means_a_directory(fs: Client, tmp_path) -> None:
     fs.publish("/d", {"f": b"old", "sub/g": b""})
     (tmp_path / "local").touch()
+    fs.symlink("/d", "/link")
+    fs.create("/gone")
+    gone = fs.trash.put("/gone")
     refused = [
+        (IsADirectoryError, lambda: fs.get_file("/d/f", f"{tmp_path}/local/")),
+        (IsADirectoryError, lambda: fs.trash.restore(gone, "/d/new/")),
+        (NotADirectoryError, lambda: fs.trash.put("/link/")),
         (IsADirectoryError, lambda: fs.write_bytes("/d/f/", b"new")),
         (NotADirectoryError, lambda: fs.append("/d/f/", b"new")),
         (IsADirectoryError, lambda: fs.open("/d/new/", "wb")),

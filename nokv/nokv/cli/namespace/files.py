@@ -548,6 +548,8 @@ async def _download(fs: ReadHandle, downloads: list[_Download], done: Progress) 
     files = [(one.path, one.local) for one in downloads]
     async with contextlib.aclosing(fs.get_files(files, progress=done)) as outcomes:
         async for path, found in outcomes:
+            if isinstance(found, BrokenPipeError):
+                raise found
             if isinstance(found, OSError):
                 complain(found, about=os.fsdecode(path))
                 code = EXIT_FAILED

@@ -68,6 +68,8 @@ async def _write(
     pieces: AsyncGenerator[bytes, None],
     progress: Progress | None,
 ) -> None:
+    if os.fspath(local).endswith(("/", "/.")):  # a Path would drop that
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(local))
     if _is_stream(local):
         await _write_stream(local, pieces, progress)
         return

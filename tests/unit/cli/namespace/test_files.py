@@ -132,10 +132,15 @@ def test_signals_end_a_download_cleanly(tmp_path: Path, number: int, *, backgrou
 
 @pytest.mark.usefixtures("nokv")
 @pytest.mark.parametrize(
-    ("line", "number"),
-    [("ls -l /wide", signal.SIGTERM), ("ls -l /wide", signal.SIGINT), ("cat /long", signal.SIGINT)],
+    ("line", "number", "early"),
+    [
+        ("ls -l /wide", signal.SIGTERM, False),
+        ("ls -l /wide", signal.SIGTERM, True),
+        ("ls -l /wide", signal.SIGINT, True),
+        ("cat /long", signal.SIGINT, False),
+    ],
 )
-def test_signals_end_a_command_whose_reader_pauses(line: str, number: int) -> None:
+def test_signals_end_a_command_whose_reader_pauses(line: str, number: int, early: bool) -> None:
     with connect_sync() as fs:
         if not fs.exists("/wide"):
             fs.mkdir("/wide")
@@ -145,7 +150,8 @@ def test_signals_end_a_command_whose_reader_pauses(line: str, number: int) -> No
     command = [sys.executable, "-m", "nokv", *line.split()]
     with subprocess.Popen(command, stdout=writing, stderr=subprocess.PIPE) as process:
         try:
-            while select.select((), (writing,), (), 0)[1]:
+            assert select.select((reading,), (), (), 60)[0]
+            while not early and select.select((), (writing,), (), 0)[1]:
                 assert process.poll() is None
             process.send_signal(number)
             assert process.wait(60) == (130 if number == signal.SIGINT else -number)
