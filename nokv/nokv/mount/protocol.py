@@ -677,6 +677,11 @@ def encode_ioctl(data: bytes) -> bytes:
 
 # ---------------------------------------------------------------- notifications
 
+
+def _notification(kind: int, body: bytes) -> bytes:
+    return REPLY.pack(REPLY.size + len(body), kind, 0) + body
+
+
 NOTIFY_INVAL_INODE: Final = 2
 _INVAL_INODE: Final = Struct("<Qqq")
 
@@ -687,7 +692,7 @@ def encode_inval_inode(node: int, offset: int = 0) -> bytes:
     With an offset of -1, the pages remain.
     """
     body = _INVAL_INODE.pack(node, offset, 0)
-    return REPLY.pack(REPLY.size + len(body), NOTIFY_INVAL_INODE, 0) + body
+    return _notification(NOTIFY_INVAL_INODE, body)
 
 
 NOTIFY_STORE: Final = 4
@@ -697,7 +702,7 @@ _STORE: Final = Struct("<QQII")
 def encode_store(node: int, offset: int, data: bytes) -> bytes:
     """Return a notification: these are bytes of a file, which is at least so long."""
     body = _STORE.pack(node, offset, len(data), 0) + data
-    return REPLY.pack(REPLY.size + len(body), NOTIFY_STORE, 0) + body
+    return _notification(NOTIFY_STORE, body)
 
 
 NOTIFY_INVAL_ENTRY: Final = 3
@@ -707,7 +712,7 @@ _INVAL_ENTRY: Final = Struct("<QII")
 def encode_inval_entry(parent: int, name: bytes) -> bytes:
     """Return a notification: forget a name, and its inode if no program uses it."""
     body = _INVAL_ENTRY.pack(parent, len(name), 0) + name + b"\0"
-    return REPLY.pack(REPLY.size + len(body), NOTIFY_INVAL_ENTRY, 0) + body
+    return _notification(NOTIFY_INVAL_ENTRY, body)
 
 
 NOTIFY_PRUNE: Final = 9
@@ -719,4 +724,4 @@ _PRUNE: Final = Struct("<I12x")
 def encode_prune(nodes: Sequence[int]) -> bytes:
     """Return a notification: forget those of these inodes that no program uses."""
     body = _PRUNE.pack(len(nodes)) + b"".join(map(_LONG.pack, nodes))
-    return REPLY.pack(REPLY.size + len(body), NOTIFY_PRUNE, 0) + body
+    return _notification(NOTIFY_PRUNE, body)
