@@ -49,6 +49,7 @@ from nokv.client.paths import (
 )
 from nokv.client.placing import ShardHandle
 from nokv.client.readonly import PinnedView
+from nokv.client.reads import shown_path
 from nokv.client.runs import RunHandle
 from nokv.client.trash import TrashHandle
 from nokv.errors import (
@@ -264,7 +265,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         try:
             if needs_directory(path):
                 await self.stat(path)  # fails unless it is one
-                split_file(path)
+                split_file(path)  # raises IsADirectory
             await self._do(Unlink(At(0, 1, parent), name), predicates)
         except NotFound:
             if not missing_ok:
@@ -557,7 +558,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         except CrossesShard:
             past = self if at is None else self.at(at)
         if replace and await self.is_symlink(target):  # refused within a shard, too
-            message = f"{decode_name(join(components(target)))} is a symbolic link"
+            message = f"{shown_path(target)} is a symbolic link"
             raise NotSupported(message, hint="remove it, or name the file that it leads to")
         async with past.open(source) as reader:
             body = reader.body

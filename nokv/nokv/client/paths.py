@@ -90,7 +90,10 @@ def split(path: AnyPath) -> tuple[Components, bytes]:
         InvalidArgument: the path is invalid, or it has no last name because it is the root or `.`.
         NameTooLong: as for `components`.
     """
-    parts = components(path)
+    return _split(components(path), path)
+
+
+def _split(parts: Components, path: AnyPath) -> tuple[Components, bytes]:
     if len(parts) > 1 and parts[-1] == b".":
         parts = parts[:-1]
     if not parts or parts[-1] == b".":
@@ -111,8 +114,9 @@ def split_file(path: AnyPath) -> tuple[Components, bytes]:
     Raises:
         IsADirectory: the path ends with a slash, as for open(2).
     """
-    parent, name = split(path)
-    if needs_directory(path):
+    parts = components(path)
+    parent, name = _split(parts, path)
+    if parts[-1] == b".":
         message = f"{_shown(encode_name(os.fspath(path)))} names a directory"
         raise IsADirectory(message, hint="add the name of the file, or omit the last slash")
     return parent, name

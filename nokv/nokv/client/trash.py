@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.options import ask, expect, query
 from nokv.client.copies import copy_to_trash
+from nokv.client.entries import file_type
 from nokv.client.paths import (
     AnyPath,
     decode_name,
@@ -81,7 +82,7 @@ class TrashCan(Part):
             if needs_directory(path):
                 request = GetAttr(At(0, 1, (*parent, name), follow=False))
                 attr = expect((await ask(self._core, self._options, request))[1], AttrReply).attr
-                if attr.mode >> 12 != FileType.DIRECTORY:
+                if file_type(attr) != FileType.DIRECTORY:
                     message = f"{decode_name(name)} is not a directory"
                     raise NotADirectory(message, hint="omit the last slash")
             return expect((await self._do(Trash(At(0, 1, parent), name))).value, Trashed)

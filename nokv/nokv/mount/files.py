@@ -146,8 +146,8 @@ class File:
         """When the kernel has dropped the pages that another machine has changed."""
         self._read_end: int | None = None
         """Where the kernel has filled up a page with zeros, because the file ended there."""
-        self._is_dropping_end = False
-        """Whether the kernel is dropping that page."""
+        self._dropping_end = asyncio.Lock()
+        """Held until the kernel has dropped that page."""
         self.at = At(attr.view, attr.inode)
         self._body = BodyReader(body, files.memory) if body is not None else None
         self._local: DiskRanges | None = None
@@ -177,11 +177,6 @@ class File:
 
         The kernel does not wait for that, but close(2) promises that they are free.
         """
-        return asyncio.Lock()
-
-    @cached_property
-    def _dropping_end(self) -> asyncio.Lock:
-        """Held until the kernel has dropped the page with the old end of the file."""
         return asyncio.Lock()
 
     @cached_property
@@ -310,7 +305,7 @@ class File:
     @property
     def hides_bytes(self) -> bool:
         """Whether the kernel would show zeros in place of new bytes if it knew of them."""
-        if self._is_dropping_end:
+        if self._dropping_end.locked():
             return True
         return self._read_end is not None and self._read_end < self._size
 
@@ -331,11 +326,7 @@ class File:
         async with self._dropping_end:
             if self._read_end is not None:
                 page, self._read_end = self._read_end // PAGE_BYTES * PAGE_BYTES, None
-                self._is_dropping_end = True
-                try:
-                    await self._drop_end(page, last, byte)
-                finally:
-                    self._is_dropping_end = False
+                await self._drop_end(page, last, byte)
 
     @property
     def _size(self) -> int:

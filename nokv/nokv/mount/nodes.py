@@ -264,14 +264,16 @@ class Nodes:
         """Return the whole paths of the names given out since then; none for a top."""
         found = []
         for name, given_ns in ({} if node.is_top else node.names).items():
-            place = self.place(name) if given_ns >= since_ns else None
-            if place is not None:
-                found.append(At(place[0].view, place[0].inode, place[1], follow=False))
+            if given_ns >= since_ns and (at := self._address(name)) is not None:
+                found.append(at)
         return found
 
     def path(self, directory: Node) -> At | None:
         """Return the whole path of a directory, which has one name; None for a top."""
-        place = None if directory.is_top else self.place(directory.name)
+        return None if directory.is_top else self._address(directory.name)
+
+    def _address(self, name: Name | None) -> At | None:
+        place = self.place(name)
         return None if place is None else At(place[0].view, place[0].inode, place[1], follow=False)
 
     def directories(self, node: Node) -> list[Node]:

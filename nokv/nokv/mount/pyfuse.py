@@ -58,8 +58,6 @@ LACKING: Final = (
     "with pyfuse3, locks hold on this machine only, fallocate fails, and everything is slower"
 )
 
-_LOG: Final = logging.getLogger("nokv.mount")
-
 _session_loop: Final = pyfuse3._session_loop  # noqa: SLF001 - see `_receive`
 
 

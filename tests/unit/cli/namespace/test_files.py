@@ -91,6 +91,7 @@ def test_a_refused_file_does_not_stop_the_others_of_its_batch(
     done = nokv("put", "-r", source, "/")
     assert (done.code, done.out) == (1, "")
     assert sorted(re.findall(r"nokv: (/source/\d+)", done.err)) == ["/source/5", "/source/7"]
+    assert done.err.count("nokv:") == 2
     assert nokv("cat", "/target").out == "1" * 2000
     assert nokv("get", "-r", "/source", copy) == (0, "", "")
     assert not any((copy / "7").iterdir())
