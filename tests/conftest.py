@@ -268,6 +268,15 @@ def _guarded_connect_ex(self: socket.socket, address: Any) -> int:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _no_cluster_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
+    """Hide the clusters that `nokv up` and the environment name."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data-home")))
+        patch.delenv("NOKV_CLUSTER", raising=False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _loopback_only() -> Generator[None]:
     patch = pytest.MonkeyPatch()
     patch.setattr(socket.socket, "connect", _guarded_connect)
