@@ -150,7 +150,8 @@ class AsyncReader:
         try:
             yield offset, n_bytes
         except BaseException:
-            self._position = offset
+            if self._position == offset + n_bytes:  # or a later read would be repeated
+                self._position = offset
             raise
 
     async def pread(self, offset: int, size: int) -> bytes:
