@@ -9,6 +9,7 @@ import functools
 import inspect
 import io
 import os
+import re
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
@@ -207,6 +208,10 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             return [cls._strip_protocol(one) for one in path]
         if isinstance(path, bytes):
             path = decode_name(path)
+        if isinstance(path, str) and (found := re.match(r"nokv://([^/]+:\d+)(/|$)", path)):
+            message = f"{path}: a URL cannot name the cluster"
+            hint = f"write nokv:///path, and give {found[1]} as `cluster` or in NOKV_CLUSTER"
+            raise InvalidArgument(message, hint=hint)
         return "/" + super()._strip_protocol(path).lstrip("/")
 
     # ------------------------------------------------------------ attributes and listings

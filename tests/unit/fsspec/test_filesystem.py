@@ -50,6 +50,13 @@ def test_a_name_may_have_any_character(fs: NokvFileSystem, name: str) -> None:
     fs.rm_file(f"/other/{name}")
 
 
+def test_a_url_with_an_address_is_not_taken_for_a_path(fs: NokvFileSystem) -> None:
+    with pytest.raises(errors.InvalidArgument):
+        fs.pipe_file("nokv://node:7101/file", b"text")
+    fs.pipe_file("nokv:///node:7101/file", b"text")
+    assert fs.cat_file("/node:7101/file") == b"text"
+
+
 def test_wildcards_in_a_name(fs: NokvFileSystem) -> None:
     """fsspec expands them, but not in the methods for one file."""
     fs.pipe({"/d/a[1]?*": b"1", "/d/a1": b"2"})
