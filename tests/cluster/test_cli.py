@@ -9,6 +9,7 @@ import json
 import os
 import shlex
 import signal
+import socket
 import stat
 import subprocess
 import sys
@@ -119,7 +120,7 @@ def test_a_tree_again(nokv: Nokv, base: str, tmp_path: Path) -> None:
     assert done.code == 1
     assert f"nokv: {tmp_path}/none: no such file or directory\n" in done.err
     assert f"{base}/source/link: " in done.err
-    assert f"{base}/source/small: " in done.err
+    assert f"{base}/source/small" in done.err
     assert len(done.err.splitlines()) == 3
     assert nokv("cat", f"{base}/source/later").out == "later"
     assert not [one for one in nokv("ls", f"{base}/source").out.split() if one.startswith(".")]
@@ -338,6 +339,12 @@ def test_status_and_doctor(
     assert subjects["clocks"]["level"] == "ok"
     assert any("put, get and delete" in one["text"] for one in subjects.values())
     assert "FAIL" not in nokv("doctor").out
+    with socket.socket() as removed:  # bound, so that nobody else listens there
+        removed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{removed.getsockname()[1]}"
+        done = nokv("doctor", "--json", "--cluster", f"{nokv_cluster.addresses},{address}")
+    levels = {one["subject"]: one["level"] for one in done.json()}
+    assert (done.code, levels[f"address {address}"], levels["lag"]) == (0, "warning", "ok")
 
 
 def test_debug_shows_state_and_log(nokv: Nokv, nokv_cluster: LocalCluster, base: str) -> None:

@@ -727,6 +727,8 @@ def test_agents_move_between_placed_directories(run: Run, monkeypatch, cluster, 
     assert "/undo-" not in capsys.readouterr().out
     assert main(["rm", "-r", "/data"]) == 1
     assert "nokv rm -rf '/data/v/*' '/data/v/.*'" in capsys.readouterr().err
+    assert main(["rm", "--trash", "/data"]) == 1
+    assert "nokv rm -f --trash '/data/v/*'" in capsys.readouterr().err
 
 
 def test_questions_of_another_user(run: Run, cluster: LocalCluster) -> None:

@@ -189,7 +189,7 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
         core, op = client.core, Atomic((*note, publish))
         deadline_s = core.config.deadline_s
         result = await propose_uploads(core, upload.session, op, [upload], (), deadline_s)
-        with _without_steps():
+        with _for_agents():
             return _changed(path, None, checked(result))
     finally:
         await upload.release()
@@ -234,18 +234,17 @@ async def _change(
     if based_on == 0 and await _shard(client, _file(path)) != client.core.shard:
         based_on = None  # a placed directory: the shard of its entry cannot look at it
     predicates = () if based_on is None else (GenerationIs(_file(path), based_on),)
-    with _without_steps():
+    with _for_agents():
         result = await client.core.propose(Atomic(ops), predicates, client.core.config.deadline_s)
     return _changed(now or path, generation, result)
 
 
 @contextmanager
-def _without_steps() -> Iterator[None]:
-    """Remove the position of the failed operation from errors: to the caller, a change is one."""
+def _for_agents() -> Iterator[None]:
+    """Reword the errors of a change for a caller who knows nothing of its predicates."""
     try:
         yield
     except NokvError as error:
-        error.message = re.sub(r"^operation \d+: ", "", error.message)
         error.message = re.sub(r"^predicate \d+: ", "the file changed meanwhile: ", error.message)
         if isinstance(error, AlreadyExists):
             error.hint = "look at what is there; move or remove it if the change still fits"

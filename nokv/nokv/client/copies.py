@@ -14,7 +14,7 @@ from nokv.client.arguments import checked_methods
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, change, expect, query, reading_snapshots, routed
 from nokv.client.cluster.session import Session
-from nokv.client.entries import file_type
+from nokv.client.entries import copied_mode, file_type
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import FileInfo, checked, propose_uploads
 from nokv.client.paths import AnyPath, components, encode_name, join, split, split_file
@@ -93,14 +93,17 @@ EARLY_LEVELS: Final = 32
 
 ACCESS_LIST: Final = b"system.posix_acl_access"
 
-SET_ID: Final = stat.S_ISUID | stat.S_ISGID
-
 
 @checked_methods
 class CopyHandle(ViewHandle):
     """Adds file copies and quotas to the client."""
 
     # ------------------------------------------------------------ copies
+
+    def _mode_of_copy(self, attr: Attr) -> int:
+        caller = self._options.caller or self._core.caller
+        mode = copied_mode(attr.mode, (attr.uid, attr.gid), (caller.uid, caller.gid))
+        return mode & ~self._core.config.umask
 
     async def _copy_here(
         self, source: AnyPath, target: AnyPath, at: str | None, *, replace: bool
@@ -109,7 +112,7 @@ class CopyHandle(ViewHandle):
         parent, name = split_file(target)
         origin = await _origin(self if at is None else self.at(at), source)
         mode = CopyMode.REPLACE if replace else CopyMode.CREATE
-        bits = origin.attr.mode & 0o7777 & ~self._core.config.umask
+        bits = self._mode_of_copy(origin.attr)
         op = Copy(origin.where, At(0, 1, parent), name, int(mode), bits, origin.version)
         async with reading_snapshots(self._core, self._options, (at or "", origin.version)):
             made = await routed(
@@ -498,9 +501,8 @@ def _attribute_ops(
     times = {"atime_ns": attr.atime_ns, "mtime_ns": attr.mtime_ns}
     if file_type(attr) == FileType.SYMLINK:
         return [SetAttr(place, uid=owner[0], gid=owner[1], **times)]
-    mode = attr.mode & 0o7777
-    if not is_root and (attr.uid, attr.gid) != (caller.uid, caller.gid):
-        mode &= ~SET_ID  # the caller becomes the owner
+    before = attr.uid, attr.gid
+    mode = copied_mode(attr.mode, before, before if is_root else (caller.uid, caller.gid))
     ops: list[InnerOp] = [RemoveXattr(place, ACCESS_LIST)]  # inherited from the new parent
     if xattrs:  # setting them needs w, which the final mode or access list may lack
         ops.append(SetAttr(place, mode=0o700))

@@ -61,3 +61,11 @@ def has_magic(part: str) -> bool:
 def matcher(part: str) -> re.Pattern[str]:
     """Return a regular expression that matches like a pattern component (fnmatch(3))."""
     return re.compile(fnmatch.translate(part))
+
+
+def copied_mode(mode: int, owner: tuple[int, int], new_owner: tuple[int, int]) -> int:
+    """Return the permission bits for the copy of a file. Owners are (uid, gid).
+
+    Set-id bits would lend the rights of the new owner to a program that another user wrote.
+    """
+    return mode & (0o7777 if owner == new_owner else 0o1777)

@@ -558,12 +558,12 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         except CrossesShard:
             past = self if at is None else self.at(at)
         if replace and await self.is_symlink(target):  # refused within a shard, too
-            message = f"{shown_path(target)} is a symbolic link"
-            raise NotSupported(message, hint="remove it, or name the file that it leads to")
+            message = f"{shown_path(target)} is a symbolic link, not a regular file"
+            raise NotSupported(message)
         async with past.open(source) as reader:
             body = reader.body
             data = WithHoles(reader.chunks()) if body.has_holes else reader.chunks()
-            mode = body.attr.mode & 0o7777 & ~self._umask
+            mode = self._mode_of_copy(body.attr)
             return await self.write_bytes(target, data, mode=mode, if_absent=not replace)
 
     async def put_file(
@@ -591,7 +591,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         return await self.write_bytes(
             path,
             Path(local),
-            mode=found.st_mode & 0o7777,
+            mode=local_tree.mode_of(found),
             if_generation=if_generation,
             if_absent=if_absent,
             mtime_ns=local_tree.mtime_of(found) if keep_times else NOW,
@@ -623,7 +623,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         def planned(local: str | os.PathLike[str], path: AnyPath) -> PlannedFile:
             found, (parent, name) = local_tree.check_file(os.fspath(local)), split_file(path)
             mtime_ns = local_tree.mtime_of(found) if keep_times else NOW
-            mode = found.st_mode & 0o7777 & ~self._umask
+            mode = local_tree.mode_of(found) & ~self._umask
             return PlannedFile((*parent, name), Path(local), found.st_size, mode, mtime_ns, found)
 
         plan = await asyncio.to_thread(lambda: [planned(*pair) for pair in files])

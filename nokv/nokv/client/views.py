@@ -140,7 +140,7 @@ class Snapshots(Part):
         return await find_snapshot(self._core, self._options, name)
 
     async def list(self, path: AnyPath | None = None) -> tuple[SnapshotReply, ...]:
-        """Return all snapshots, or those of `path` and of directories below it, ordered by name."""
+        """Return all snapshots, or those that were made at `path` or below it, ordered by name."""
         base = () if path is None else components(plain_path(path))
         rows, shards = [], self._core.shards
         async for core in shards.answering():
@@ -197,13 +197,13 @@ class Workspaces(Part):
 
         Args:
             path: the new directory; its parent must exist.
-            mode: permission bits.
+            mode: permission bits, less `ClientConfig.umask`.
 
         Raises:
             AlreadyExists: the name is taken.
         """
         parent, name = split(path)
-        op = WorkspaceCreate(At(0, 1, parent), name, mode)
+        op = WorkspaceCreate(At(0, 1, parent), name, mode & ~self._core.config.umask)
         return expect((await self._do(op)).value, ViewMade)
 
     async def list(self) -> tuple[ViewReply, ...]:

@@ -49,6 +49,13 @@ TEXTS: Final[dict[str, tuple[str, str]]] = {
         "a truncate that cuts more than {} chunks",
         "truncate in steps of 256 GiB",
     ),
+    "{} is a directory": ("a directory has no body", ""),
+    "{} is {}, not a regular file": ("only regular files have bodies", ""),
+    "{} is {} and cannot be written": (
+        "only regular files have bodies",
+        "publish to the link's target, or another name",
+    ),
+    "{} is immutable or append-only": ("the file is immutable or append-only", ""),
     "{} contains the source": ("the target holds the source", ""),
     # Quotas.
     "the quota of {2} allows {3} {1}, and this change needs {0}": (

@@ -334,3 +334,57 @@ def test_a_quota_is_known_before_anything_is_uploaded(tmp_path: Path) -> None:
             await fs.write_bytes("/none/f", tmp_path / "large")
 
     run(test)
+
+
+@pytest.mark.parametrize(("uid", "expected"), [(0, 0o6755), (5, 0o755)])
+def test_a_copy_keeps_set_id_bits_only_for_their_owner(uid: int, expected: int) -> None:
+    async def main() -> None:
+        async with client(caller=Caller()) as (_, fs):
+            await fs.write_bytes("/program", b"text")
+            await fs.chown("/program", uid, 0)
+            await fs.chmod("/program", 0o6755)
+            await fs.copy("/program", "/copy")
+            assert stat.S_IMODE((await fs.stat("/copy")).mode) == expected
+
+    asyncio.run(main())
+
+
+def test_an_upload_drops_the_set_id_bits_of_another_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    local = tmp_path / "program"
+    local.write_text("text")
+    local.chmod(0o4755)
+
+    async def modes(fs: AsyncClient, path: str) -> set[int]:
+        await fs.publish_tree(tmp_path, path)
+        await fs.put_file(local, f"{path}/one")
+        await fs.put_files([(local, f"{path}/many")])
+        names = ("program", "one", "many")
+        return {stat.S_IMODE((await fs.stat(f"{path}/{name}")).mode) for name in names}
+
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        assert await modes(fs, "/own") == {0o4755}
+        monkeypatch.setattr("os.geteuid", lambda: local.stat().st_uid + 1)
+        assert await modes(fs, "/foreign") == {0o755}
+
+    run(test)
+
+
+def test_a_refused_write_names_its_path(tmp_path: Path) -> None:
+    local = tmp_path / "file"
+    local.write_text("text")
+
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        await fs.write_bytes("/file", b"text")
+        await fs.mkdir("/directory")
+        await fs.symlink("file", "/link")
+        for path in ("/directory", "/link"):
+            for write in (
+                fs.copy("/file", path),
+                fs.put_files([(local, "/other"), (local, path)]),
+            ):
+                with pytest.raises(OSError, match=f"^{path} "):
+                    await write
+
+    run(test)

@@ -12,7 +12,6 @@ from nokv.cli.client import (
     add_at,
     basename,
     is_directory,
-    is_link,
     join,
     new_path,
     with_client,
@@ -20,7 +19,7 @@ from nokv.cli.client import (
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
 from nokv.cli.namespace.files import in_parallel, put_directory, put_link
 from nokv.cli.namespace.names import into_directory, is_same
-from nokv.errors import InvalidArgument, IsADirectory, NokvError, NotSupported
+from nokv.errors import IsADirectory, NokvError, NotSupported
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -81,15 +80,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             code = EXIT_FAILED
 
     async def one(file: _File) -> None:
-        try:
-            await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
-        except (InvalidArgument, NotSupported) as error:
-            if not await is_link(fs, file.target):
-                raise
-            message = f"{file.target} is a symbolic link"
-            raise type(error)(
-                message, hint="remove it, or name the file that it leads to"
-            ) from None
+        await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
 
     return await in_parallel(files, one, lambda file: f"{file.source} to {file.target}") or code
 

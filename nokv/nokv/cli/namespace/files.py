@@ -633,7 +633,7 @@ async def _take(fs: ReadHandle, entry: Entry, local: Path, downloads: list[_Down
         downloads.append(_Download(entry.path, local, entry.attr.size))
     else:
         message = f"{entry.path} is a device, FIFO or socket"
-        complain(NotSupported(message, hint="it was skipped"))
+        raise NotSupported(message, hint="it was skipped")
 
 
 # ---------------------------------------------------------------- cat

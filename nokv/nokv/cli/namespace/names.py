@@ -98,11 +98,13 @@ async def _mkdir(fs: AsyncClient, options: argparse.Namespace) -> int:
                 there = next(one for one in await fs.shards.list() if one.number == options.shard)
                 if not options.parents or path.rstrip("/") not in there.placed:
                     raise
+            else:
+                await complete_mode(fs, path, mode)
             return
         if options.parents and is_root(path):
             return
         try:
-            made = await fs.mkdir(path, int(mode), parents=options.parents)
+            await fs.mkdir(path, int(mode), parents=options.parents)
         except AlreadyExists as error:
             is_dir = await fs.is_dir(path)
             if options.parents and is_dir:
@@ -112,10 +114,15 @@ async def _mkdir(fs: AsyncClient, options: argparse.Namespace) -> int:
         except NotFound as error:
             hint = "to create missing directories too: nokv mkdir -p"
             raise NotFound(error.message, hint=hint) from None
-        if isinstance(mode, GivenMode) and mode & ~made.mode:
-            await fs.chmod(path, int(mode))
+        await complete_mode(fs, path, mode)
 
     return await each(options.paths, one)
+
+
+async def complete_mode(fs: AsyncClient, path: str, mode: int) -> None:
+    """Give a new directory the bits of a GivenMode that the umask took. It stays set-gid."""
+    if isinstance(mode, GivenMode) and mode & ~(made := await fs.stat(path)).mode:
+        await fs.chmod(path, mode | made.mode & stat.S_ISGID)
 
 
 # ---------------------------------------------------------------- rmdir and rm
@@ -184,8 +191,9 @@ async def _rm(fs: AsyncClient, options: argparse.Namespace) -> int:
         except CrossesShard as error:
             below = await fs.core.shards.below(os.fsencode(path))
             placed = os.fsdecode(below[0].path) if below else path.rstrip("/")
+            flags = "-f --trash" if options.trash else "-rf"
             hint = (
-                f"empty it: nokv rm -rf {shlex.join([placed + '/*', placed + '/.*'])};"
+                f"empty it: nokv rm {flags} {shlex.join([placed + '/*', placed + '/.*'])};"
                 f" then an operator removes it: nokv rmdir --shard {shlex.quote(placed)}"
             )
             raise CrossesShard(error.message, hint=hint) from None

@@ -48,7 +48,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     listing = add_action(actions, "list", "list the snapshots")
     listing.add_argument(
         "path", type=new_path, metavar="PATH", nargs="?", default=None,
-        help="list only snapshots of this directory and those below it",
+        help="list only those that were made at this path or below it",
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
@@ -121,7 +121,13 @@ def _ttl(options: argparse.Namespace) -> str:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    for row in await fs.snapshots.list(options.path):
+    rows = await fs.snapshots.list(options.path)
+    if options.path and not rows:
+        sys.stderr.write(
+            f"nokv: no snapshot was made at or below {output.shown(options.path)}\n"
+            "hint: snapshots of a moved directory have its old path; to list all, omit PATH\n"
+        )
+    for row in rows:
         if options.json:
             output.line(_fields(row))
         else:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output, relative
 from nokv.cli.client import Existing, duration_ns, each, new_path, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
-from nokv.cli.namespace.names import new_mode
+from nokv.cli.namespace.names import complete_mode, new_mode
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     _add_snapshot(create, "--at")
     create.add_argument(
         "-m", "--mode", type=new_mode, default=None, metavar="MODE",
-        help="permission bits; not with --from (default: 755)",
+        help="permission bits; not with --from (default: 755 less the umask)",
     )  # fmt: skip
     create.add_argument("--json", action="store_true", help="print one JSON object")
     add_cluster(create)
@@ -119,8 +119,9 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     if source is None:
         if options.at is not None:
             raise UsageError("--at needs a directory to copy", hint="add --from PATH")
-        mode = 0o755 if options.mode is None else int(options.mode)
-        made = await fs.workspaces.create(path, mode)
+        mode = 0o755 if options.mode is None else options.mode
+        made = await fs.workspaces.create(path, int(mode))
+        await complete_mode(fs, path, mode)
         _tell(options, made, f"{output.shown(path)} is an empty workspace", "")
         return 0
     if options.mode is not None:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import random
+import re
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -40,6 +41,9 @@ from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import Result
 from nokv.types.values import At, Caller
 from nokv.wire.rpc import Query
+
+POSITION: Final = re.compile(r"^operation (\d+): ")
+"""Begins the error of an `Atomic` with several operations."""
 
 log = logging.getLogger("nokv.client")
 
@@ -374,7 +378,7 @@ class Core:
         except SessionExpired:
             return None
         if result.code:
-            raise from_wire(result.code, result.message, result.hint)
+            raise error_of(result)
         if self.shards and isinstance(op, CHANGING_WAYS):
             self.shards.forget()
         return result
@@ -500,3 +504,8 @@ class Core:
 
 async def _awaited(work: Awaitable[T]) -> T:
     return await work
+
+
+def error_of(result: Result) -> NokvError:
+    """Return the error of a failed command, without POSITION: to the user, a change is one step."""
+    return from_wire(result.code, POSITION.sub("", result.message), result.hint)

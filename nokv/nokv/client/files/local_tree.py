@@ -8,6 +8,7 @@ import stat
 import warnings
 from pathlib import Path
 
+from nokv.client.entries import copied_mode
 from nokv.client.files.publish_plan import Plan, PlannedDirectory, PlannedFile, PlannedLink
 from nokv.client.paths import Components, decode_name
 from nokv.errors import IsADirectory, NameTooLong, NotADirectory, NotSupported, SourceChanged
@@ -27,6 +28,11 @@ def mtime_of(found: os.stat_result) -> int:
         return found.st_mtime_ns
     warnings.warn(CLAMPED, stacklevel=1)
     return min(max(found.st_mtime_ns, 0), UINT63_MAX)
+
+
+def mode_of(found: os.stat_result) -> int:
+    """Return the permission bits for the copy of a local file."""
+    return copied_mode(found.st_mode, (found.st_uid, found.st_gid), (os.geteuid(), os.getegid()))
 
 
 def scan(local: str, *, skip_special: bool) -> Plan:
@@ -83,7 +89,7 @@ def _scan_one(
             plan.directories.append(PlannedDirectory(path, mode, mtime_ns))
             below.append(path)
         elif stat.S_ISREG(info.st_mode):
-            mode = info.st_mode & MODE_BITS
+            mode = mode_of(info)
             source = Path(decode_name(full))
             if not os.access(full, os.R_OK, effective_ids=EFFECTIVE):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(source))

@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from nokv.client.cluster.core import Core
+from nokv.client.cluster.core import POSITION, Core
 from nokv.client.cluster.options import Options, expect, query
 from nokv.client.cluster.session import Session
 from nokv.client.files import bundles, segments
@@ -175,7 +174,7 @@ async def publish_files(
         await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
         op, uploads = Atomic(tuple(_file_ops(At(), stored, mode))), _uploads(stored)
         result = await propose_uploads(core, session, op, uploads, (), options.deadline_s)
-        values = iter(expect(checked(result).value, AtomicDone).values)
+        values = iter(expect(checked(_naming(result, op, At())).value, AtomicDone).values)
         infos = {file.path: info for one in stored for file, info in one.infos(values)}
         return [infos[file.path] for file in files]
     finally:
@@ -529,7 +528,7 @@ class _Filler:
 
 def _naming(result: Result, sent: Atomic, target: At) -> Result:
     """Return a result whose error names a path instead of the number of an operation."""
-    found = re.match(r"operation (\d+): ", result.message)
+    found = POSITION.match(result.message)
     if found is None:
         return result
     op, text = sent.ops[int(found[1])], result.message[found.end() :]

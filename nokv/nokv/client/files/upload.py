@@ -8,10 +8,10 @@ import os
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-from nokv.client.cluster.core import Core
+from nokv.client.cluster.core import Core, error_of
 from nokv.client.cluster.options import expect
 from nokv.client.cluster.session import Session
-from nokv.errors import NokvError, from_wire
+from nokv.errors import NokvError
 from nokv.objects.source import SmallFiles, SourceLike
 from nokv.objects.upload import Progress, UploadAttempt, UploadedBody
 from nokv.types.commands import TIME_NOW, Op, Predicate, Publish, PublishMode
@@ -276,5 +276,5 @@ def checked(result: Result) -> Result:
         NokvError: the error in the result.
     """
     if result.code:
-        raise from_wire(result.code, result.message, result.hint)
+        raise error_of(result)
     return result

@@ -36,7 +36,7 @@ def clear_range(ctx: Context, op: ClearRange) -> Published:
     """Remove the bytes of a range, and keep the size."""
     found = resolve(ctx.txn, ctx.caller, ctx.session_id, op.target)
     view, ino, inode = found.view, found.ino, found.inode
-    need_writable(ctx, inode, InodeFlag.IMMUTABLE | InodeFlag.APPEND)
+    need_writable(ctx, inode, InodeFlag.IMMUTABLE | InodeFlag.APPEND, op.target)
     written = []
     if inode.body:
         end = op.offset + op.length

@@ -13,7 +13,6 @@ from nokv.errors import (
     AlreadyExists,
     CopyTooLarge,
     FileTooLarge,
-    Immutable,
     InvalidArgument,
     IsADirectory,
     NotSupported,
@@ -33,10 +32,10 @@ from nokv.state.context import (
     load_dentry,
     need_inode,
 )
-from nokv.state.ops.publish import mint_body, place_of
+from nokv.state.ops.publish import mint_body, need_writable, place_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told_at
+from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Source
 from nokv.state.store.records import Dentry, Inode, body_of, decode_chunk
 from nokv.state.tree import access
@@ -127,27 +126,24 @@ def _open(ctx: Context, at: At, version: int) -> _Body:
     elif version:
         source = PinnedSource(ctx.txn, version)
     found = resolve(source, ctx.caller, 0 if version else ctx.source_session(at), at)
-    _need_regular(found.inode)
+    _need_regular(found.inode, at)
     access.need(found.inode, ctx.caller, access.R)
     return _Body(source, found)
 
 
-def _need_regular(inode: Inode) -> None:
+def _need_regular(inode: Inode, at: At, name: bytes = b"") -> None:
     if is_directory(inode):
-        message = "a directory has no body"
-        raise IsADirectory(message)
+        message = "{} is a directory"
+        raise IsADirectory(message, told_at(at, name))
     if not is_regular(inode):
-        message = "only regular files have bodies"
-        raise NotSupported(message)
+        message = "{} is {}, not a regular file"
+        raise NotSupported(message, told_at(at, name), special_kind(inode))
 
 
-def _may_write(ctx: Context, inode: Inode) -> None:
+def _may_write(ctx: Context, inode: Inode, at: At, name: bytes = b"") -> None:
     """Raise unless the caller may change the contents of a regular file."""
-    _need_regular(inode)
-    access.need(inode, ctx.caller, access.W)
-    if inode.flags & (InodeFlag.IMMUTABLE | InodeFlag.APPEND):
-        message = "the file is immutable or append-only"
-        raise Immutable(message)
+    _need_regular(inode, at, name)
+    need_writable(ctx, inode, InodeFlag.IMMUTABLE | InodeFlag.APPEND, at, name)
 
 
 # ---------------------------------------------------------------- whole files
@@ -166,7 +162,7 @@ def copy(ctx: Context, op: Copy) -> Published:
         raise AlreadyExists(message)
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
-    _may_write(ctx, inode)
+    _may_write(ctx, inode, op.parent, op.name)
     rows = _read_whole(body)
     drop_body(ctx, view, ino, inode)
     after = _write_whole(ctx, body, rows, view, ino, inode)
@@ -281,7 +277,7 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
     body = _open(ctx, op.source, op.at_version)
     target = resolve(ctx.txn, ctx.caller, ctx.session_id, op.target)
     view, ino, inode = target.view, target.ino, target.inode
-    _may_write(ctx, inode)
+    _may_write(ctx, inode, op.target)
     same = (view, ino) == (body.found.view, body.found.ino) and not op.at_version
     if same and abs(op.source_offset - op.target_offset) < op.length:
         message = "the ranges overlap in one file"

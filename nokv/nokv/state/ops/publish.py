@@ -35,7 +35,7 @@ from nokv.state.context import (
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told_at
+from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.tree import access
 from nokv.state.tree.acl import inherited
@@ -235,26 +235,30 @@ def place_of(ctx: Context, found: Found) -> tuple[int, bytes]:
     return directory, found.inode.name if ctx.counters.format > FIRST_STATE_FORMAT else b""
 
 
-def need_writable(ctx: Context, inode: Inode, flags: int) -> None:
-    """Raise unless the caller may write to the regular file, which has none of these flags."""
+def need_writable(ctx: Context, inode: Inode, flags: int, at: At, name: bytes = b"") -> None:
+    """Raise unless the caller may write to the regular file, which has none of these flags.
+
+    Errors name it by `at` and `name`.
+    """
     if is_directory(inode):
-        message = "a directory has no body"
-        raise IsADirectory(message)
+        message = "{} is a directory"
+        raise IsADirectory(message, told_at(at, name))
     if not is_regular(inode):
-        message = "only regular files have bodies"
-        raise NotSupported(message, hint="publish to the link's target, or another name")
+        message = "{} is {} and cannot be written"
+        hint = "remove it, or use another path"
+        raise NotSupported(message, told_at(at, name), special_kind(inode), hint=hint)
     access.need(inode, ctx.caller, access.W)
     if inode.flags & flags:
-        message = "the file is immutable or append-only"
-        raise Immutable(message)
+        message = "{} is immutable or append-only"
+        raise Immutable(message, told_at(at, name))
 
 
 def _rewrite(
     ctx: Context, op: Publish, view: int, ino: int, inode: Inode, directory: int, name: bytes
 ) -> Published:
     """Publish to an existing inode."""
-    keeps_bytes = op.publish_mode in _KEEPS_BYTES
-    need_writable(ctx, inode, InodeFlag.IMMUTABLE | (0 if keeps_bytes else InodeFlag.APPEND))
+    flags = InodeFlag.IMMUTABLE | (0 if op.publish_mode in _KEEPS_BYTES else InodeFlag.APPEND)
+    need_writable(ctx, inode, flags, op.parent, op.name)
     if op.publish_mode in _NEEDS_GENERATION and inode.generation != op.if_generation:
         message = "the file has generation {}, and {} was expected"
         raise GenerationMismatch(message, inode.generation, op.if_generation)
@@ -341,7 +345,7 @@ def _result(
 def _compact(ctx: Context, op: Publish, found: Found) -> Published:
     """Store bytes of a file again, as the client read them, without changing what anybody reads."""
     view, ino, inode = found.view, found.ino, found.inode
-    need_writable(ctx, inode, InodeFlag.IMMUTABLE)
+    need_writable(ctx, inode, InodeFlag.IMMUTABLE, op.parent)
     access.need(inode, ctx.caller, access.R)
     if inode.body != op.body:
         message = "the file has body {}, and {} was expected"

@@ -10,7 +10,7 @@ from nokv.state.bodies.packs import with_sums
 from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told_at
+from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import access
@@ -89,7 +89,7 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
         message = f"{told_at(request.at)} is a directory"
         raise IsADirectory(message)
     if not is_regular(found.inode):
-        message = "only regular files have bodies"
+        message = f"{told_at(request.at)} is {special_kind(found.inode)}, not a regular file"
         raise InvalidArgument(message)
     access.need(found.inode, caller, access.R)
     lease = _lease(source, request, found.view, found.ino)

@@ -27,6 +27,7 @@ from nokv.state.ops.collect import counters_of, live_sessions_of
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
+from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Shard, Source
 from nokv.state.store.records import Inode, Pin, Snapshot, decode_events, decode_pin
 from nokv.state.store.txn import Txn
@@ -57,10 +58,10 @@ def history(txn: Txn, caller: Caller, request: History) -> HistoryReply:
     shard = txn.present
     found = resolve(shard, caller, 0, request.at)
     if is_directory(found.inode):
-        message = "a directory has no generations"
+        message = f"{told_at(request.at)} is a directory, and only files have generations"
         raise IsADirectory(message, hint="compare its snapshots: nokv diff")
     if not is_regular(found.inode):
-        message = "only regular files have generations"
+        message = f"{told_at(request.at)} is {special_kind(found.inode)}, not a regular file"
         raise InvalidArgument(message)
     need(found.inode, caller, R)
     file = _File(shard, caller, found)

@@ -8,9 +8,11 @@ bytes that are not UTF-8.
 
 from __future__ import annotations
 
+import stat
 from itertools import chain
 from typing import Final
 
+from nokv.state.store.records import Inode
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At
 
 SHOWN_BYTES: Final = 300
@@ -39,3 +41,8 @@ def told_at(at: At, name: bytes = b"") -> str:
     parts = (*at.path, name) if name else at.path
     absolute = (at.view, at.inode) == (ROOT_VIEW, ROOT_INODE)
     return told(b"/" * absolute + b"/".join(parts)) or f"inode {at.view}:{at.inode}"
+
+
+def special_kind(inode: Inode) -> str:
+    """Return the type of an inode that is neither a regular file nor a directory, for an error."""
+    return "a symbolic link" if stat.S_ISLNK(inode.mode) else "a device, FIFO or socket"

@@ -7,6 +7,7 @@ import os
 import re
 import select
 import signal
+import stat
 import subprocess
 import sys
 from collections.abc import Callable
@@ -257,6 +258,26 @@ def test_a_refused_tree_is_refused_before_its_upload(
     assert f"nnn' is too long or too deep\nhint: the limits are {PATH_BYTES_MAX} bytes" in done.err
 
 
+def test_a_tree_without_its_fifo_is_incomplete(nokv: Callable[..., Done], tmp_path: Path) -> None:
+    with connect_sync() as fs:
+        fs.publish("/piped", {"file": b"text"})
+        fs.mknod("/piped/fifo", stat.S_IFIFO | 0o600)
+    assert nokv("get", "-r", "/piped", tmp_path).code == 1
+    assert nokv("cp", "-r", "/piped", "/piped-too").code == 1
+    assert [path.name for path in (tmp_path / "piped").iterdir()] == ["file"]
+    assert nokv("ls", "/piped-too").out.split() == ["file"]
+
+
+@pytest.mark.parametrize("command", ["mkdir", "workspace create"])
+def test_a_given_mode_keeps_the_inherited_set_gid_bit(
+    nokv: Callable[..., Done], command: str
+) -> None:
+    assert nokv("mkdir", "-p", "-m", "2775", "/team").code == 0
+    path = f"/team/{command}"
+    assert nokv(*command.split(), "-m", "777", path).code == 0
+    assert nokv("stat", "--json", path).json()[0]["mode"] == "2777"
+
+
 def test_the_umask(nokv: Callable[..., Done], tmp_path: Path) -> None:
     """As with mkdir(1), cp(1) and cat(1). `publish` keeps all bits, like `cp -a`."""
     source = tmp_path / "source"
@@ -269,6 +290,8 @@ def test_the_umask(nokv: Callable[..., Done], tmp_path: Path) -> None:
         for line in (
             "mkdir -p /umask/parent/a",
             "mkdir -m 777 /umask/b",
+            "workspace create /umask/w",
+            "workspace create -m 777 /umask/x",
             f"put {source}/0 /umask/c",
             f"put -r {source} /umask/d",
             "cp /umask/published/0 /umask/e",
@@ -282,8 +305,8 @@ def test_the_umask(nokv: Callable[..., Done], tmp_path: Path) -> None:
     finally:
         os.umask(before)
     modes = {one["name"]: one["mode"] for one in nokv("ls", "-R", "--json", "/umask").json()}
-    assert {modes[name] for name in ("parent", "a", "d", "f")} == {"0700"}
-    assert modes["b"] == "0777"
+    assert {modes[name] for name in ("parent", "a", "d", "f", "w")} == {"0700"}
+    assert modes["b"] == modes["x"] == "0777"
     assert {modes[name] for name in ("c", "e")} == {"0600"}
     for tree, mode in (("d", "0600"), ("f", "0600"), ("published", "0664")):
         assert {one["mode"] for one in nokv("ls", "--json", f"/umask/{tree}").json()} == {mode}
