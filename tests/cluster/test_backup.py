@@ -198,6 +198,8 @@ class Beside:
         del self.bodies["/kept-9000000"]
         await _compare(self.restored.address, self.bodies)
         await self.operate_copy("fsck")
+        listed = json.loads(await self.nokv(*LIST, cluster=self.restored.address))
+        assert listed["size_bytes"] > 0
         with pytest.raises(AssertionError, match="was restored from it"):
             await self.operate("backup", "delete", "b1")
         assert largest(self.blocks) == BLOCK_BYTES

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +17,7 @@ from nokv.cli.main import main
 from nokv.client import connect
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import CERTS
+from nokv.server.config import load
 from nokv.wire.tls import TlsFiles
 
 pytestmark = pytest.mark.cluster
@@ -72,6 +76,39 @@ def test_the_command_line_speaks_tls(
     refused = nokv(capfd, "--timeout", "2", "ls", "/")
     assert refused.code == 1
     assert "does it want TLS?" in refused.err
+
+
+@pytest.mark.parametrize("line", ["status", "member list", "gc status", "backup list", "doctor"])
+def test_operators_use_the_certificate_of_their_node(cluster: LocalCluster, line: str) -> None:
+    config = cluster.folder.node_path(1) / "node.toml"
+    command = [sys.executable, "-m", "nokv", *line.split(), "--config", config]
+    environment = {name: text for name, text in os.environ.items() if "NOKV_TLS" not in name}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert line != "doctor" or "quorum" in done.stdout
+
+
+@pytest.mark.usefixtures("environment")
+def test_a_wrong_port_is_not_blamed_on_certificates(
+    cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    address = cluster.members[0].peer_address
+    refused = nokv(capfd, "--timeout", "2", "--cluster", address, "ls", "/")
+    assert refused.code == 1
+    assert "(rpc)" in refused.err
+    assert "NOKV_TLS" not in refused.err
+
+
+def test_config_check_refuses_what_serve_would(cluster: LocalCluster, tmp_path: Path) -> None:
+    check = ["config", "check", str(cluster.folder.node_path(1) / "node.toml")]
+    assert main(check) == 0
+    other = load(cluster.folder.node_path(2) / "node.toml").tls
+    assert main([*check, "--set", f"tls.cert={other.cert}", "--set", f"tls.key={other.key}"]) == 2
+    strange = ["--set", f"tls.ca={certs.make_authority(tmp_path, 'fedcba').cert}"]
+    assert main([*check, *strange]) == 2
+    uninitialised = ["--set", f"data_dir={tmp_path}/none"]
+    assert main([*check, *uninitialised]) == 0
+    assert main([*check, *uninitialised, *strange]) == 2
 
 
 def test_the_end_of_the_certificate_is_in_the_metrics(cluster: LocalCluster) -> None:

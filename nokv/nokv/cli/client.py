@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from nokv.client.connect import Connecting
     from nokv.client.fs import AsyncClient
     from nokv.client.reads import ReadHandle
+    from nokv.server.config import TlsConfig
     from nokv.types.values import Attr, Caller
 
 Work = Callable[["AsyncClient", argparse.Namespace], Awaitable[int]]
@@ -62,26 +63,37 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """Return the addresses of the cluster to use and its id; an empty id accepts any cluster.
 
     The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the cluster started
-    by `nokv up`, and for a command with --config the node of ./node.toml.
+    by `nokv up`, and for a command with --config the node of ./node.toml. The process then uses
+    the certificate of that node: see `use_certificate`.
 
     Raises:
         ConfigError: no cluster is named.
         Unavailable: the cluster of `nokv up` is stopped.
     """
     named: str = options.cluster or os.environ.get("NOKV_CLUSTER", "")
-    if named:
-        _refuse_stopped(named)
-        return named, getattr(options, "cluster_id", "")
     settings: Path | None = getattr(options, "config", None)
-    if "config" in options and settings is None and default_cluster.find() is None:
+    if "config" in options and not (named or settings) and default_cluster.find() is None:
         settings = OWN_CONFIG if OWN_CONFIG.exists() else None
     if settings is not None:
         from nokv.server.config import load
 
-        rpc = load(settings).rpc
-        return rpc.advertise or rpc.listen, ""
+        config = load(settings)
+        use_certificate(config.tls)
+        if not named:
+            return config.rpc.advertise or config.rpc.listen, ""
+    if named:
+        _refuse_stopped(named)
+        return named, getattr(options, "cluster_id", "")
     local = default_cluster.find_running()
     return local.addresses, local.cluster_id
+
+
+def use_certificate(tls: TlsConfig) -> None:
+    """Let this process connect with a node's certificate, unless the environment names one."""
+    from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV, files_from_environment
+
+    if tls.enabled and files_from_environment() is None:
+        os.environ.update({CA_ENV: tls.ca, CERT_ENV: tls.cert, KEY_ENV: tls.key})
 
 
 def _refuse_stopped(addresses: str) -> None:

@@ -50,9 +50,16 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
     except ConfigError as error:
         tell(Finding("failure", "cluster", error.message, error.hint))
         return
+    answered = [one for one in seen if one.status is not None]
+    if _are_all_members(answered):
+        for one in seen:
+            if one.status is None:
+                text = "no answer, but all members answer at other addresses"
+                advice = "if its node was removed, take it out of NOKV_CLUSTER or --cluster"
+                tell(Finding("warning", f"address {one.address}", text, advice))
+        seen = answered
     for one in seen:
         tell(_node(one))
-    answered = [one for one in seen if one.status is not None]
     if not answered:
         return
     tell(_quorum(seen))
@@ -69,6 +76,13 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
     tell(_clocks(answered))
     if has_quorum(seen):
         await _round_trips(cluster, tell, backup_every_ms)
+
+
+def _are_all_members(answered: list[Seen]) -> bool:
+    """Return whether every member that the leader knows has answered."""
+    found = [one.status for one in answered if one.status is not None]
+    members = {member.node for one in found if one.role == "leader" for member in one.members}
+    return bool(members) and members <= {one.node for one in found}
 
 
 def _node(one: Seen) -> Finding:
@@ -97,7 +111,9 @@ def _quorum(seen: list[Seen], subject: str = "quorum") -> Finding:
                 text += f", but cannot reach node {', '.join(cut)}"
                 return Finding("warning", subject, text, advice)
             return Finding("ok", subject, f"{text} and reaches all others")
-    advice = "start a majority of the nodes, and check that their peer ports are reachable"
+    is_new = all(one.hello is None or one.hello.volume is None for one in seen)
+    needed = "all nodes, which must meet once" if is_new else "a majority of the nodes"
+    advice = f"start {needed}, and check that their peer ports are reachable"
     return Finding("failure", subject, "no node leads", advice)
 
 

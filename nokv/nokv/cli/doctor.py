@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv import default_cluster
 from nokv.cli import output
+from nokv.cli.client import use_certificate
 from nokv.cli.main import EXIT_FAILED, add_cluster
 
 if TYPE_CHECKING:
@@ -71,6 +72,8 @@ def _doctor(options: argparse.Namespace) -> int:
     except FileNotFoundError:
         text = "not checked: the working directory was removed"
         tell(checks.Finding("warning", "disk", text, "name a directory with --dir"))
+    if config is not None:
+        use_certificate(config.tls)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
         cluster_checks.run(named, tell, backup_every_ms=config.backup.every_ms if config else 0)
@@ -85,14 +88,10 @@ def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> No
     """Check the cluster of a node, if the node runs."""
     from nokv.cli import cluster_checks
     from nokv.cli.checks import Finding
-    from nokv.wire.tls import CERT_ENV
 
     if not default_cluster.is_locked(Path(config.data_dir) / "lock"):
         advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
         tell(Finding("ok", "cluster", "not checked: this node does not run", advice))
-    elif config.tls.enabled and not os.environ.get(CERT_ENV):
-        advice = "set NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY to the files of a client"
-        tell(Finding("warning", "cluster", "not checked, nor its backups: it needs TLS", advice))
     else:
         address = config.rpc.advertise or config.rpc.listen
         cluster_checks.run(address, tell, backup_every_ms=config.backup.every_ms)

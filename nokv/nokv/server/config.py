@@ -270,6 +270,8 @@ def reserve_warning(config: NodeConfig) -> str:
 def warnings(config: NodeConfig) -> list[str]:
     """Return what is valid in the settings, but will not work as expected on this machine."""
     found = [reserve_warning(config)]
+    if 0 < config.backup.every_ms < 60_000:
+        found.append(f'backup.every_ms is {config.backup.every_ms} ms; for hours, write "24h"')
     to = config.backup.to
     if "://" in to and not to.startswith("file:"):
         found.append(f'backup.to: {to} cannot work: use "bucket", or "file:" and a directory')

@@ -71,6 +71,21 @@ class NodeTls(NamedTuple):
         return f"the TLS certificate or its authority expires on {when}: replace it and restart"
 
 
+def checked_contexts(config: TlsConfig) -> tuple[ssl.SSLContext, ssl.SSLContext, Mapping[str, Any]]:
+    """Return the contexts for server and client, and the certificate, after a test handshake.
+
+    Raises:
+        ConfigError: a file is missing, or the authority does not accept the certificate.
+    """
+    files = TlsFiles(config.ca, config.cert, config.key)
+    server, client = server_context(files), client_context(files)
+    try:
+        return server, client, shake_hands(server, client)
+    except ssl.SSLError as error:
+        message = f"{files.cert} would not be accepted with {files.ca}: {reason_of(error)}"
+        raise ConfigError(message, hint="make another: nokv certs node") from None
+
+
 def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:
     """Return a node's TLS settings after a test handshake; None if TLS is not configured.
 
@@ -80,19 +95,13 @@ def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:
     """
     if not config.enabled:
         return None
-    files = TlsFiles(config.ca, config.cert, config.key)
-    server, client = server_context(files), client_context(files)
-    try:
-        certificate = shake_hands(server, client)
-    except ssl.SSLError as error:
-        message = f"{files.cert} would not be accepted with {files.ca}: {reason_of(error)}"
-        raise ConfigError(message, hint="make another: nokv certs node") from None
+    server, client, certificate = checked_contexts(config)
     try:
         identity = identity_of(certificate)
     except Forbidden as error:
-        raise ConfigError(f"{files.cert}: {error.message}", hint=error.hint) from None
+        raise ConfigError(f"{config.cert}: {error.message}", hint=error.hint) from None
     if identity != Identity(cluster, "node", str(node)):
-        message = f"{files.cert} is the certificate of {identity.uri}"
+        message = f"{config.cert} is the certificate of {identity.uri}"
         wanted = Identity(cluster, "node", str(node)).uri
         raise ConfigError(message, hint=f"this is {wanted}: run nokv certs node for it")
     ends = [certificate, *client.get_ca_certs()]

@@ -43,7 +43,7 @@ from nokv.wire.rpc import (
     request_codec,
     response_codec,
 )
-from nokv.wire.tls import CLIENT_HINT, PLAIN_HINT, reason_of, server_name
+from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT, reason_of, server_name
 
 IN_FLIGHT_MAX: Final = 1024
 """Maximum number of unanswered calls per connection. Must not exceed the server's limit."""
@@ -56,6 +56,9 @@ _SWEEP_S: Final = 0.02
 """How often deadlines are checked, and so how late a call may expire."""
 
 _WRITE_BUFFER_BYTES: Final = 1024 * 1024
+
+_NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
+"""The reasons of OpenSSL before and from version 3.2 for an answer that is not TLS."""
 
 OnFrame = Callable[["ResponseBody | NokvError", int], None]
 """Receives a stream's messages after the first answer, with their size. An error is the last one.
@@ -159,10 +162,12 @@ class RpcConnection(asyncio.Protocol):
                 raise Unavailable(message) from None
             if isinstance(error, ssl.SSLError):
                 message = f"no TLS with {address}: {reason_of(error)}"
+                if error.reason in _NOT_TLS:
+                    raise Unavailable(message, hint=NO_TLS_HINT) from None
                 if isinstance(error, ssl.SSLCertVerificationError):
                     message = f"the certificate of {address} is not accepted: {reason_of(error)}"
                 raise Unavailable(message, hint=CLIENT_HINT) from None
-            if isinstance(error, Unavailable) and ended:
+            if isinstance(error, Unavailable) and ended and not error.own_hint:
                 # A node with TLS closes the connection after a plain hello. With TLS 1.3, a client
                 # learns only after its part of the handshake that the node rejected its
                 # certificate.
@@ -394,7 +399,8 @@ class RpcConnection(asyncio.Protocol):
                 self._answer(payload)
         except NokvError as error:
             message = f"{self.address} sent a malformed answer: {error.message}"
-            self._fail(Unavailable(message))
+            hint = "check that this is a node's port for clients (rpc), not that for peers or HTTP"
+            self._fail(Unavailable(message, hint=hint))
             self.abort()
 
     def _answer(self, payload: bytes) -> None:
@@ -451,7 +457,7 @@ class RpcConnection(asyncio.Protocol):
         self._outgoing.clear()
         for call in calls.values():
             if not call.answer.done():
-                call.answer.set_exception(Unavailable(error.message))
+                call.answer.set_exception(Unavailable(error.message, hint=error.own_hint))
         streams, self._streams = self._streams, {}
         for on_frame in streams.values():
             on_frame(Unavailable(error.message), 0)

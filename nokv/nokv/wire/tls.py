@@ -22,6 +22,10 @@ CLIENT_HINT: Final = (
     f"check the certificates: {CA_ENV} must be the authority of the node's, {CERT_ENV} and"
     f" {KEY_ENV} one that the cluster's authority signed and that is valid (nokv certs client)"
 )
+NO_TLS_HINT: Final = (
+    f"if the cluster has no certificates, unset {CA_ENV}, {CERT_ENV} and {KEY_ENV}; else check"
+    " the port"
+)
 PLAIN_HINT: Final = (
     f"if the cluster uses TLS, name your certificate: {CA_ENV}, {CERT_ENV} and {KEY_ENV}"
     " (nokv certs client); else look at that node's log"
@@ -129,7 +133,8 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
         context.load_cert_chain(files.cert, files.key, password="")
     except ssl.SSLError as error:
         message = f"{files.cert} and {files.key} are not a certificate and its key"
-        raise ConfigError(f"{message}: {reason_of(error)}") from None
+        hint = "both must be in PEM format, and the key must have no passphrase"
+        raise ConfigError(f"{message}: {reason_of(error)}", hint=hint) from None
     return context
 
 

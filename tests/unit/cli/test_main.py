@@ -340,6 +340,16 @@ def test_a_missing_directory_for_backups_is_reported(
         (tmp_path / "backups").mkdir(exist_ok=True)
 
 
+def test_the_store_of_another_volume_is_refused_at_once(tmp_path: Path) -> None:
+    config = tmp_path / "node.toml"
+    listens = '[peer]\nlisten = "127.0.0.1:7201"\n[rpc]\nlisten = "127.0.0.1:7101"\n'
+    config.write_text(f'data_dir = "data"\n{listens}')
+    (tmp_path / "volume.json").write_text("{}")
+    init = ["init", "--config", str(config), "--node", "1", "--store"]
+    assert main([*init, f"local:{tmp_path}"]) == 2
+    assert main([*init, f"local:{tmp_path}/new"]) == 0
+
+
 def test_the_doctor_of_a_stopped_node_leaves_the_default_cluster_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

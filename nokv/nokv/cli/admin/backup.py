@@ -175,8 +175,8 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     reply = await _rows(fs)
     core = _core(fs)
     store = await core.object_store()
-    for row in reply.rows:
-        state = await _state(store, core.volume.volume, row, reply.cluster_ns)
+    for listed in reply.rows:
+        state, row = await _examined(store, core.volume.volume, listed, reply.cluster_ns)
         if options.json:
             output.line(
                 {
@@ -199,20 +199,29 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _state(store: ObjectStore, volume: str, row: BackupRow, cluster_ns: int) -> str:
+async def _examined(
+    store: ObjectStore, volume: str, row: BackupRow, cluster_ns: int
+) -> tuple[str, BackupRow]:
+    """Return the state of a backup, and its row with the size from the manifest.
+
+    A restored cluster has no size for its own backup, whose image was taken before it was complete.
+    """
+    from msgspec.structs import replace
+
     from nokv.backup.manage import place_of_row, read_manifest
 
     if row.ended_cluster_ns:
-        return "ending"
+        return "ending", row
     try:
-        await read_manifest(store, place_of_row(volume, row))
+        manifest = await read_manifest(store, place_of_row(volume, row))
     except BackupGone:
-        return "incomplete"
+        return "incomplete", row
     except BackupDamaged:
-        return "damaged"
+        return "damaged", row
     if not row.complete:
-        return "incomplete"
-    return "expiring" if row.until_cluster_ns <= cluster_ns else "complete"
+        return "incomplete", row
+    row = replace(row, size_bytes=manifest.size_bytes)
+    return "expiring" if row.until_cluster_ns <= cluster_ns else "complete", row
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:

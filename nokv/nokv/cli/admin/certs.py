@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli.main import add_action
+from nokv.errors import UsageError
 
 if TYPE_CHECKING:
     from nokv.admin.certs import Minted
@@ -62,6 +64,9 @@ def _init(options: argparse.Namespace) -> int:
     from nokv.admin import certs
 
     cluster = options.cluster or _cluster_of(options.config)
+    if not re.fullmatch("[0-9a-f]{32}", cluster):
+        message = f"a cluster's id is 32 lower-case hex digits, got {cluster!r}"
+        raise UsageError(message, hint="use the one that nokv init printed, or --config node.toml")
     made = certs.make_authority(options.dir, cluster, _days(options, certs.CA_DAYS))
     _tell(made)
     print(f"keep {made.key} secret and off the nodes: it can create a certificate for any node")

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
 from nokv.cli.main import add_action
-from nokv.errors import UsageError
+from nokv.errors import DataDirectoryError, UsageError
 
 if TYPE_CHECKING:
+    from nokv.server.config import NodeConfig
     from nokv.server.datadir import MemberAddress
 
 
@@ -197,13 +198,26 @@ def _print(name: str, package: str = "nokv.server") -> int:
 
 def _check(options: argparse.Namespace) -> int:
     from nokv.server.config import load, warnings
-    from nokv.wire.tls import TlsFiles, server_context
 
     path = options.file or options.config
     config = load(path, _overrides(options))
-    if config.tls.enabled:
-        server_context(TlsFiles(config.tls.ca, config.tls.cert, config.tls.key))
-    for warning in warnings(config):
+    found = [*warnings(config), _check_certificate(config) if config.tls.enabled else ""]
+    for warning in filter(None, found):
         print(f"warning: {warning}", file=sys.stderr)
     print(f"{path} is valid: data in {config.data_dir}, clients at {config.rpc.listen}")
     return 0
+
+
+def _check_certificate(config: NodeConfig) -> str:
+    """Check a node's certificate as `nokv serve` does. Return a warning, or an empty string."""
+    from nokv.server.datadir import read_identity
+    from nokv.server.tls import checked_contexts, load_tls
+
+    try:
+        identity = read_identity(Path(config.data_dir))
+    except DataDirectoryError as error:
+        checked_contexts(config.tls)
+        return f"cannot check that {config.tls.cert} is this node's: {error.message}"
+    tls = load_tls(config.tls, identity.cluster.cluster, identity.node)
+    assert tls is not None, "TLS is configured"
+    return tls.warning()

@@ -375,7 +375,8 @@ class Router:
     def _unreachable(self, errors: Sequence[NokvError]) -> NokvError:
         if any(node.live for node in self.nodes):
             message = "the cluster has no volume yet"
-            return NotReady(message, hint="wait until a majority of its nodes runs: nokv status")
+            hint = "a new cluster serves when all of its nodes have met once: see nokv status"
+            return NotReady(message, hint=hint)
         reasons = "; ".join(error.message for error in islice(errors, 8))
         message = f"no node could be reached: {reasons or self._nodes.addresses}"
         # A hint from a node that closed the connection says more than the default hint.

@@ -48,6 +48,11 @@ def test_an_authority_and_what_it_signs(tmp_path: Path, capsys: pytest.CaptureFi
     server_context(TlsFiles(ca, cert, key))
 
 
+def test_an_id_that_no_cluster_has_is_refused(tmp_path: Path) -> None:
+    assert certs(tmp_path, "init", "--cluster", "CLUSTER") == 2
+    assert not list(tmp_path.iterdir())
+
+
 def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert certs(tmp_path, "init", "--cluster", CLUSTER) == 0
     assert certs(tmp_path, "node", "1") == 0
@@ -65,7 +70,7 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[st
     ("arguments", "said"),
     [
         (("node", "1"), "nokv certs init"),
-        (("init", "--cluster", "no/name"), "'no/name' is no name of a cluster"),
+        (("init", "--cluster", "no/name"), "'no/name'"),
         (("init", "--cluster", CLUSTER, "--days", "-1"), "-1 days"),
         (("init", "--cluster", CLUSTER, "--days", "0"), "0 days"),
         (("init", "--config", "/nowhere/node.toml"), "/nowhere/node.toml: No such file"),
