@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from fnmatch import fnmatchcase
 from itertools import product
 from typing import Final
 
+from nokv.client.entries import matcher
 from nokv.errors import InvalidArgument
 
 GLOBS_MAX: Final = 100
@@ -30,5 +30,5 @@ def matching(glob: str) -> Callable[[str], bool]:
     if math.prod(map(len, choices)) > GLOBS_MAX:
         message = f"{glob!r} stands for more than {GLOBS_MAX} globs"
         raise InvalidArgument(message, hint="ask several times")
-    globs = ["".join(one) for one in product(*choices)]
-    return lambda name: any(fnmatchcase(name, one) for one in globs)
+    globs = [matcher("".join(one)) for one in product(*choices)]
+    return lambda name: any(one.match(name) for one in globs)

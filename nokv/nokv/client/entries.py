@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from nokv.client.paths import decode_name
+from nokv.errors import InvalidArgument
 from nokv.types.reads import DirEntry
 from nokv.types.values import Attr, FileType
+
+_SET: Final = re.compile(r"\[([!^]?+)(\]?+(?:\[:[a-z]+:\]|[^\]])*+)\]")
+"""A set of characters in a pattern: its negation, and its members."""
 
 
 class Entry(NamedTuple):
@@ -59,8 +63,19 @@ def has_magic(part: str) -> bool:
 
 
 def matcher(part: str) -> re.Pattern[str]:
-    """Return a regular expression that matches like a pattern component (fnmatch(3))."""
-    return re.compile(fnmatch.translate(part))
+    """Return a regular expression that matches like a pattern component (fnmatch(3)).
+
+    Raises:
+        InvalidArgument: it has a class such as `[:digit:]`.
+    """
+
+    def as_in_shells(found: re.Match[str]) -> str:
+        if named := re.search(r"\[:[a-z]+:\]", found[2]):
+            message = f"{part}: classes such as {named[0]} are not supported"
+            raise InvalidArgument(message, hint="write ranges, such as [0-9] or [a-zA-Z]")
+        return f"[{'!' if found[1] else ''}{found[2]}]"  # Python takes `^` literally
+
+    return re.compile(fnmatch.translate(_SET.sub(as_in_shells, part)))
 
 
 def copied_mode(mode: int, owner: tuple[int, int], new_owner: tuple[int, int]) -> int:

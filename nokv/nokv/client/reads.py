@@ -406,7 +406,8 @@ class ReadHandle:
         """Yield the paths that match a pattern.
 
         `*`, `?` and `[...]` match within a name; `**` matches any number of directories. Wildcards
-        do not match a leading dot, and `**` does not follow symbolic links.
+        do not match a leading dot, and `**` does not follow symbolic links. As in shells, `[!...]`
+        and `[^...]` match all other characters.
 
         Args:
             pattern: an absolute path with wildcards.
