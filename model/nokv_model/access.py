@@ -225,7 +225,7 @@ class Resolver:
     caller: Caller
     session: int = 0
     top: tuple[Key, tuple[bytes, ...]] | None = None
-    """(inode, path) of a snapshot's directory, which no name leads out of."""
+    """(inode, path) of a snapshot's directory, which only root's names lead out of."""
     trash: dict[tuple[int, int], int] | None = None
     """(view, id) -> who put it there, for reads of the present."""
 
@@ -318,7 +318,15 @@ class Resolver:
                 message = "too many symbolic links"
                 raise TooManyLinks(message)
             names = _components(child.target)
-            if child.target.startswith(b"/") and self.forest.shard and self.top is None:
+            top = self.top
+            if (
+                top
+                and is_root(self.caller)
+                and not confined
+                and tuple(names[: len(top[1])]) != top[1]
+            ):
+                top = None
+            if child.target.startswith(b"/") and self.forest.shard and top is None:
                 raise self.left(0, At(path=(*names, *pending), follow=follow))
             if child.target.startswith(b"/"):
                 if confined is not None:
@@ -328,7 +336,7 @@ class Resolver:
                         raise _outside_root()
                     key, above = confined.top, confined.names
                 else:
-                    key, above = self.top or (ROOT, ())
+                    key, above = top or (ROOT, ())
                     if tuple(names[: len(above)]) != above:
                         raise _outside()
                 current, names = self.forest.inode(key), names[len(above) :]
@@ -347,7 +355,7 @@ class Resolver:
         self.need_search(current)
         if name == b".":
             return current
-        if name == b".." and self.top is not None and current.key == self.top[0]:
+        if name == b".." and self.top and current.key == self.top[0] and not is_root(self.caller):
             raise _outside()
         if name == b".." and (tree := self.forest.tree_of(current)):
             raise self.left(0, At(tree, ROOT_INODE, (b"..", *rest), follow))

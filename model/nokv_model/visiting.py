@@ -62,7 +62,7 @@ def visitor(
     resolver = Resolver(forest, caller, session)
     if version == PRESENT and not session:
         resolver.trash = {key: entry.uid for key, entry in state.trash.items()}
-    if version != PRESENT and not access.is_root(caller):
+    if version != PRESENT:
         for snapshot in state.snapshots.values():
             if snapshot.version == version:
                 require_open(state, caller, snapshot)

@@ -29,11 +29,13 @@ class Rows(Protocol):
 
 
 class Top(NamedTuple):
-    """The directory of a snapshot, which addresses cannot leave."""
+    """The directory of a snapshot. Absolute links that begin with its path lead into it."""
 
     place: tuple[int, int]
     """(view, inode)."""
     path: tuple[bytes, ...]
+    is_closed: bool = True
+    """Whether addresses cannot leave it."""
 
 
 class Source(Rows, Protocol):
@@ -44,7 +46,7 @@ class Source(Rows, Protocol):
 
     @property
     def top(self) -> Top | None:
-        """The part that can be reached by names; None for everything."""
+        """The directory of the snapshot that is read, or None."""
         ...
 
     @property

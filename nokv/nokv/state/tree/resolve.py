@@ -253,7 +253,7 @@ def _check_up(
     """Raise an error if `..` leads out of the top of the address, the snapshot or this shard."""
     if directory == top:
         raise _outside_root(at)
-    if source.top is not None and directory == source.top.place:
+    if source.top is not None and source.top.is_closed and directory == source.top.place:
         raise _outside(at)
     if source.number and _directory_of(source, *directory) == (ROOT_VIEW, ROOT_INODE):
         name = name_of(source, *directory)
@@ -319,12 +319,16 @@ def _base(
     is removed from the end of `names`. So a link leads to the same file however it is reached, or
     it is refused. Shard 0 has the root for all others, which therefore raise Border.
     """
-    if source.number and source.top is None:
+    shown = source.top
+    may_leave = shown is not None and not shown.is_closed and top is None
+    if may_leave and shown and tuple(names[::-1][: len(shown.path)]) != shown.path:
+        shown = None
+    if source.number and shown is None:
         if source.at_version != PRESENT:
             raise _outside(at)
         path = (*reversed(names), *reversed(todo))
         raise Border(Routed(0, At(path=path, follow=at.follow)))
-    place, path = source.top or Top((ROOT_VIEW, ROOT_INODE), ())
+    place, path, _ = shown or Top((ROOT_VIEW, ROOT_INODE), ())
     if top is not None:
         if (at.view, at.inode) != place:
             raise _outside_root(at)

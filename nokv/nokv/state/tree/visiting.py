@@ -19,10 +19,10 @@ def visit(shard: Shard, caller: Caller, view: int, version: int) -> PinnedSource
     """
     source = PinnedSource(shard, version)
     source.enter(view)
-    snapshot = shard.snapshot_at(version) if caller.uid else None
+    snapshot = shard.snapshot_at(version)
     if snapshot is not None:
         need_open(shard, caller, snapshot)
-        source.top = Top((snapshot.view, snapshot.inode), _names(snapshot.path))
+        source.top = Top((snapshot.view, snapshot.inode), _names(snapshot.path), caller.uid != 0)
     return source
 
 

@@ -124,6 +124,17 @@ def test_links_lead_to_the_snapshot_itself_and_not_out_of_it() -> None:
         look(b"none")
 
 
+@pytest.mark.parametrize("caller", [ROOT, USER])
+def test_an_absolute_link_in_the_snapshot_of_a_view(caller: Caller) -> None:
+    shard = planted()
+    shard.do(Clone(at("a/b"), at(), b"view"))
+    shard.symlink("view/latest", b"/view/f")
+    made = snapshot(shard, "view", "s")
+    link, file = (At(made.view, made.inode, (name,)) for name in (b"latest", b"f"))
+    found = shard.read(GetAttr(link, made.version), caller)
+    assert found == shard.read(GetAttr(file, made.version), caller)
+
+
 def test_views_below_a_closed_directory_have_no_names() -> None:
     shard = planted()
     shard.do(Clone(at("a/b"), at("a"), b"secret"))
