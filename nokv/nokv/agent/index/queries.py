@@ -39,6 +39,9 @@ COUNTED_MAX: Final = 1000
 SIBLINGS_MAX: Final = 20
 """Mappings with more entries, such as the labels of a model, are last in the catalog."""
 
+SUM_DIGITS: Final = 12
+"""Digits of a sum of fractions. Further ones may be errors of floating-point arithmetic."""
+
 VALUES_SHOWN: Final = 6
 VALUE_CHARACTERS_MAX: Final = 100
 """If a text is longer, its field is shown without values."""
@@ -200,8 +203,12 @@ def aggregate(
         + f" LIMIT {limit + 1:d}"
     )
     # Sums and averages are rounded. Values that the files have are not: one may ask for them.
-    told = [shown] * len(groups)
-    told += [_rounded if one and str(one[2]).lower() in {"sum", "avg"} else shown for one in found]
+    told: list[Callable[[Value], object]] = [shown] * len(groups)
+    rounding: dict[str, Callable[[Value], object]] = {
+        "sum": lambda value: _rounded(value, SUM_DIGITS),
+        "avg": _rounded,
+    }
+    told += [rounding.get(str(one[2]).lower(), shown) if one else shown for one in found]
     table = [
         [tell(value) for tell, value in zip(told, row, strict=True)]
         for row in tree.db.execute(statement, [*args, *rows_found.args])

@@ -281,6 +281,11 @@ def test_answers_name_fields_set_by_hand_that_are_not_json(fs: Client) -> None:
     assert "/d/2" in Verbs(fs).find("/d", "state = 'done'", "directories").note
 
 
+def test_a_sum_keeps_its_cents(fs: Client) -> None:
+    fs.publish("/bills", {"a.json": b'{"c": 1234567.89}', "b.json": b'{"c": 0.01}'})
+    assert Verbs(fs).aggregate("/bills", "sum(c)").rows == [[1234567.9]]
+
+
 def test_groups(verbs: Verbs[Client]) -> None:
     found = verbs.aggregate("/runs", "count(*), min(lr), avg(n), sum(n)", by="status")
     assert found.columns == ["status", "count(*)", "min(lr)", "avg(n)", "sum(n)"]
