@@ -6,8 +6,9 @@ continues the comparison in views that lie below both sides.
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -15,6 +16,7 @@ from msgspec import structs
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.options import expect, find_snapshot, reading_snapshots, snapshot_address
 from nokv.client.entries import file_type
+from nokv.client.files.bodies import read_at
 from nokv.client.paths import (
     AnyPath,
     Components,
@@ -25,8 +27,9 @@ from nokv.client.paths import (
     relative,
     split,
 )
-from nokv.client.views import ViewHandle
+from nokv.client.views import Snapshots, ViewHandle
 from nokv.errors import (
+    CrossesShard,
     InvalidArgument,
     NotADirectory,
     NotFound,
@@ -34,6 +37,8 @@ from nokv.errors import (
     PermissionDenied,
     ResultTooLarge,
     Stale,
+    TooManyLinks,
+    VersionNotPinned,
 )
 from nokv.types.commands import GenerationIs
 from nokv.types.copies import Copy, CopyMode
@@ -50,9 +55,10 @@ from nokv.types.diffs import (
     Seen,
     Showing,
 )
-from nokv.types.limits import SYMLINK_HOPS_MAX
+from nokv.types.limits import BLOCK_BYTES, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
     PRESENT,
+    Access,
     AttrReply,
     BytesReply,
     DirPage,
@@ -63,6 +69,7 @@ from nokv.types.reads import (
     UsageReply,
 )
 from nokv.types.results import Published
+from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 
 PAGE: Final = 512
@@ -73,6 +80,16 @@ ENTRIES: Final = 1024
 
 ROWS_MAX: Final = 1_000_000
 """Maximum number of rows of a diff. They are sorted in memory."""
+
+_NOT_SHOWN: Final = (
+    CrossesShard,
+    NotADirectory,
+    NotFound,
+    PermissionDenied,
+    TooManyLinks,
+    VersionNotPinned,
+)
+"""Errors of a path that a snapshot does not show to the caller."""
 
 _LETTERS: Final = {
     DiffKind.ADDED: "A",
@@ -166,7 +183,7 @@ class DiffHandle(ViewHandle):
         directory is one rename.
 
         Directories without common inodes are compared by name, for example after a publish replaced
-        the contents. Files of equal size and SHA-256 then count as equal.
+        the contents. Files of equal size are then compared by SHA-256, or else by their bytes.
 
         The present can change during the comparison. To compare fixed states, use two snapshots.
 
@@ -371,10 +388,28 @@ class DiffHandle(ViewHandle):
         if kind == FileType.SYMLINK:
             same = await self._target(left, a) == await self._target(right, b)
         elif kind == FileType.REGULAR:
-            same = a.size == b.size and (not a.size or a.sha256 == b.sha256 != b"")
+            same = a.size == b.size and await self._same_bytes(left, a, right, b)
         else:
             same = a.rdev == b.rdev
         return what if same else what | Changed.DATA
+
+    async def _same_bytes(self, left: _Side, a: Attr, right: _Side, b: Attr) -> bool:
+        """Compare two files of one size. Read them if one has no SHA-256, as from a mount."""
+        if a.sha256 and b.sha256:
+            return a.sha256 == b.sha256
+
+        async def read(side: _Side, attr: Attr, offset: int) -> bytes:
+            core = await self._core.shards.core(shard_of(attr.view))
+            options = self._options._replace(at_version=side.version)
+            return (await read_at(core, options, At(attr.view, attr.inode), offset, BLOCK_BYTES))[1]
+
+        try:
+            for offset in range(0, a.size, BLOCK_BYTES):
+                if await read(left, a, offset) != await read(right, b, offset):
+                    return False
+        except (PermissionDenied, Stale):  # it is closed to the caller, or was removed meanwhile
+            return False
+        return True
 
     async def _target(self, side: _Side, attr: Attr) -> bytes:
         read = ReadLink(At(attr.view, attr.inode), side.version)
@@ -447,8 +482,31 @@ class DiffHandle(ViewHandle):
                 known = rows.get(key)
                 rows[key] = row if known is None else _both(known, row)
             more, after = page.more, page.after
+        listed = {holder for row in rows.values() for holder in row.holders}
+        async for row in self._at_same_path(path, listed):
+            key = row.generation, row.inode
+            rows[key] = _both(rows[key], row) if key in rows else row
         found = [_generation(row) for row in rows.values()]
         return sorted(found, key=lambda one: (one.live, one.generation), reverse=True)
+
+    async def _at_same_path(self, path: AnyPath, listed: set[Holder]) -> AsyncIterator[Showing]:
+        """Yield what further snapshots show at a file's path, in directories that were replaced."""
+        above, last = await self._followed(path)
+        parts = (*above, last)
+        for snapshot in await Snapshots(self._core, self._options).list():
+            holder, base = Holder(HolderKind.SNAPSHOT, snapshot.name), components(snapshot.path)
+            if holder in listed or parts[: len(base)] != base:
+                continue
+            with suppress(*_NOT_SHOWN):
+                there = snapshot_address(self._core, snapshot, parts[len(base) :], follow=False)
+                attr = expect(await self._ask(GetAttr(there, snapshot.version)), AttrReply).attr
+                await self._ask(Access(there, os.R_OK, snapshot.version))
+                if file_type(attr) == FileType.REGULAR:
+                    yield Showing(
+                        attr.view, attr.inode, snapshot.version, attr.generation, attr.size,
+                        attr.mtime_ns, attr.ctime_ns, attr.uid, attr.gid, attr.sha256, attr.body,
+                        (holder,),
+                    )  # fmt: skip
 
     async def revert(self, path: AnyPath, generation: int) -> Attr:
         """Restore an earlier generation of a file, without copying its data.

@@ -20,6 +20,7 @@ from nokv.errors import (
     SnapshotGone,
 )
 from nokv.types.diffs import Changed, Holder, HolderKind, Showing
+from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Caller, FileType
 
 
@@ -412,3 +413,37 @@ def test_who_keeps_a_generation_in_several_views_is_told_once() -> None:
     one = Showing(0, 2, 5, 9, 10, 0, 0, 0, 0, b"", 0, (backup,))
     both = module._both(one, structs.replace(one, view=2, holders=(backup, clone)))
     assert both.holders == (backup, clone)
+
+
+def test_files_without_a_checksum_are_compared_by_their_bytes() -> None:
+    async def test(fs: AsyncClient) -> None:
+        start = bytes(BLOCK_BYTES)
+        await fs.publish("/a", {"same": start + b"end", "other": start + b"end"})
+        await fs.publish("/b", {"same": start, "other": start})
+        await fs.append("/b/same", b"end")
+        await fs.append("/b/other", b"END")
+        assert not (await fs.stat("/b/same")).sha256
+        await fs.snapshots.create("/b", "b")
+        assert await told(fs, "/a", "/b") == ["M other"]
+        await fs.remove_tree("/b")
+        assert await told(fs, "b", "/a") == ["M other"]
+
+    run(test)
+
+
+@pytest.mark.parametrize("top", ["/", "/model"])
+def test_history_goes_on_after_a_replacing_publish(top: str) -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            await fs.publish("/model", {"deep/weights": b"one", "secret": b"one"})
+            await fs.chmod("/model/secret", 0o600)
+            await fs.snapshots.create(top, "first")
+            await fs.publish("/model", {"deep/weights": b"two", "secret": b"two"}, "replace")
+            _, old = await fs.history("/model/deep/weights")
+            assert old.holders == (Holder(HolderKind.SNAPSHOT, "first"),)
+            await fs.revert("/model/deep/weights", old.generation)
+            assert await fs.read("/model/deep/weights") == b"one"
+            async with running.connect(caller=Caller(uid=54321, gid=54321)) as other:
+                assert len(await other.history("/model/secret")) == 1
+
+    asyncio.run(main())

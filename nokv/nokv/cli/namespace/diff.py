@@ -26,6 +26,10 @@ def _json(parser: argparse.ArgumentParser) -> None:
 
 def add_diff(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv diff`."""
+    parser.epilog = (
+        "A file that was written in place through a mount counts as modified, even with the same"
+        " bytes."
+    )
     parser.add_argument(
         "left",
         metavar="OLD",
