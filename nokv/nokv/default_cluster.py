@@ -11,7 +11,7 @@ import json
 from pathlib import Path
 from typing import NamedTuple
 
-from nokv.errors import ConfigError, Unavailable
+from nokv.errors import ConfigError, Unavailable, quoted
 from nokv.user_folders import user_folder
 
 
@@ -68,7 +68,7 @@ def find_running(folder: Path | None = None) -> DefaultCluster:
     found = find(folder)
     if found is None and folder is not None:
         message = f"{folder} contains no local cluster"
-        raise ConfigError(message, hint=f"create one with: nokv up --dir {folder}")
+        raise ConfigError(message, hint=f"create one with: nokv up --dir {quoted(str(folder))}")
     if found is None:
         hint = "set NOKV_CLUSTER=host:port,... or start a local cluster: nokv up"
         raise ConfigError("no cluster is named", hint=hint)
@@ -81,7 +81,7 @@ def stopped(folder: Path | None = None) -> Unavailable:
     """Return the error for a cluster whose nodes are all stopped."""
     hint = "start it: nokv up, or name another one: export NOKV_CLUSTER=host:port,..."
     if folder:
-        hint = f"start it: nokv up --dir {folder}"
+        hint = f"start it: nokv up --dir {quoted(str(folder))}"
     return Unavailable(f"the cluster in {folder or default_folder()} is stopped", hint=hint)
 
 

@@ -13,6 +13,7 @@ had no effect, unless another attempt to send it got through.
 from __future__ import annotations
 
 import errno
+import shlex
 from typing import ClassVar
 
 
@@ -51,6 +52,16 @@ class NokvError(OSError):
         """Support pickling, because errors cross process pools."""
         paths = self.filename, self.filename2
         return (_rebuild, (type(self), self.message, self.hint, *paths))
+
+
+def quoted(word: str) -> str:
+    """Return a word for a command that users paste into a shell, such as one in a hint."""
+    if word.isprintable():
+        return shlex.quote(word)
+    # $'...' of POSIX shells: write every invisible byte in octal.
+    data = word.encode("utf-8", "surrogateescape")
+    plain = (chr(b) if 32 <= b < 127 and b not in b"'\\" else f"\\{b:03o}" for b in data)
+    return "$'" + "".join(plain) + "'"
 
 
 def _rebuild(
@@ -257,7 +268,7 @@ class SessionExpired(NokvError):
     """The session has expired; its pending commands will not be applied."""
 
     code, errno_value = 42, errno.ESTALE
-    default_hint = "open a new session"
+    default_hint = "the client was paused or cut off for too long: try again"
 
 
 class SequenceReused(NokvError):

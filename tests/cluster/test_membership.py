@@ -208,10 +208,20 @@ def test_the_commands_of_an_operator(
     (line,) = [one for one in made.out.splitlines() if one.startswith(f"nokv member add {new} ")]
     cluster.folder.members = (*cluster.folder.members, NodePorts(new, *ports))
     cluster.start_node(new)
-    added = nokv(*shlex.split(line)[1:], "--config", str(settings))
+    cluster_of_new = ("--cluster", f"127.0.0.1:{ports[1]}")
+    while not nokv("status", "--json", *cluster_of_new).json()[-1]["reachable"]:
+        pass
+    add = (*shlex.split(line)[1:], "--config", str(settings))
+    swapped = ("--peer", f"127.0.0.1:{ports[1]}", "--rpc", f"127.0.0.1:{ports[0]}")
+    for wrong in (swapped, ("--incarnation", "7")):
+        assert nokv(*add, *wrong).code == 1
+        assert new not in roles()
+    added = nokv(*add)
     assert added.code == 0, added
     assert f"node {new} is a voter" in added.out
     cluster.wait_ready([new])
+    assert nokv(*add).code == 0
+    assert nokv(*add, "--peer", "127.0.0.1:1").code == 1
 
     table = nokv("member", "list").out.splitlines()
     assert len(table) == 5

@@ -182,6 +182,35 @@ def test_status_shows_why_a_process_stays_down(
     assert page(cluster, node) == "ready\n"
 
 
+@pytest.mark.allow_logs("does not start", "will be restarted")
+def test_tools_find_the_damaged_log_of_a_shard(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for name, value in cluster.folder.environment.items():
+        monkeypatch.setenv(name, value)
+    node = cluster.followers()[0]
+    cluster.stop(node)
+    data_dir = str(folder(cluster, node, 0))
+    assert main(["raft-log", "verify", data_dir]) == 0
+    for reading in (["raft-log", "dump"], ["raft-log", "skips"], ["debug", "log"]):
+        assert main([*reading, data_dir, "--shard", "1"]) == 0
+    segment = min((folder(cluster, node, 1) / "log").glob("*.log"))
+    sound = segment.read_bytes()
+    segment.write_bytes(b"damaged" + sound[7:])
+    assert main(["raft-log", "verify", data_dir]) == 2
+    assert main(["raft-log", "verify", data_dir, "--shard", "0"]) == 0
+    cluster.start_node(node)
+    readyz = cluster.folder.member(node).http_address, "/readyz"
+    asyncio.run(until(lambda: segment.name.encode() in probe(*readyz)[1]))
+    capfd.readouterr()
+    assert main(["doctor"]) == 1
+    assert segment.name in capfd.readouterr().out.partition("FAIL  shard 1")[2]
+    cluster.kill(node)
+    segment.write_bytes(sound)
+    cluster.restart(node)
+    assert page(cluster, node) == "ready\n"
+
+
 def test_an_entry_without_a_tree_is_finished(cluster: LocalCluster) -> None:
     """As if the client had died between the two steps."""
 

@@ -53,6 +53,27 @@ def test_a_copy_is_accepted(repo: Namespace) -> None:
     assert (done.returncode, repo.shell(f"{RUN} --list")) == (0, ""), done.stderr
 
 
+@pytest.mark.parametrize("option", ["--read-only", "--squash=root", "--squash=all", "--noexec"])
+def test_a_command_gains_no_rights(namespace: Namespace, option: str) -> None:
+    top = f"/limited{option}"
+    nokv = " ".join(NOKV)
+    namespace.shell(f"""
+        {nokv} mkdir -p -m 1777 /.nokv {top}/work
+        echo 'rm ../program' | {nokv} put - {top}/program; {nokv} chmod 755 {top}/program""")
+    namespace.mount("--subdir", top, option)
+    done = namespace.run("sh", "-c", f"cd $M/work; {RUN} -- sh -c ../program")
+    assert done.returncode == (126 if option == "--noexec" else 2), done.stderr
+    namespace.shell(f"{nokv} stat {top}/program; {nokv} rm -r {top}")
+    namespace.unmount()
+
+
+def test_commands_use_the_cluster_of_the_mount(repo: Namespace) -> None:
+    """Also in a directory that was just replaced."""
+    repo.shell(f"""
+        unset NOKV_CLUSTER; cd $M/repo; {RUN} --accept-if-ok -- touch new
+        {" ".join(NOKV)} stat /repo/new""")
+
+
 def test_programs_work_in_a_copy(repo: Namespace) -> None:
     """They change the original as one, or not at all."""
     repo.shell(f"""

@@ -28,8 +28,10 @@ import secrets
 import shutil
 import struct
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple, cast
 
@@ -53,18 +55,20 @@ from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
 from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
+from nokv.state.context import is_alive, load_inode
 from nokv.state.ops.backup import origin_of
 from nokv.state.ops.collect import counters_of, is_safe, read_guards, sessions_of
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Rows, Source
 from nokv.state.store.port import KV
 from nokv.state.store.records import Session, body_of, decode_chunk, decode_drop, is_whiteout
 from nokv.state.store.txn import Present, Txn
 from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
-from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject
+from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
 
 log = logging.getLogger("nokv.check")
 
@@ -98,6 +102,8 @@ class Finding(NamedTuple):
     """The object's name or the failed check."""
     detail: str
     shard: int = 0
+    paths: tuple[str, ...] = ()
+    """The files whose present contents need the object. Snapshots and clones may need it too."""
 
 
 class Report(msgspec.Struct):
@@ -170,10 +176,15 @@ async def check_volume(
             async with _image(shard, place / "state") as state:
                 await check.run(state, deep=deep, repair=repair)
                 trees = trees_of(state) if shard.shard else []
+                users = await asyncio.to_thread(check.users, state)
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
                 async with _image(shard, place / "later") as state:
                     check.confirm(state)
+            for number, finding in enumerate(report.findings):
+                if found := users.get(finding.what):
+                    paths = [await core.shards.path_of(shard.shard, path) for path in found]
+                    report.findings[number] = finding._replace(paths=tuple(map(text_of, paths)))
         finally:
             listed.close()
         shutil.rmtree(place)
@@ -300,6 +311,19 @@ class _Check:
         for obj, needed in _named(_present(state)):
             if needed and (said := self.missing.pop(_key(obj), "")):
                 self._add("missing", self._name(_key(obj)), said)
+
+    def users(self, state: LmdbReader) -> dict[str, list[bytes]]:
+        """Return the paths of the files that need each missing or damaged object."""
+        damaged = {one.what for one in self._report.findings if one.kind in {"length", "corrupt"}}
+        damaged |= set(map(self._name, islice(self.missing, FINDINGS_MAX)))
+        present, found = _present(state), defaultdict[str, list[bytes]](list)
+        for key, value in present.own_scan(Family.CHUNK, b"", _LAST) if damaged else ():
+            objects = () if is_whiteout(value) else decode_chunk(body_of(value)).objects
+            for name in damaged.intersection(self._name(_key(obj)) for obj in objects):
+                path = _path_of_file(present, *keys.chunk_parts(key)[:3])
+                if path and path not in found[name][-1:]:
+                    found[name].append(path)
+        return found
 
     def _add(self, kind: str, what: str, detail: str) -> None:
         self._report.add(kind, what, detail, self._shard)
@@ -498,6 +522,17 @@ def _named(present: Present) -> Iterator[tuple[StoredObject, bool]]:
             yield from ((obj, True) for obj in objects)
     yield from ((obj, True) for objects in unsafe for obj in objects)
     yield from ((obj, False) for objects in safe for obj in objects)
+
+
+def _path_of_file(present: Present, view: int, ino: int, body: int) -> bytes:
+    """Return the path of a file; empty if it was removed or has another body now."""
+    inode = load_inode(present, view, ino) if is_alive(present, view) else None
+    if inode is None or inode.body != body:
+        return b""
+    above = path_of(present, view, inode.parent)
+    if above.startswith(UNKNOWN):
+        return b""
+    return b"%s/%s" % (above.rstrip(b"/"), inode.name or b"(inode %d)" % ino)
 
 
 def _key(obj: StoredObject) -> bytes:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from nokv import default_cluster
 from nokv._guard import need_extra
-from nokv.cli.main import EXIT_FAILED, complain, filled
-from nokv.cli.relative import resolve
+from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
+from nokv.cli.relative import present_cluster, resolve
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -50,6 +50,9 @@ OWN_CONFIG: Final = Path("node.toml")
 OUTPUT_POLL_S: Final = 0.2
 """How often a command that got a signal checks whether it waits for its reader."""
 
+PLACED_SHOWN: Final = 5
+"""Placed directories that a warning names."""
+
 MATCHES_MAX: Final = 1 << 20
 """Maximum number of paths that one pattern may match."""
 
@@ -62,9 +65,9 @@ def cluster_of(options: argparse.Namespace) -> str:
 def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """Return the addresses of the cluster to use and its id; an empty id accepts any cluster.
 
-    The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the cluster started
-    by `nokv up`, and for a command with --config the node of ./node.toml. The process then uses
-    the certificate of that node: see `use_certificate`.
+    The first of these applies: --cluster, NOKV_CLUSTER, the node of --config, the present
+    mount, the cluster started by `nokv up`, and for a command with --config the node of
+    ./node.toml. The process then uses the certificate of that node: see `use_certificate`.
 
     Raises:
         ConfigError: no cluster is named.
@@ -72,6 +75,8 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """
     named: str = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     settings: Path | None = getattr(options, "config", None)
+    if not (named or settings):
+        named = present_cluster()
     if "config" in options and not (named or settings) and default_cluster.find() is None:
         settings = OWN_CONFIG if OWN_CONFIG.exists() else None
     if settings is not None:
@@ -210,11 +215,18 @@ def with_client(
     return run
 
 
-def show_waiting() -> None:
-    """At a terminal, print what the client waits for if the cluster does not answer at once."""
+def show_waiting(*, always: bool = False) -> None:
+    """At a terminal, or `always`, print what the client waits for if that takes long.
+
+    Its warnings appear in any case.
+    """
     import logging
 
-    if sys.stderr.isatty():
+    warnings = logging.StreamHandler()
+    warnings.setFormatter(logging.Formatter("nokv: warning: %(message)s"))
+    warnings.setLevel(logging.WARNING)
+    logging.lastResort = warnings
+    if always or sys.stderr.isatty():
         shown = logging.StreamHandler()
         shown.setFormatter(logging.Formatter("nokv: %(message)s"))
         log = logging.getLogger("nokv.client.waiting")
@@ -338,6 +350,21 @@ def warning_if_partial(work: Work) -> Work:
         return await work(fs, options) or code
 
     return run
+
+
+async def warn_of_placed(fs: AsyncClient, path: str, what: str, cure: str) -> None:
+    """Name the directories below a path that are on other shards, where `what` ends."""
+    from nokv.client.paths import decode_name, encode_name
+
+    placed = await fs.core.shards.below(encode_name(path))
+    if placed:
+        paths = [one_line(decode_name(one.path)) for one in placed]
+        more = f" and {len(paths) - PLACED_SHOWN} more" if len(paths) > PLACED_SHOWN else ""
+        sys.stderr.write(
+            f"nokv: warning: {what} leaves out the contents of directories on other shards:"
+            f" {', '.join(paths[:PLACED_SHOWN])}{more}\n"
+            f"hint: {cure} these directories, too\n"
+        )
 
 
 def own_umask() -> int:

@@ -66,8 +66,11 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
     try:
         for shard, found in (await look_at_others(seen, cluster_id)).items():
             tell(_quorum(found, f"shard {shard}"))
-            for one in found if has_quorum(found) else ():
-                if one.status is not None and (text := one.trouble or one.warning):
+            for one in found:
+                if one.status is None:
+                    subject, advice = f"shard {shard} at {one.address}", "read that node's log"
+                    tell(Finding("failure", subject, f"no answer: {one.error}", advice))
+                elif has_quorum(found) and (text := one.trouble or one.warning):
                     tell(Finding("warning", f"shard {shard} on node {one.status.node}", text))
     except Unavailable as error:
         tell(Finding("failure", "shards", error.message, "repair shard 0 first"))

@@ -26,7 +26,7 @@ from nokv.cli.client import (
     size_bytes,
 )
 from nokv.cli.main import filled, one_line
-from nokv.errors import ConfigError, UsageError
+from nokv.errors import ConfigError, UsageError, quoted
 from nokv.user_folders import home
 
 HELD_S: Final = 2.0
@@ -236,11 +236,11 @@ def _free(directory: str) -> str:
     while (found := process_of(path)) is not None:
         if found:
             message = f"{path} is already mounted, by process {found}"
-            raise UsageError(message, hint=f"unmount it first: nokv umount {path}")
+            raise UsageError(message, hint=f"unmount it first: nokv umount {quoted(path)}")
         unmount(path, force=True)
     if not Path(path).exists():
         is_cluster = re.fullmatch(r"[^/]+:\d+", directory)
-        hint = "name a directory, too" if is_cluster else f"create it: mkdir -p {path}"
+        hint = "name a directory, too" if is_cluster else f"create it: mkdir -p {quoted(path)}"
         raise UsageError(f"{path} does not exist", hint=hint)
     if not Path(path).is_dir():
         raise UsageError(f"{path} is not a directory", hint="write nokv mount [CLUSTER] DIR")
@@ -332,7 +332,8 @@ def _umount(options: argparse.Namespace) -> int:
         if error.errno != errno.EBUSY:
             raise
         message = f"{path} is in use"
-        raise UsageError(message, hint=f"show the programs that use it: fuser -vm {path}") from None
+        hint = f"show the programs that use it: fuser -vm {quoted(path)}"
+        raise UsageError(message, hint=hint) from None
     if ended is not None:
         if not select.select([ended], [], [], HELD_S)[0] and (holder := find_holder(device)):
             text = f"process {holder} has the mount in a mount namespace of its own"

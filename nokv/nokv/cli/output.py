@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
-import shlex
 import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
+
+from nokv.errors import quoted
 
 if TYPE_CHECKING:
     import argparse
@@ -81,16 +82,7 @@ def command(options: argparse.Namespace, *words: str) -> str:
     """Return a nokv command for the same cluster, quoted for the shell."""
     named = getattr(options, "cluster", None)
     cluster = ("--cluster", named) if named else ()
-    return " ".join(map(_quoted, ("nokv", *words, *cluster)))
-
-
-def _quoted(word: str) -> str:
-    if word.isprintable():
-        return shlex.quote(word)
-    # $'...' of POSIX shells: write every invisible byte in octal.
-    data = word.encode("utf-8", "surrogateescape")
-    plain = (chr(b) if 32 <= b < 127 and b not in b"'\\" else f"\\{b:03o}" for b in data)
-    return "$'" + "".join(plain) + "'"
+    return " ".join(map(quoted, ("nokv", *words, *cluster)))
 
 
 def _escaped(character: str) -> str:

@@ -60,18 +60,15 @@ def find(text: str) -> Place | None:
 
     The mount first publishes what programs have written, so that a command sees it.
     """
-    from nokv.mount.mounts import FILESYSTEM, PATH_XATTR, find_mount
+    from nokv.mount.mounts import PATH_XATTR
 
     try:
         local = Path(os.path.realpath(text))
     except FileNotFoundError:  # of getcwd(3)
         message = "the present directory was replaced or removed"
         raise UsageError(message, hint="enter it again: cd .") from None
-    for top in (local, *local.parents):
-        mounted = find_mount(str(top))
-        if mounted is not None:
-            break
-    if mounted is None or mounted.filesystem != FILESYSTEM:
+    top, cluster = _mount_of(local)
+    if not top:
         return None
     try:
         directory = next(one for one in (local, *local.parents) if one.is_dir())
@@ -83,7 +80,28 @@ def find(text: str) -> Place | None:
         raise UsageError(message, hint="give the absolute path, with --at SNAPSHOT") from None
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
-    return Place(path, str(top), mounted.source.removeprefix("nokv:").partition("/")[0], cluster_id)
+    return Place(path, top, cluster, cluster_id)
+
+
+def present_cluster() -> str:
+    """Return the addresses of the mount that this process works in; empty without one."""
+    try:
+        # Unlike getcwd(3), this also names a directory that a rollback has replaced.
+        return _mount_of(Path("/proc/self/cwd").readlink())[1]
+    except OSError:  # not Linux
+        return ""
+
+
+def _mount_of(local: Path) -> tuple[str, str]:
+    """Return the directory and addresses of the mount that has a path; empty if it is not ours."""
+    from nokv.mount.mounts import FILESYSTEM, find_mount
+
+    for top in map(str, (local, *local.parents)):
+        if (mounted := find_mount(top)) is not None:
+            if mounted.filesystem == FILESYSTEM:
+                return top, mounted.source.removeprefix("nokv:").partition("/")[0]
+            break
+    return "", ""
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ from nokv.cli.main import EXIT_FAILED, add_cluster, complain, filled
 from nokv.cli.mount import SMALL_OBJECTS_BYTES, WAIT_S
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.relative import find, resolve
-from nokv.errors import ConfigError, LockHeld, NokvError, PredicateFailed, UsageError
+from nokv.errors import ConfigError, LockHeld, NokvError, PredicateFailed, UsageError, quoted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -104,9 +104,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
     options.printed = argparse.Namespace(cluster=options.cluster)
-    options.here = here = find(".")
-    if here is not None:
-        options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or here.cluster
+    options.here = find(".")
     for decision in (_list, _diff, _accept, _discard):
         if getattr(options, decision.__name__[1:]):
             _refuse_command(options)
@@ -251,9 +249,29 @@ def _begin(options: argparse.Namespace) -> int:
     resolve(options, ("original",))
     place = _place(options.on or "", here)
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
-    program = Program(options.command, source, place.directory)
+    program = Program(options.command, source, place.directory, _restrictions(place.directory))
     show_waiting()
     return uvloop.run(_work(program, options, place))
+
+
+def _restrictions(directory: str) -> int:
+    """Return the flags that the command's mount takes over from a mount that it covers.
+
+    Raises:
+        UsageError: the command would get rights that the covered mount denies.
+    """
+    from nokv.mount.mounts import MS_NOEXEC, process_of, squash_of
+
+    if not process_of(directory):
+        return 0
+    flags, squash = os.statvfs(directory).f_flag, squash_of(directory)
+    is_squashed = squash == "all" or (squash == "root" and not os.geteuid())
+    if flags & os.ST_RDONLY or is_squashed:
+        option = f"--squash {squash}" if is_squashed else "--read-only"
+        message = f"{directory} is mounted with {option}, which would not hold for the command"
+        hint = "to give it the whole namespace with your own rights, add --on and another directory"
+        raise UsageError(message, hint=hint)
+    return MS_NOEXEC if flags & os.ST_NOEXEC else 0
 
 
 def _place(on: str, here: relative.Place | None) -> Place:
@@ -263,7 +281,7 @@ def _place(on: str, here: relative.Place | None) -> Place:
     cwd = str(Path.cwd())
     if on:
         if not Path(on).is_dir():
-            raise UsageError(f"{on} is not a directory", hint=f"create it: mkdir {on}")
+            raise UsageError(f"{on} is not a directory", hint=f"create it: mkdir {quoted(on)}")
         return Place(real_path(on), "/", cwd)
     if here is None:
         message = "there is no mount to show the copy in"

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.routing import Router, in_shard
+from nokv.client.cluster.routing import Router, in_shard, waiting_log
 from nokv.errors import (
     ChangeRefused,
     DeadlineExceeded,
@@ -65,6 +65,29 @@ HAND_OVER_PAUSE_MAX_S: Final = 1.0
 """Longest pause between two attempts. Each attempt may block writes for an election timeout."""
 
 CONNECT_S: Final = 10.0
+
+REPORT_S: Final = 5.0
+"""After this time, a wait logs its reason. Each further report takes twice as long."""
+
+
+class _Waiting:
+    """A wait with a time limit, which logs now and then what it waits for."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._began_s = asyncio.get_running_loop().time()
+        self._timeout_s = timeout_s
+        self._report_s = REPORT_S
+
+    async def pause(self, reason: str) -> bool:
+        """Pause before the next check. Return False if the time is over."""
+        waited_s = asyncio.get_running_loop().time() - self._began_s
+        if waited_s >= self._timeout_s:
+            return False
+        if waited_s >= self._report_s:
+            self._report_s *= 2
+            waiting_log.info("waiting for up to %g s: %s", self._timeout_s, reason)
+        await asyncio.sleep(POLL_S)
+        return True
 
 
 @checked_methods
@@ -130,6 +153,22 @@ class Admin:
         """Add a node as a learner. May raise ChangeRefused, InvalidArgument or Forbidden."""
         await self._change(AddMember(node, incarnation, peer, rpc))
 
+    async def check_new(self, node: int, incarnation: int, rpc: str) -> None:
+        """Raise ChangeRefused if something else than this node answers at `rpc`.
+
+        No answer is no error: the node may start later.
+        """
+        try:
+            status = await self._status_at(rpc, 0)
+        except Unavailable as error:
+            if error.own_hint:  # something listens there
+                hint = "check that --rpc is the new node's address for clients"
+                raise ChangeRefused(error.message, hint=hint) from None
+            return
+        if status.node != node or status.incarnation not in {0, incarnation}:
+            message = f"{rpc} is node {status.node} with incarnation {status.incarnation}"
+            raise ChangeRefused(message, hint="use the values that nokv init --join printed")
+
     async def promote(self, node: int) -> None:
         """Make a learner a voter. Raise ChangeRefused if it has not caught up."""
         await self._change(PromoteMember(node))
@@ -142,8 +181,7 @@ class Admin:
             DeadlineExceeded: the learner did not catch up within `timeout_s` seconds. It remains a
                 learner; call this again to continue.
         """
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout_s
+        waiting = _Waiting(timeout_s)
         while True:
             status = await self.status()
             voters = {member.node for member in status.members if member.voter}
@@ -160,11 +198,10 @@ class Admin:
                     reason = error.message
                 else:
                     return
-            if loop.time() >= end:
+            if not await waiting.pause(reason):
                 message = f"node {node} did not become a voter within {timeout_s:g} s: {reason}"
                 hint = "check that it runs at the given addresses: nokv member list"
                 raise DeadlineExceeded(message, hint=hint)
-            await asyncio.sleep(POLL_S)
 
     async def remove(self, node: int) -> None:
         """Remove a member permanently.
@@ -275,28 +312,28 @@ class Admin:
 
     async def _new_part(self, node: Member, shard: int, timeout_s: float) -> StatusReply:
         """Return the status of a node's part of a shard, once the node has begun it."""
-        hello = Hello(PROTOCOL, role=Role.ADMIN, token=self._token.encode(), agent="nokv admin")
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout_s
+        waiting = _Waiting(timeout_s)
         while True:
             try:
-                connection = await RpcConnection.connect(
-                    node.rpc, hello, shard=shard, tls=self._tls
-                )
-                try:
-                    status = await connection.call(Status(), timeout_s=self._timeout_s)
-                finally:
-                    await connection.close()
-                assert isinstance(status, StatusReply), status
+                status = await self._status_at(node.rpc, shard)
                 if status.member == await self._number_of(node.node, shard):
                     return status
                 reason = "it still has its former part"
             except Unavailable as error:
                 reason = error.message
-            if loop.time() >= end:
+            if not await waiting.pause(reason):
                 message = f"node {node.node} has not begun its part in {timeout_s:g} s: {reason}"
                 raise DeadlineExceeded(message, hint="check that it runs: nokv status")
-            await asyncio.sleep(POLL_S)
+
+    async def _status_at(self, address: str, shard: int) -> StatusReply:
+        hello = Hello(PROTOCOL, role=Role.ADMIN, token=self._token.encode(), agent="nokv admin")
+        connection = await RpcConnection.connect(address, hello, shard=shard, tls=self._tls)
+        try:
+            status = await connection.call(Status(), timeout_s=self._timeout_s)
+        finally:
+            await connection.close()
+        assert isinstance(status, StatusReply), status
+        return status
 
     async def _number_of(self, node: int, shard: int) -> int:
         for one in await self.shards():

@@ -32,6 +32,7 @@ from nokv.errors import (
     PredicateFailed,
     SourceChanged,
     Stale,
+    quoted,
 )
 from nokv.types.commands import Atomic, RemoveTree, Unlink, VersionIs
 from nokv.types.values import At, FileType
@@ -71,7 +72,8 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
             await fs.shards.find(path) == path or await fs.core.shards.below(encode_name(path))
         ):
             message = f"{path} is placed on a shard, or has such a directory in it"
-            raise CrossesShard(message, hint=f"move what is in it: nokv mv '{path}/*' OTHER")
+            hint = f"move what is in it: nokv mv {quoted(f'{path}/*')} OTHER"
+            raise CrossesShard(message, hint=hint)
         options = Options(fs.core.config.deadline_s)
         if await move_tree(fs.core, options, source, target, replace=replace):
             return

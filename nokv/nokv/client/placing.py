@@ -29,6 +29,7 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
     Unavailable,
+    quoted,
 )
 from nokv.types.commands import Create, Rmdir, Unlink
 from nokv.types.reads import DirPage, GetAttr, Lookup, ReadDir, StatFs, StatFsReply
@@ -277,7 +278,7 @@ class ShardSet(Part):
             after, more = page.after, page.more
         if kept:
             message = f"shard {number} keeps copies of cite or run in {path}: {', '.join(kept[:5])}"
-            hint = f"if nobody needs them, remove them as root: nokv rm -r '{path}/*'"
+            hint = f"if nobody needs them, remove them as root: nokv rm -r {quoted(f'{path}/*')}"
             raise NotEmpty(message, hint=hint)
 
     # ------------------------------------------------------------ directories

@@ -7,8 +7,15 @@ from typing import Final
 from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, ask, change, expect
-from nokv.client.paths import join
-from nokv.errors import AlreadyExists, NotADirectory, NotFound, NotSupported, PermissionDenied
+from nokv.client.paths import decode_name, join
+from nokv.errors import (
+    AlreadyExists,
+    NotADirectory,
+    NotFound,
+    NotSupported,
+    PermissionDenied,
+    quoted,
+)
 from nokv.types.commands import Mkdir
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At
@@ -50,7 +57,7 @@ async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:
             return await prepare(core, use, shard)
         except (NotFound, NotADirectory, PermissionDenied) as error:
             message = f"no copies of files can be kept here: {error.message}"
-            place = join(tuple(above)).decode()
+            place = quoted(decode_name(join(tuple(above))))
             hint = f"everybody needs write permission on {place}: nokv mkdir -m 1777 {place}"
             if shard:
                 hint = f"an operator can create it: nokv mkdir -m 1777 --shard {shard} {place}"

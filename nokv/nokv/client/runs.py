@@ -32,6 +32,7 @@ from nokv.errors import (
     NotSupported,
     PredicateFailed,
     Unavailable,
+    quoted,
 )
 from nokv.types.commands import Op, RemoveTree
 from nokv.types.reads import DirPage, ReadDir
@@ -244,8 +245,9 @@ class Runs(Part):
                 made.append(now)
                 if await self._differs(shard_of(present.version), since, now):
                     message = f"{shown_path(target)} differs from the state that was copied"
-                    back = f"nokv rollback {shown_path(target)} {run.snapshot}"
-                    some = f"nokv cp -r {run.copy}/FILE {shown_path(target)}"
+                    word = quoted(shown_path(target))
+                    back = f"nokv rollback {word} {run.snapshot}"
+                    some = f"nokv cp -r {run.copy}/FILE {word}"
                     hint = f"bring that state back: {back}; or copy what you need: {some}"
                     raise PredicateFailed(message, hint=hint)
                 try:
@@ -306,7 +308,8 @@ def _address(run: Run) -> At:
 def _check_name(name: str) -> None:
     if NAME.fullmatch(name) is None:
         message = f"{name!r} is not a valid name for a copy"
-        raise InvalidArgument(message, hint="use up to 50 letters, digits, '.', '_' and '-'")
+        hint = "use up to 50 letters, digits, '.', '_' and '-'; begin with a letter or digit"
+        raise InvalidArgument(message, hint=hint)
 
 
 class RunHandle(ChangeHandle):

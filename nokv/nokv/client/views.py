@@ -34,6 +34,7 @@ from nokv.errors import (
     NotFound,
     PredicateFailed,
     Unavailable,
+    quoted,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
@@ -339,7 +340,7 @@ class ViewHandle(ChangeHandle):
         except CrossesShard as error:
             if await self._core.shards.below(plain_path(path)):
                 raise
-            name = shown_path(path)
+            name = quoted(shown_path(path))
             hint = f"copy what you need: nokv cp -r --at {snapshot} {name}/SOME {name}"
             raise CrossesShard(error.message, hint=hint) from None
 

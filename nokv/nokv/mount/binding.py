@@ -23,7 +23,13 @@ from nokv.mount import protocol
 from nokv.mount.callers import is_killed, squashed
 from nokv.mount.calls import AT_ONCE, CALLS, Answer, sized
 from nokv.mount.metrics import Metrics
-from nokv.mount.mounts import NAMESPACE_XATTR, PROCESS_XATTR, STATS_XATTR, pid_namespace
+from nokv.mount.mounts import (
+    NAMESPACE_XATTR,
+    PROCESS_XATTR,
+    SQUASH_XATTR,
+    STATS_XATTR,
+    pid_namespace,
+)
 from nokv.mount.operations import Operations
 from nokv.mount.protocol import Opcode
 from nokv.mount.snapshots import ANSWERED, OWN, SnapshotDirectory
@@ -38,7 +44,9 @@ UNSEEN_S: Final = 5.0
 ERRNO_MAX: Final = 511
 """The kernel refuses a reply with a higher one."""
 
-OWN_XATTRS: Final = {PROCESS_XATTR.encode(), NAMESPACE_XATTR.encode(), STATS_XATTR.encode()}
+OWN_XATTRS: Final = {
+    name.encode() for name in (PROCESS_XATTR, NAMESPACE_XATTR, SQUASH_XATTR, STATS_XATTR)
+}
 
 GETXATTR: Final = Opcode.GETXATTR
 """By a name of its own, because finding a member of an enum is slow in Python 3.11."""
@@ -57,12 +65,14 @@ Reply = Callable[[int, Data, int], bool]
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
-def own_attribute(name: bytes, metrics: Metrics, operations: Operations) -> bytes:
+def own_attribute(name: bytes, metrics: Metrics, operations: Operations, squash: str) -> bytes:
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
         return str(os.getpid()).encode()
     if name == NAMESPACE_XATTR.encode():
         return pid_namespace()
+    if name == SQUASH_XATTR.encode():
+        return squash.encode()
     return msgspec.json.encode(metrics.stats(operations))
 
 
@@ -144,7 +154,7 @@ class Binding:
 
     def _answer_about_itself(self, unique: int, wanted: protocol.GetXattr) -> None:
         """Return an attribute that needs neither the cluster nor permissions."""
-        value = own_attribute(wanted.name, self.metrics, self._operations)
+        value = own_attribute(wanted.name, self.metrics, self._operations, self._squash)
         try:
             self._reply(unique, sized(value, wanted.size), 0)
         except OSError as error:  # the buffer is too small

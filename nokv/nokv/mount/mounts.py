@@ -32,6 +32,9 @@ NAMESPACE_XATTR: Final = "system.nokv.namespace"
 STATS_XATTR: Final = "system.nokv.stats"
 """An extended attribute of the mounted directory: `nokv.mount.metrics.Stats` as JSON."""
 
+SQUASH_XATTR: Final = "system.nokv.squash"
+"""An extended attribute of the mounted directory: the value of `--squash`."""
+
 PATH_XATTR: Final = "system.nokv.path"
 """An extended attribute of each directory in a mount, except in snapshots: the cluster's id, then
 the directory's path in the namespace. Before the answer, the mount publishes what programs have
@@ -118,6 +121,11 @@ def process_of(directory: str) -> int | None:
         if error.errno not in DIED:
             raise
         return 0
+
+
+def squash_of(directory: str) -> str:
+    """Return which users the mount at a path treats as nobody: `root`, `all` or an empty string."""
+    return os.getxattr(directory, SQUASH_XATTR).decode()
 
 
 def pid_namespace(process: str = "self") -> bytes:

@@ -49,17 +49,18 @@ class Program:
         command: the program and its arguments.
         source: what df(1) shows as the filesystem.
         directory: the directory to mount, an absolute path.
+        flags: MS_NOEXEC or 0.
 
     Raises:
         ConfigError: this machine or user cannot do this.
     """
 
-    def __init__(self, command: list[str], source: str, directory: str) -> None:
+    def __init__(self, command: list[str], source: str, directory: str, flags: int) -> None:
         self._channel, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._keeper = os.fork()
         if not self._keeper:
             self._channel.close()
-            _keep(there, command, source, directory)
+            _keep(there, command, source, directory, flags)
         there.close()
         message, found, _, _ = socket.recv_fds(self._channel, MESSAGE_BYTES, 1)
         if not found:
@@ -101,7 +102,9 @@ class Program:
 # ---------------------------------------------------------------- the keeper
 
 
-def _keep(channel: socket.socket, command: list[str], source: str, directory: str) -> NoReturn:
+def _keep(
+    channel: socket.socket, command: list[str], source: str, directory: str, flags: int
+) -> NoReturn:
     """Mount the directory, then run the program and end with its exit code."""
     code = 1
     try:
@@ -109,7 +112,7 @@ def _keep(channel: socket.socket, command: list[str], source: str, directory: st
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
         try:
-            made = _mount(source, directory)
+            made = _mount(source, directory, flags)
         except NokvError as error:
             channel.send(json.dumps([error.message, error.hint]).encode())
         else:
@@ -126,7 +129,7 @@ def _keep(channel: socket.socket, command: list[str], source: str, directory: st
         os._exit(code)
 
 
-def _mount(source: str, directory: str) -> mounts.Made:
+def _mount(source: str, directory: str, flags: int) -> mounts.Made:
     """Enter a new namespace and mount the directory there."""
     uid, gid = os.geteuid(), os.getegid()
     if uid:
@@ -139,7 +142,7 @@ def _mount(source: str, directory: str) -> mounts.Made:
             Path("/proc/self/gid_map").write_text(f"{gid} {gid} 1")
         mounts.call("mount", "/", None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None)
         checks = [] if uid else ["default_permissions"]
-        fd = mounts.mount_directly(source, directory, [*checks, "allow_other"])
+        fd = mounts.mount_directly(source, directory, [*checks, "allow_other"], flags)
     except OSError as error:
         if uid:
             raise _forbidden(error) from None

@@ -404,7 +404,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     async def getxattr(self, ino: int, name: bytes, ctx: RequestContext) -> bytes:
         """Return the value of an extended attribute."""
         if name in OWN_XATTRS:
-            return own_attribute(name, self._metrics, self._operations)
+            return own_attribute(name, self._metrics, self._operations, self._squash)
         return await self._ask(ctx, Operations.getxattr, self._nodes[ino], name)
 
     async def listxattr(self, ino: int, ctx: RequestContext) -> Sequence[bytes]:

@@ -114,12 +114,11 @@ def further_shards(data_dir: Path) -> tuple[int, ...]:
 
 
 def refusal(data_dir: Path, shard: int) -> str:
-    """Return why the process of a further shard stays down, or an empty string."""
+    """Return why the process of a further shard did not start, or an empty string."""
     try:
-        reason = (home(data_dir, shard) / REFUSAL_FILE).read_text("utf-8", "replace")
+        return (home(data_dir, shard) / REFUSAL_FILE).read_text("utf-8", "replace")
     except OSError:
         return ""
-    return f"its process stays down until the node is restarted: {reason}"
 
 
 def log_path(data_dir: Path, shard: int = 0) -> Path:

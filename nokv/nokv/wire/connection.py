@@ -399,7 +399,7 @@ class RpcConnection(asyncio.Protocol):
                 self._answer(payload)
         except NokvError as error:
             message = f"{self.address} sent a malformed answer: {error.message}"
-            hint = "check that this is a node's port for clients (rpc), not that for peers or HTTP"
+            hint = "use a node's port for clients (rpc), not that for peers or HTTP"
             self._fail(Unavailable(message, hint=hint))
             self.abort()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -196,6 +197,21 @@ def test_patterns(nokv) -> None:
     assert nokv("mv", "/glob/run-?", "/glob/other").code == 0
     assert nokv("rm", "-R", "/glob/*/run-1").code == 0
     assert nokv("ls", "/glob/other").out == "run-2\n"
+
+
+def test_a_negated_set_spares_what_it_names(nokv) -> None:
+    nokv("mkdir", "-p", "/sets/best", "/sets/epoch1")
+    assert nokv("rm", "-rf", "/sets/epoch[[:digit:]]*").code == 1
+    assert nokv("rm", "-r", "/sets/[^b]*").code == 0
+    assert nokv("ls", "/sets").out == "best\n"
+
+
+def test_commands_in_hints_are_quoted(nokv) -> None:
+    path = "/my runs/a b;c"
+    nokv("mkdir", "-p", path)
+    nokv("snapshot", "create", path, "--name", "spaced")
+    hint = nokv("rollback", "/my runs", "spaced").err.rpartition("nokv clone")[2]
+    assert path in shlex.split(hint)
 
 
 def test_new_and_empty_directories(nokv, tmp_path: Path) -> None:

@@ -57,3 +57,14 @@ def test_a_refusal_leads_to_the_copy(nokv: Callable[..., Done], fs: Client) -> N
     fs.unlink("/renamed/cache")
     assert nokv("run", "--accept", copy.name, "--from", "/renamed").code == 0
     assert fs.listdir("/renamed") == ["new"]
+
+
+def test_the_snapshot_of_a_copy_is_not_deleted_by_mistake(nokv) -> None:
+    with connect_sync() as fs:
+        fs.mkdir("/.nokv", 0o1777, exist_ok=True)
+        fs.mkdir("/tidy")
+        run = fs.runs.start("/tidy", "work")
+        fs.snapshots.create("/tidy", f"{run.snapshot}-not")
+        assert nokv("snapshot", "delete", run.snapshot, f"{run.snapshot}-not").code == 1
+        assert [one.name for one in fs.snapshots.list("/tidy")] == [run.snapshot]
+        fs.runs.discard("work")

@@ -388,3 +388,15 @@ def test_a_refused_write_names_its_path(tmp_path: Path) -> None:
                     await write
 
     run(test)
+
+
+@pytest.mark.parametrize("limited", ["/team", "/team/run"])
+def test_a_replacement_names_the_quota_that_it_exceeds(limited: str) -> None:
+    async def main() -> None:
+        async with client(caller=Caller()) as (_, fs):
+            await fs.mkdir("/team/run", parents=True)
+            await fs.set_quota(limited, size_bytes=1234)
+            with pytest.raises(QuotaExceeded, match=f"of {limited} .*1234"):
+                await fs.publish("/team/run", {"big": BIG}, "replace")
+
+    asyncio.run(main())

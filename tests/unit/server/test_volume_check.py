@@ -95,6 +95,9 @@ class Serving(Files):
     async def every(self) -> AsyncIterator[Serving]:
         yield self
 
+    async def path_of(self, _shard: int, path: bytes) -> bytes:
+        return path
+
     @property
     def volume(self) -> Any:
         return VOLUME
@@ -120,6 +123,15 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Serving]:
 
 def kinds(report: Report) -> dict[str, int]:
     return report.counts
+
+
+def test_damaged_objects_lead_to_their_files(files: Serving) -> None:
+    files.mkdir("d")
+    files.write("sound", b"data")
+    files.delete(files.write("d/lost", b"data"))
+    asyncio.run(files.store.put(files.write("changed", b"data"), b"DATA"))
+    found = {one.kind: one.paths for one in files.run(deep=True).findings}
+    assert found == {"missing": ("/d/lost",), "corrupt": ("/changed",)}
 
 
 def test_a_clean_volume(files: Serving) -> None:

@@ -402,6 +402,10 @@ async def _restored(options: argparse.Namespace) -> int:
         print(f"cluster {made.identity.cluster.cluster} has version {made.version} of the volume")
         for one in made.missing:
             print(f"missing: inode {one.inode}, chunk {one.chunk}: {one.name(volume)}")
+        if made.missing:
+            print("to see the paths of these files, run nokv fsck when the node serves")
+        if config.tls.enabled:
+            print("its id is new, so it needs new certificates: nokv certs init")
         print(f"it serves {output.duration(made.silence_ns / 1e9)} after its start")
         print("it deletes no objects until you run: nokv volume adopt")
     return EXIT_FAILED if made.missing else 0

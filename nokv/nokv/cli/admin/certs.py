@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli.main import add_action
-from nokv.errors import UsageError
+from nokv.errors import UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.admin.certs import Minted
@@ -70,7 +70,7 @@ def _init(options: argparse.Namespace) -> int:
     made = certs.make_authority(options.dir, cluster, _days(options, certs.CA_DAYS))
     _tell(made)
     print(f"keep {made.key} secret and off the nodes: it can create a certificate for any node")
-    print(f"next: nokv certs node NUMBER --dir {options.dir}")
+    print(f"next: nokv certs node NUMBER --dir {quoted(str(options.dir))}")
     return 0
 
 
@@ -94,7 +94,7 @@ def _client(options: argparse.Namespace) -> int:
     _tell(made)
     print("set these for the client, with the paths on its machine:\n")
     for name in ("ca", "cert", "key"):
-        print(f"export NOKV_TLS_{name.upper()}={getattr(made, name).absolute()}")
+        print(f"export NOKV_TLS_{name.upper()}={quoted(str(getattr(made, name).absolute()))}")
     return 0
 
 

@@ -58,6 +58,10 @@ def add_debug(parser: argparse.ArgumentParser) -> None:
         "--limit", type=int, default=100, metavar="N", help="show at most N records (default: 100)"
     )
     log.set_defaults(run=_log)
+    for action in (state, log):
+        action.add_argument(
+            "--shard", type=int, default=0, metavar="NUMBER", help="the shard to show (default: 0)"
+        )
 
 
 def decode(data: bytes) -> object:
@@ -139,7 +143,7 @@ def _state(options: argparse.Namespace) -> int:
         if options.family not in names:
             raise UsageError(f"unknown family: {options.family}", hint=", ".join(names))
         families = [names[options.family]]
-    path = state_path(options.data_dir)
+    path = state_path(options.data_dir, options.shard)
     if not path.is_dir():
         raise NotFound(f"{options.data_dir} contains no state", hint="name a node's data_dir")
     try:
@@ -172,7 +176,7 @@ def _log(options: argparse.Namespace) -> int:
     from nokv.server.datadir import log_path
     from nokv_replication.storage import records
 
-    segments = sorted(log_path(options.data_dir).glob("*.log"))
+    segments = sorted(log_path(options.data_dir, options.shard).glob("*.log"))
     if not segments:
         raise NotFound(f"{options.data_dir} contains no log", hint="name a node's data_dir")
     left = options.limit

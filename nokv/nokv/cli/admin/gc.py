@@ -486,6 +486,8 @@ def _report_fields(report: Report) -> dict[str, Any]:
 def _print_report(report: Report, *, deep: bool) -> None:
     for finding in report.findings:
         print(f"{_shard(finding.shard)}{finding.kind}: {finding.what}: {finding.detail}")
+        for path in finding.paths:
+            print(f"  in {output.shown(path)}")
     told = len(report.findings)
     if sum(report.counts.values()) > told:
         print(f"... and {sum(report.counts.values()) - told} more")

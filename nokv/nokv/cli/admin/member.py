@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.client import add_config, cluster_of, cluster_token, config_path
+from nokv.cli.client import add_config, cluster_of, cluster_token, config_path, show_waiting
 from nokv.cli.main import add_action, add_cluster
-from nokv.errors import ChangeRefused, UsageError
+from nokv.errors import ChangeRefused, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.client.admin import Admin
@@ -64,14 +64,18 @@ def add_member(parser: argparse.ArgumentParser) -> None:
     add.add_argument("--peer", metavar="ADDRESS", help="its address for members")
     add.add_argument("--rpc", metavar="ADDRESS", help="its address for clients")
     add.add_argument(
-        "--wait", action="store_true", help="wait until it has caught up, then promote it"
+        "--wait",
+        action="store_true",
+        help="wait up to an hour until it has caught up, then promote it",
     )
     _add_shard(add, "give a member of the cluster a part of this shard only, with a vote")
     _change(add, _add)
 
     promote = add_action(actions, "promote", "give a learner that has caught up a vote")
     promote.add_argument("node", type=int, metavar="NUMBER", help="the number of the learner")
-    promote.add_argument("--wait", action="store_true", help="wait until it has caught up")
+    promote.add_argument(
+        "--wait", action="store_true", help="wait up to an hour until it has caught up"
+    )
     _add_shard(promote, "concern this shard only")
     _change(promote, _promote)
 
@@ -125,6 +129,7 @@ def _admin(work: Work) -> Callable[[argparse.Namespace], int]:
     """Return a command function that runs `work` with a connection to the cluster."""
 
     def run(options: argparse.Namespace) -> int:
+        show_waiting(always=work in {_add, _promote})
         return asyncio.run(_connected(work, options))
 
     return run
@@ -146,7 +151,7 @@ def _join_file(options: argparse.Namespace) -> int:
 
     identity = export_join_file(config_path(options.config), options.file)
     print(f"copy {options.file} to the new machine, run this there, then delete both copies:")
-    print(f"nokv init --config node.toml --join {options.file.name} --node NUMBER")
+    print(f"nokv init --config node.toml --join {quoted(options.file.name)} --node NUMBER")
     print(f"it contains the token of cluster {identity.cluster.cluster}")
     return 0
 
@@ -217,6 +222,7 @@ async def _add(admin: Admin, options: argparse.Namespace) -> int:
         return await _join(admin, node, (options.shard,))
     if None in (options.incarnation, options.peer, options.rpc):
         raise UsageError("a new node needs --incarnation, --peer and --rpc, as nokv init printed")
+    await admin.check_new(node, options.incarnation, options.rpc)
     await admin.add(node, options.incarnation, options.peer, options.rpc)
     print(f"node {node} is a learner")
     if not options.wait:

@@ -14,15 +14,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from nokv._guard import need_extra
 from nokv.cli import output
 from nokv.cli.main import add_action
 from nokv.errors import DataDirectoryError, InvalidArgument, UsageError
 
 if TYPE_CHECKING:
-    from nokv.server.datadir import NodeFile
-    from nokv_replication import Applied, Skip
+    from nokv_replication import Applied, Identity, Skip
     from nokv_replication.storage.disk import OsDisk
     from nokv_replication.storage.logtool import Line, Report
 
@@ -52,9 +52,9 @@ def add_raft_log(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     dump.add_argument("--json", action="store_true", help="print one JSON object per line")
     dump.set_defaults(run=_dump)
-    verify = add_action(actions, "verify", "check that the node can start from its log")
-    _add_path(verify)
-    verify.add_argument("--json", action="store_true", help="print one JSON object")
+    verify = add_action(actions, "verify", "check that the node can start from its logs")
+    _add_path(verify, "all")
+    verify.add_argument("--json", action="store_true", help="print one JSON object per shard")
     verify.set_defaults(run=_verify)
     skip = add_action(actions, "skip", "make the node skip an entry that cannot be applied")
     skip.epilog = (
@@ -81,7 +81,10 @@ def add_raft_log(parser: argparse.ArgumentParser) -> None:
     skips.set_defaults(run=_skips)
 
 
-def _add_path(parser: argparse.ArgumentParser) -> None:
+def _add_path(parser: argparse.ArgumentParser, shards: str = "0") -> None:
+    parser.add_argument(
+        "--shard", type=int, metavar="NUMBER", help=f"the shard of the log (default: {shards})"
+    )
     either = parser.add_mutually_exclusive_group()
     either.add_argument(
         "path",
@@ -112,24 +115,47 @@ def data_directory(path: Path) -> Path:
     return Path(load(path).data_dir)
 
 
+def _data_dir(options: argparse.Namespace) -> Path:
+    need_extra("server")
+    return data_directory(options.path or options.config or Path("node.toml"))
+
+
+class _Part(NamedTuple):
+    """A stopped node's part of one shard."""
+
+    state: Path
+    identity: Identity
+    disk: OsDisk
+    """That of its log."""
+
+
 @contextmanager
-def _stopped(options: argparse.Namespace) -> Iterator[tuple[Path, NodeFile, OsDisk]]:
-    """Lock the directory of a stopped node. Yield its path, its identity and the disk of its log.
+def _stopped(data_dir: Path, shard: int) -> Iterator[_Part]:
+    """Lock the directory of a stopped node, and yield its part of a shard.
 
     Convert errors of the log to NokvErrors.
     """
-    from nokv.server.datadir import give_to_owner, lock, log_path, read_identity
+    from nokv.server.datadir import (
+        give_to_owner,
+        home,
+        lock,
+        log_path,
+        read_identity,
+        replication_identity,
+        state_path,
+    )
     from nokv_replication import ReplicationError
     from nokv_replication.storage.disk import OsDisk
 
-    data_dir = data_directory(options.path or options.config or Path("node.toml"))
-    identity = read_identity(data_dir)
-    folder = log_path(data_dir)
+    read_identity(data_dir)
+    folder = log_path(data_dir, shard)
     if not folder.is_dir():
-        raise DataDirectoryError(f"{data_dir} contains no log")
+        hint = "name the node's data directory, and select one of its shards with --shard"
+        raise DataDirectoryError(f"{data_dir} contains no log of shard {shard}", hint=hint)
+    identity = replication_identity(read_identity(home(data_dir, shard)), shard)
     held = lock(data_dir)
     try:
-        yield data_dir, identity, OsDisk(folder)
+        yield _Part(state_path(data_dir, shard), identity, OsDisk(folder))
     except ReplicationError as error:
         raise InvalidArgument(str(error)) from error
     finally:
@@ -137,7 +163,7 @@ def _stopped(options: argparse.Namespace) -> Iterator[tuple[Path, NodeFile, OsDi
         os.close(held)
 
 
-def _position(data_dir: Path) -> Applied:
+def _position(path: Path) -> Applied:
     """Return the position of the stored state; the start if there is no state yet.
 
     Raises:
@@ -147,14 +173,12 @@ def _position(data_dir: Path) -> Applied:
 
     from nokv.kv.errors import StoreFailed
     from nokv.kv.lmdb_store import open_reader
-    from nokv.server.datadir import state_path
     from nokv.server.shard.machine import applied_of
     from nokv.state.store import keys
     from nokv.state.store.families import Family
     from nokv.state.store.records import decode_counters, decode_position
     from nokv_replication import Applied
 
-    path = state_path(data_dir)
     if not path.exists():
         return Applied()
     try:
@@ -179,7 +203,7 @@ def _dump(options: argparse.Namespace) -> int:
 
     whole = not options.first and options.last is None
     last = options.last if options.last is not None else sys.maxsize
-    with _stopped(options) as (_, _, disk):
+    with _stopped(_data_dir(options), options.shard or 0) as (_, _, disk):
         for line in logtool.dump(disk):
             if line.kind in _INDEXED:
                 if not options.first <= line.index <= last:
@@ -247,26 +271,35 @@ def _time(wall_ns: int) -> str:
 
 
 def _verify(options: argparse.Namespace) -> int:
-    from nokv.server.datadir import replication_identity
+    from nokv.server.datadir import further_shards
+
+    data_dir, code = _data_dir(options), 0
+    shards = (0, *further_shards(data_dir)) if options.shard is None else (options.shard,)
+    for shard in shards:
+        fields = _examine(data_dir, shard)
+        if len(shards) > 1 and not options.json:
+            print(f"shard {shard}:")
+        _tell(options, fields | {"shard": shard})
+        code = max(code, {"whole": 0, "torn": EXIT_TORN, "damaged": EXIT_DAMAGED}[fields["state"]])
+    return code
+
+
+def _examine(data_dir: Path, shard: int) -> dict[str, Any]:
+    """Return the state of a shard's log, for JSON."""
     from nokv_replication import DiskFailed, LogDamaged, StartRefused
     from nokv_replication.storage import logtool, skips
 
-    with _stopped(options) as (data_dir, node, disk):
+    with _stopped(data_dir, shard) as (stored, identity, disk):
         try:
-            report = logtool.examine(disk, replication_identity(node))
-            skipped = skips.load(disk, node.cluster.cluster)
-            applied = _position(data_dir)
+            report = logtool.examine(disk, identity)
+            skipped = skips.load(disk, identity.cluster)
+            applied = _position(stored)
         except (LogDamaged, StartRefused, DiskFailed, DataDirectoryError) as error:
             where = {"file": getattr(error, "file", ""), "offset_bytes": _offset(error)}
-            _tell(options, {"state": "damaged", **where, "problem": str(error)})
-            return EXIT_DAMAGED
+            return {"state": "damaged", **where, "problem": str(error)}
     problem = _gap(report, applied) or _poison(report, applied, skipped)
     state = "damaged" if problem else "torn" if report.cuts else "whole"
-    fields: dict[str, Any] = {"state": state, "problem": problem} | _report_fields(report, applied)
-    _tell(options, fields)
-    if problem:
-        return EXIT_DAMAGED
-    return EXIT_TORN if report.cuts else 0
+    return {"state": state, "problem": problem} | _report_fields(report, applied)
 
 
 def _offset(error: Exception) -> int:
@@ -348,26 +381,27 @@ def _tell(options: argparse.Namespace, fields: dict[str, Any]) -> None:
 
 
 def _skip(options: argparse.Namespace) -> int:
-    from nokv.server.datadir import replication_identity
+    from nokv.types.shards import node_of
     from nokv_replication.storage import logtool, skips
 
     given = _given(options.index, options.entry)
-    with _stopped(options) as (data_dir, node, disk):
-        cluster = node.cluster.cluster
-        applied, pending = _position(data_dir), skips.load(disk, cluster)
+    with _stopped(_data_dir(options), options.shard or 0) as (stored, identity, disk):
+        cluster, node = identity.cluster, node_of(identity.node)
+        applied, pending = _position(stored), skips.load(disk, cluster)
         if options.remove:
             kept = skips.without(applied, pending, options.index)
             skips.store(disk, cluster, kept)
-            print(f"node {node.node} will not skip entry {options.index}")
+            print(f"node {node} will not skip entry {options.index}")
             return 0
-        log, _ = logtool.open_read_only(disk, replication_identity(node))
+        log, _ = logtool.open_read_only(disk, identity)
         chosen = skips.choose(log, applied, pending, options.index, given)
         log.close()
         skips.store(disk, cluster, skips.merged(pending, (chosen,)))
-    print(f"node {node.node} will skip entry {skips.named((chosen,))} when it starts")
+    shard = f" --shard {options.shard}" if options.shard else ""
+    print(f"node {node} will skip entry {skips.named((chosen,))} when it starts")
     print(
         "run the same on every other node before it starts. If its log ends before that entry:"
-        f" nokv raft-log skip {chosen.index} --entry {chosen.term}:{chosen.crc:08x}"
+        f" nokv raft-log skip {chosen.index} --entry {chosen.term}:{chosen.crc:08x}{shard}"
     )
     return 0
 
@@ -386,9 +420,9 @@ def _given(index: int, text: str | None) -> Skip | None:
 def _skips(options: argparse.Namespace) -> int:
     from nokv_replication.storage import skips
 
-    with _stopped(options) as (data_dir, node, disk):
-        applied = _position(data_dir)
-        every = skips.merged(applied.skips, skips.load(disk, node.cluster.cluster))
+    with _stopped(_data_dir(options), options.shard or 0) as (stored, identity, disk):
+        applied = _position(stored)
+        every = skips.merged(applied.skips, skips.load(disk, identity.cluster))
     for skip in every:
         state = "applied" if skip.index <= applied.index else "waits"
         if options.json:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from nokv.cli import output
 from nokv.cli.agent.verbs import add_common, with_verb
 from nokv.cli.client import new_path
+from nokv.errors import quoted
 
 if TYPE_CHECKING:
     from nokv.agent.answers import Table
@@ -71,6 +72,8 @@ def _show_evidence(answer: Evidence) -> None:
     for _, text in answer.lines:
         print(output.bare(text))
     if answer.next or answer.note:
-        sys.stderr.write(f"nokv: the text is cut; to print all of it: nokv cat '{answer.uri}'\n")
+        sys.stderr.write(
+            f"nokv: the text is cut; to print all of it: nokv cat {quoted(answer.uri)}\n"
+        )
     found = "still has this" if answer.current else "has changed since: it no longer has this"
     sys.stderr.write(f"nokv: the file {found}\n")

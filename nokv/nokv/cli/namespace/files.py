@@ -51,6 +51,7 @@ from nokv.errors import (
     Unavailable,
     UploadFailed,
     UsageError,
+    quoted,
 )
 
 if TYPE_CHECKING:
@@ -241,7 +242,7 @@ async def _put_one(
 ) -> None:
     if not stat.S_ISREG(upload.found.st_mode):
         message = f"{upload.local} is not a regular file"
-        hint = f"to store what a command writes: COMMAND | nokv put - {upload.path}"
+        hint = f"to store what a command writes: COMMAND | nokv put - {quoted(upload.path)}"
         raise NotSupported(message, hint=hint)
     if upload.in_tree and not options.no_replace and await is_link(fs, upload.path):
         raise _link_in_the_way(upload.path)

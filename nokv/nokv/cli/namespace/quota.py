@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.client import Existing, each, size_bytes, with_client
+from nokv.cli.client import Existing, each, size_bytes, warn_of_placed, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.errors import UsageError
 
@@ -48,6 +48,7 @@ async def _set(fs: AsyncClient, options: argparse.Namespace) -> int:
         hint = "use --bytes or --entries; to remove limits: nokv quota clear"
         raise UsageError("no limit is given", hint=hint)
     await fs.set_quota(options.path, entries=options.entries, size_bytes=options.size_bytes)
+    await warn_of_placed(fs, options.path, "the quota", "set quotas for")
     quota = await fs.quota(options.path)
     if _exceeds(quota.size_bytes, quota.size_bytes_max) or _exceeds(
         quota.entries, quota.entries_max

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.client import (
@@ -16,17 +16,16 @@ from nokv.cli.client import (
     duration_ns,
     each,
     new_path,
+    warn_of_placed,
     warning_if_partial,
     with_client,
 )
 from nokv.cli.main import add_action, add_cluster
+from nokv.errors import NotEmpty
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.types.views import SnapshotReply
-
-PLACED_SHOWN: Final = 5
-"""Placed directories that a warning names."""
 
 
 def add_snapshot(parser: argparse.ArgumentParser) -> None:
@@ -38,8 +37,8 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     create.add_argument("path", type=Existing, metavar="PATH", help="a directory of any size")
     create.add_argument(
         "--name", default="", metavar="NAME",
-        help="unique in the volume, of letters, digits, '.', '_', ':' and '-' (default: a name from"
-        " the path and the time, which is printed)",
+        help="unique in the volume, of letters, digits, '_', '-' and, not first, '.' and ':'"
+        " (default: a name from the path and the time, which is printed)",
     )  # fmt: skip
     _add_lease(create)
     create.add_argument("--json", action="store_true", help="print one JSON object")
@@ -90,28 +89,13 @@ def _new_name(path: str) -> str:
 async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     name = options.name or _new_name(options.path)
     made = await fs.snapshots.create(options.path, name, ttl_s=_ttl_s(options), hold=options.hold)
-    await _warn_of_placed(fs, options.path)
+    await warn_of_placed(fs, options.path, "the snapshot", "create snapshots of")
     if options.json:
         output.line({"name": name, **output.named("path", options.path), "version": made.version})
         return 0
     ends = "held until it is deleted" if options.hold else f"for {_ttl(options)}"
     print(f"snapshot {name} of {output.shown(options.path)} at version {made.version}, {ends}")
     return 0
-
-
-async def _warn_of_placed(fs: AsyncClient, path: str) -> None:
-    """Name the directories on other shards, whose contents a snapshot lacks."""
-    from nokv.client.paths import decode_name, encode_name
-
-    placed = await fs.core.shards.below(encode_name(path))
-    if placed:
-        paths = [output.shown(decode_name(one.path)) for one in placed]
-        more = f" and {len(paths) - PLACED_SHOWN} more" if len(paths) > PLACED_SHOWN else ""
-        sys.stderr.write(
-            "nokv: warning: the snapshot lacks the contents of directories on other shards:"
-            f" {', '.join(paths[:PLACED_SHOWN])}{more}\n"
-            "hint: create snapshots of these directories, too\n"
-        )
 
 
 def _ttl(options: argparse.Namespace) -> str:
@@ -177,8 +161,11 @@ def _line(row: SnapshotReply) -> str:
     ends = "held" if row.left_s is None else f"{output.duration(row.left_s)} left"
     marks = [ends, f"by uid {row.maker}"]
     holders = _holders(row)
-    if row.clones:
-        marks.append(_named(output.plural(row.clones, "clone"), holders["clone_paths"]))
+    pathless = row.clone_paths.count(b"")
+    if row.clones > pathless:
+        marks.append(_named(output.plural(row.clones - pathless, "clone"), holders["clone_paths"]))
+    if pathless:
+        marks.append(f"{output.plural(pathless, 'removed or replaced view')} not reclaimed yet")
     if row.backups:
         marks.append(_named(output.plural(row.backups, "backup"), holders["backup_names"]))
     if row.views > 1:
@@ -205,4 +192,23 @@ async def _renew(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
-    return await each(options.names, fs.snapshots.delete)
+    async def one(name: str) -> None:
+        if copy := await _private_copy(fs, name):
+            message = f"{name} keeps the private copy {copy}, which would be deleted with it"
+            hint = "its owner can accept or discard it: nokv run --list; or remove it: nokv rm -r"
+            raise NotEmpty(message, hint=hint)
+        await fs.snapshots.delete(name)
+
+    return await each(options.names, one)
+
+
+async def _private_copy(fs: AsyncClient, name: str) -> str:
+    """Return the path of the copy of `nokv run` that lives as long as a snapshot; or empty."""
+    from nokv.types.shards import shard_of
+
+    parts = re.fullmatch(r"(run-\d+)-(.+)", name)
+    if parts is None:
+        return ""
+    shard = shard_of((await fs.snapshots.get(name)).version)
+    path = f"/.nokv{f'/shard-{shard}' if shard else ''}/{parts[1]}/{parts[2]}"
+    return path if await fs.exists(path) else ""

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
-from nokv.cli.client import Existing, count, with_client
+from nokv.cli.client import Existing, count, warn_of_placed, with_client
 from nokv.cli.main import add_cluster
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
     try:
         async with watch:
             told = watch.cursor
+            if options.recursive:
+                await warn_of_placed(fs, options.path, "the watch", "watch")
             while True:
                 changes = await watch.take(min(left, 1024) if options.count else 1024, 1.0)
                 for change in changes:

@@ -156,7 +156,7 @@ class Session:
     def _die(self, error: NokvError) -> None:
         if self._dead is None:
             if not self._closing:
-                log.warning("session %x has ended: %s", self.id, error.message)
+                log.warning("session %x has ended: this client was paused or cut off", self.id)
             self._dead = error
 
     async def _keep_alive(self) -> None:

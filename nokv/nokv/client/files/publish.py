@@ -13,6 +13,7 @@ import asyncio
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -46,6 +47,8 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     NotSupported,
+    PermissionDenied,
+    QuotaExceeded,
     Stale,
     TooLarge,
 )
@@ -61,6 +64,7 @@ from nokv.types.commands import (
     StageSwap,
     Unlink,
 )
+from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.limits import ATOMIC_MAX, COMMAND_BYTES_MAX, DEPTH_MAX, PATH_BYTES_MAX
 from nokv.types.reads import AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.results import AtomicDone, Result
@@ -434,9 +438,12 @@ class _Job:
             made: list[InnerOp] = [directory_op(base, one) for one in self._plan.directories]
             for link in self._plan.links:
                 made += link_ops(base, link)
-            for batch in batches(made):
-                checked(await self._send(session, Atomic(batch), ()))
-            await self._fill(session, base, stored)
+            try:
+                for batch in batches(made):
+                    checked(await self._send(session, Atomic(batch), ()))
+                await self._fill(session, base, stored)
+            except QuotaExceeded as error:
+                raise await self._over_quota() from error
             *early, last = batches([*finish_ops(base, self._plan), swap])
             for batch in early:
                 checked(await self._send(session, Atomic(batch), ()))
@@ -445,6 +452,25 @@ class _Job:
         swapped = expect(result.value, AtomicDone).values[-1]
         published.replaced = expect(swapped, PublishedValue).replaced
         return published
+
+    async def _over_quota(self) -> QuotaExceeded:
+        """Return the error for a staged tree that outgrows the room at its target.
+
+        The cluster's error cannot name the quota, because the staged tree has no path.
+        """
+        path, limits = self._target.path, []
+        for depth in range(len(path), -1, -1):
+            with suppress(NotFound, PermissionDenied):
+                _, value = await query(self._core, self._options, GetQuota(At(0, 1, path[:depth])))
+                quota, where = expect(value, QuotaReply), decode_name(join(path[:depth]))
+                for limit, used, unit in (
+                    (quota.size_bytes_max, quota.size_bytes, "bytes"),
+                    (quota.entries_max, quota.entries, "entries"),
+                ):
+                    if limit:
+                        limits.append(f"the quota of {where} allows {limit} {unit} ({used} used)")
+        message = f"the files do not fit into {self._shown()}: {'; '.join(limits) or 'a quota'}"
+        return QuotaExceeded(message, hint="publish less, delete something, or raise the quota")
 
     async def _fill(self, session: Session, base: At, stored: Sequence[Bundle] | None) -> None:
         """Upload the files that are missing, and publish all to the staged tree in batches."""

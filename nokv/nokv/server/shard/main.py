@@ -46,9 +46,6 @@ async def _serve(spec: ProcessSpec) -> int:
     end = socket.socket(fileno=spec.channel_fd) if spec.channel_fd >= 0 else None
     if end is not None:
         end.settimeout(0)
-    if spec.shard:
-        with suppress(OSError):
-            _refusal_path(spec).unlink()
     try:
         shard = Shard(
             spec.config,
@@ -82,6 +79,9 @@ async def _serve(spec: ProcessSpec) -> int:
         await _listen(shard, http)
     except NokvError as error:
         return _not_started(spec, error)
+    if spec.shard:
+        with suppress(OSError):
+            _refusal_path(spec).unlink()
     # Objects alive now live as long as the process, so exclude them from garbage collection.
     # Requests create few cycles, so collect the rest less often than the default.
     gc.collect()
@@ -105,12 +105,12 @@ def _not_started(spec: ProcessSpec, error: Exception) -> int:
     """Report why the process does not start, and return its exit code."""
     what = f"shard {spec.shard}" if spec.shard else "the node"
     log.critical("%s does not start: %s", what, error)
-    if not isinstance(error, NokvError | Incompatible):
-        return EXIT_FATAL
+    is_refused = isinstance(error, NokvError | Incompatible)
     if spec.shard:
+        state = "stays down until the node is restarted" if is_refused else "cannot start"
         with suppress(OSError):
-            _refusal_path(spec).write_text(str(error), "utf-8", "replace")
-    return EXIT_REFUSED
+            _refusal_path(spec).write_text(f"its process {state}: {error}", "utf-8", "replace")
+    return EXIT_REFUSED if is_refused else EXIT_FATAL
 
 
 async def _listen(shard: Shard, http: HttpServer) -> None:

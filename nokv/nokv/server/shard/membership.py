@@ -225,11 +225,16 @@ class Membership:
                 raise InvalidArgument(message, hint="configure [tls] first")
         found = members.get(node_of(change.node))
         if found is not None:
-            if found.incarnation == change.incarnation:
-                call.answer(MemberChanged(change.node))
-                return
-            message = f"another node is member {change.node}; use a new number"
-            raise ChangeRefused(message, hint="initialise the new node with a larger number")
+            if found.incarnation != change.incarnation:
+                message = f"another node is member {change.node}; use a new number"
+                raise ChangeRefused(message, hint="initialise the new node with a larger number")
+            rpc = self._rpc_address(found)
+            if change.peer != found.address or change.rpc not in {found.info, rpc}:
+                message = f"node {change.node} is a member with --peer {found.address} --rpc {rpc}"
+                hint = "if these are wrong, remove it, and initialise it again with a larger number"
+                raise ChangeRefused(message, hint=hint)
+            call.answer(MemberChanged(change.node))
+            return
         taken = {
             address for member in members.values() for address in (member.address, member.info)
         }

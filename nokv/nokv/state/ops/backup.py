@@ -69,7 +69,7 @@ def check_create(op: CreateBackup) -> None:
     """Raise InvalidArgument for an invalid name, place, cluster, retention, node or slot."""
     if _NAME.fullmatch(op.name) is None:
         message = "{!r} is not a valid name for a backup"
-        hint = "use up to 100 letters, digits, '.', '_' and '-'"
+        hint = "use up to 100 letters, digits, '.', '_' and '-'; do not begin with a dot"
         raise InvalidArgument(message, op.name[:120], hint=hint)
     if len(op.where) > WHERE_CHARACTERS_MAX or not 0 < len(op.cluster) <= 64:
         raise InvalidArgument("a place or cluster that can't be one")

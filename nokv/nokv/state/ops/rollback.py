@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import InvalidArgument, PredicateFailed
+from nokv.errors import InvalidArgument, PredicateFailed, quoted
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import Context, need_inode, view_of
 from nokv.state.ops.remove import find_entry, need_directory
@@ -54,7 +54,7 @@ def rollback(ctx: Context, op: Rollback) -> RolledBack:
     if snapshot.identity != identity_of(ctx.txn, before.view, before.ino):
         if ctx.counters.format == FIRST_STATE_FORMAT or snapshot.path != op.path:
             message, path = "{!r} is a snapshot of another directory, {}", told(snapshot.path)
-            hint = f"copy it to a new path: nokv clone --at {op.snapshot} {path} NEW"
+            hint = f"copy it to a new path: nokv clone --at {op.snapshot} {quoted(path)} NEW"
             raise InvalidArgument(message, op.snapshot, path, hint=hint)
         snapshots.need_say(snapshot, ctx.caller)
     return _replace(ctx, op, parent, before, snapshot)

@@ -47,7 +47,7 @@ def check_name(name: str) -> None:
     """Raise InvalidArgument unless a user may give a snapshot this name."""
     if _NAME.fullmatch(name) is None:
         message = "{!r} is not a valid name for a snapshot"
-        hint = "use up to 100 letters, digits, '.', '_', ':' and '-'"
+        hint = "use up to 100 letters, digits, '.', '_', ':' and '-'; do not begin with . or :"
         raise InvalidArgument(message, name[:120], hint=hint)
     if name.startswith(AUTOMATIC):
         message = f"names that begin with {AUTOMATIC!r} are those of automatic snapshots"
