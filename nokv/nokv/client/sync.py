@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
+import sys
 import threading
 import weakref
 from collections.abc import (
@@ -122,6 +123,9 @@ class Owner:
         if loop is None:
             work.close()
             raise Unavailable("the client is closed", hint="connect again")
+        if sys.is_finalizing():  # the thread no longer runs
+            work.close()
+            raise Unavailable("Python is shutting down", hint="make the call before the exit")
         if threading.current_thread() is self._thread:
             work.close()
             message = "the synchronous client was called by a callback, in its own event loop"
@@ -157,13 +161,29 @@ class Owner:
     def submit(self, work: Coroutine[Any, Any, object]) -> None:
         """Start a coroutine in the loop's thread without waiting for it; for finalizers."""
         loop = self._loop
-        if loop is None or not loop.is_running():
+        if loop is None or not loop.is_running() or sys.is_finalizing():
             work.close()
             return
         asyncio.run_coroutine_threadsafe(work, loop)
 
+    def clean_up(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that releases something, and wait for it where that is possible.
+
+        The garbage collector ends the blocks of generators in any thread, and also at exit. Without
+        a running loop, the end of the session releases everything.
+        """
+        if self._loop is None or sys.is_finalizing() or threading.current_thread() is self._thread:
+            self.submit(work)
+        else:
+            self.run(work)
+
     def close(self) -> None:
         """Close the client and stop the thread."""
+        if sys.is_finalizing():
+            return
+        if threading.current_thread() is self._thread:  # see `clean_up`
+            threading.Thread(target=self.close, name="nokv-close").start()
+            return
         with self._lock:
             self.closed = True
             client, self._client = self._client, None
@@ -647,9 +667,9 @@ class Client(SyncReadHandle[AsyncClient]):
         try:
             yield SyncPinnedView(owner, pinned_here)
         except BaseException as error:
-            self._owner.run(block.__aexit__(type(error), error, None))
+            owner.clean_up(block.__aexit__(type(error), error, None))
             raise
-        self._owner.run(block.__aexit__(None, None, None))
+        owner.clean_up(block.__aexit__(None, None, None))
 
 
 @checked

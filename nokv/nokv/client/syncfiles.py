@@ -53,6 +53,10 @@ class Runner(Protocol):
         """Start a coroutine without waiting for it."""
         ...
 
+    def clean_up(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that releases something; also for finalizers."""
+        ...
+
 
 class ReaderFile(io.RawIOBase):
     """An unbuffered, seekable file open for reading.
@@ -189,7 +193,7 @@ class WriterFile(io.BufferedIOBase):
         super().close()
         self._buffer.clear()
         if self._owner.epoch == self._epoch:
-            self._owner.run(self._file.abort())
+            self._owner.clean_up(self._file.abort())
 
     def __exit__(
         self,
@@ -337,7 +341,7 @@ class SyncLock:
     def release(self) -> None:
         """Release the lock."""
         self._check_process()
-        self._runner.run(self._lock.release())
+        self._runner.clean_up(self._lock.release())
 
     def _check_process(self) -> None:
         if self._epoch != self._runner.epoch:
@@ -391,7 +395,7 @@ class SyncWatch:
     def close(self) -> None:
         """Stop the watch."""
         if self._epoch == self._owner.epoch and not self._owner.closed:
-            self._owner.run(_close(self._watch))
+            self._owner.clean_up(_close(self._watch))
 
     def _here(self) -> Watch:
         if self._epoch != self._owner.epoch:
