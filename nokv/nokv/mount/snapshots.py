@@ -17,7 +17,8 @@ from nokv.client import AsyncClient
 from nokv.client.cluster.options import Options
 from nokv.client.paths import components
 from nokv.client.views import Snapshots
-from nokv.errors import InvalidArgument, NoAttribute, NotFound, ReadOnly
+from nokv.errors import InvalidArgument, NoAttribute, NotFound, PermissionDenied, ReadOnly
+from nokv.mount.callers import NOBODY, groups
 from nokv.mount.listing import PAGE
 from nokv.mount.nodes import INO_BIT, st_ino
 from nokv.mount.operations import VALID_S, Operations
@@ -35,7 +36,8 @@ from nokv.mount.values import (
     Who,
     io_error,
 )
-from nokv.types.values import At, Attr, FileType
+from nokv.types.limits import GROUPS_MAX
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import SnapshotReply
 
 OWN: Final = 1 << TREE_BITS
@@ -80,7 +82,6 @@ class SnapshotDirectory:
         self._live = live
         self._path = path
         self._wait_s = wait_s
-        self._snapshots = Snapshots(fs.core, Options(wait_s))
         self._trees: dict[int, Operations] = {}
         """The snapshots that the kernel knows, by the high bits of their ids."""
         self._numbers: dict[int, int] = {}
@@ -118,15 +119,30 @@ class SnapshotDirectory:
         if parent != LIST:
             raise NotFound
         try:
-            snapshot = await self._snapshots.get(name.decode())
-        except (UnicodeDecodeError, InvalidArgument):
+            snapshot = await self._seen_by(who).get(name.decode())
+            is_public = await self._is_public(snapshot)
+        except (UnicodeDecodeError, InvalidArgument, PermissionDenied):
             raise NotFound from None
         except FAILURES as error:
             raise io_error(error) from error
         base = components(self._path)
         if components(snapshot.path)[: len(base)] != base:
             raise NotFound
-        return await self._enter(who, snapshot)
+        # The kernel would give a remembered name to all users, with the attributes below it.
+        return replace(await self._enter(who, snapshot), valid_s=VALID_S if is_public else 0.0)
+
+    def _seen_by(self, who: Who) -> Snapshots:
+        """Return the snapshots that a process may read."""
+        caller = Caller(who.uid, who.gid, groups(who)[:GROUPS_MAX] if who.uid else ())
+        return Snapshots(self._fs.core, Options(self._wait_s, caller=caller))
+
+    async def _is_public(self, snapshot: SnapshotReply) -> bool:
+        """Return whether a user without any rights of their own may read a snapshot."""
+        try:
+            await self._seen_by(Who(NOBODY, NOBODY, 0, is_squashed=True)).get(snapshot.name)
+        except PermissionDenied:
+            return False
+        return True
 
     async def _enter(self, who: Who, snapshot: SnapshotReply) -> Entry:
         number = self._numbers.get(snapshot.snapshot)
@@ -144,11 +160,10 @@ class SnapshotDirectory:
         self._lookups[number] += 1
         node = number << TREE_BITS | ROOT_NODE
         try:
-            entry = await self._trees[number].getattr(who, node, None)
+            return await self._trees[number].getattr(who, node, None)
         except BaseException:
             self.forget(node, 1)
             raise
-        return replace(entry, valid_s=VALID_S)  # the name may end
 
     async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
         """Return the attributes of a directory that exists only here."""
@@ -183,13 +198,12 @@ class SnapshotDirectory:
 
     async def opendir(self, who: Who, node: int) -> Opened:
         """Open a directory, and read its names."""
-        del who
         names = [(b".", INO_BIT | node), (b"..", INO_BIT | TOP)]
         if node == TOP:
             names.append((b"snapshots", INO_BIT | LIST))
         else:
             try:
-                found = await self._snapshots.list(self._path)
+                found = await self._seen_by(who).list(self._path)
             except FAILURES as error:
                 raise io_error(error) from error
             names += [

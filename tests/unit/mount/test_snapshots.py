@@ -21,6 +21,7 @@ from nokv.mount.protocol import HEADER, Opcode
 from nokv.mount.requests import Requests
 from nokv.mount.snapshots import LIST, SnapshotDirectory
 from nokv.mount.top import find_top
+from nokv.mount.values import Who
 
 NUMBER = struct.Struct("<Q")
 
@@ -115,6 +116,22 @@ def test_snapshots_are_directories() -> None:
         ):
             with pytest.raises(FileNotFoundError):
                 await kernel.walk(b".nokv/" + absent)
+
+    run(test)
+
+
+def test_the_snapshots_of_a_closed_directory_are_hidden() -> None:
+    async def test(
+        client: AsyncClient, _: object, snapshots: SnapshotDirectory, __: object
+    ) -> None:
+        await client.chmod("/a/d", 0o700)
+        other = Who(54321, 54321, 0)
+        handle = (await snapshots.opendir(other, LIST)).handle
+        assert [one.name for one in await snapshots.readdir(handle, 2, plus=False)] == [b"top"]
+        with pytest.raises(FileNotFoundError):
+            await snapshots.lookup(other, LIST, b"below")
+        assert (await snapshots.lookup(ROOT, LIST, b"below")).valid_s == 0
+        assert (await snapshots.lookup(other, LIST, b"top")).valid_s > 0
 
     run(test)
 

@@ -246,7 +246,7 @@ async def find_snapshot(core: Core, options: Options, name: str) -> SnapshotRepl
     Raises:
         NotFound: the snapshot does not exist or has expired.
     """
-    query = Query(core.caller, GetSnapshot(name))
+    query = Query(options.caller or core.caller, GetSnapshot(name))
 
     async def look(one: Core) -> SnapshotReply:
         return expect((await one.router.query(query, options.deadline_s)).value, SnapshotReply)
