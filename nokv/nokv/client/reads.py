@@ -444,7 +444,9 @@ class ReadHandle:
             return
         part, rest = parts[0], parts[1:]
         if part == "**":
-            yield base, rest
+            with suppress(PermissionDenied):  # the listing reports it
+                if rest or await self.is_dir(base or "/"):
+                    yield base, rest
             async for entry in self._children(base, skip):
                 if entry.name.startswith("."):
                     continue
