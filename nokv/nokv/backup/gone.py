@@ -24,6 +24,9 @@ ADOPTED: Final = "has the volume"
 UNKNOWN: Final = "unknown"
 """Used instead of the adopting cluster if its declaration cannot be read."""
 
+RECLAIM_S: Final = 5.0
+"""How often a cluster that was declared gone checks whether it has reclaimed its volume."""
+
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The content of a declaration."""

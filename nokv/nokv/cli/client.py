@@ -475,7 +475,7 @@ async def _names_something(fs: ReadHandle, path: str) -> bool:
 
 
 class SnapshotName(argparse.Action):
-    """Refuses an empty name, as from an unset variable, which would select the present state."""
+    """Refuses an empty name, as from an unset variable, which would select the default."""
 
     def __call__(
         self,

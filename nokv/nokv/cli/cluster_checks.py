@@ -148,7 +148,7 @@ def _disks(seen: list[Seen]) -> list[Finding]:
         if one.status is None or one.free_bytes is None:
             unknown += 1
         elif one.lacks_space:
-            advice = "free disk space on this node: until then the cluster refuses new files"
+            advice = "free space there: writes are refused if the leader or a majority lacks it"
             text = f"{output.size(one.free_bytes)} free for metadata; {one.lacks_space}"
             found.append(Finding("failure", f"node {one.status.node}", text, advice))
         elif one.free_bytes < FREE_BYTES_MIN:

@@ -386,7 +386,10 @@ def filled(text: str) -> str:
 
 
 def _seconds(text: str) -> float:
-    number = float(text)
+    try:
+        number = float(text.removesuffix("s"))
+    except ValueError:
+        number = 0.0
     if not 0 < number < inf:
         raise argparse.ArgumentTypeError(f"{text} is not a number of seconds above 0")
     return number

@@ -11,7 +11,15 @@ import io
 import os
 import re
 import stat
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, TypeGuard, TypeVar, cast
@@ -44,6 +52,7 @@ from nokv.errors import (
     PermissionDenied,
     ReadOnly,
     ResultTooLarge,
+    SnapshotGone,
     TooLarge,
     TooManyLinks,
 )
@@ -96,7 +105,8 @@ def hosted(cls: C) -> C:
     def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
         async def call(self: NokvFileSystem, *args: object, **kwargs: object) -> object:
-            return await self.owner.host(lambda: method(self, *args, **kwargs))
+            with self.following_name():
+                return await self.owner.host(lambda: method(self, *args, **kwargs))
 
         return call
 
@@ -186,6 +196,19 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             snapshot = client.at(self.at)
             self._snapshot = client, snapshot
         return snapshot
+
+    @contextlib.contextmanager
+    def following_name(self) -> Iterator[None]:
+        """After the snapshot `at` has ended, let the next call look its name up again.
+
+        fsspec reuses this object for the same options, as long as the process lives.
+        """
+        try:
+            yield
+        except SnapshotGone as error:
+            self._snapshot = None, None
+            error.hint = "if another snapshot has its name now, try again to read that one"
+            raise
 
     @property
     def writer(self) -> Writer:
@@ -348,7 +371,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> io.IOBase:
         del kwargs  # about caches and transactions
         if mode == "rb":
-            raw = open_file(self.owner, self.reader, path, mode, 0)
+            with self.following_name():
+                raw = open_file(self.owner, self.reader, path, mode, 0)
             return NokvFile(self, cast("ReaderFile", raw), block_size)
         if mode == "xb" and self.exists(path):  # the file's close checks it again, atomically
             message = f"{path} already exists"

@@ -275,6 +275,8 @@ def warnings(config: NodeConfig) -> list[str]:
     to = config.backup.to
     if "://" in to and not to.startswith("file:"):
         found.append(f'backup.to: {to} cannot work: use "bucket", or "file:" and a directory')
+    elif to != "bucket" and not Path(to.removeprefix("file:")).is_absolute():
+        found.append(f"backup.to: {to} depends on where the node is started: write a full path")
     elif config.backup.every_ms and to != "bucket" and not Path(to.removeprefix("file:")).is_dir():
         found.append(f"backup.to: {to.removeprefix('file:')} is not a directory: create it")
     return [one for one in found if one]

@@ -138,7 +138,7 @@ VIEW_DEPTH_MAX = 64
 """Origins below a clone of a clone of a clone."""
 
 SESSION_TTL_NS_MIN = 1_000_000_000
-"""The shortest time to live of a session."""
+"""The shortest time to live of a session. The SDK needs at least 5 s."""
 
 SESSION_TTL_NS_MAX = 3_600_000_000_000
 """The longest time to live of a session."""

@@ -206,6 +206,13 @@ def test_a_negated_set_spares_what_it_names(nokv) -> None:
     assert nokv("ls", "/sets").out == "best\n"
 
 
+def test_options_that_contradict_or_are_empty(nokv) -> None:
+    nokv("mkdir", "-p", "/both/a", "/both/b")
+    assert nokv("mv", "--exchange", "-n", "/both/a", "/both/b").code == 2
+    assert nokv("snapshot", "create", "/both", "--name", "").code == 2
+    assert nokv("ls", "--timeout", "20s", "/both").code == 0
+
+
 def test_commands_in_hints_are_quoted(nokv) -> None:
     path = "/my runs/a b;c"
     nokv("mkdir", "-p", path)

@@ -167,6 +167,21 @@ def test_at_reads_a_snapshot(fs: NokvFileSystem, served: str) -> None:
         client.snapshots.delete("before")
 
 
+@pytest.mark.parametrize("how", ["cat", "read_text"])
+def test_a_snapshot_that_was_created_again(fs: NokvFileSystem, served: str, how: str) -> None:
+    old = fsspec.filesystem("nokv", at=f"latest-{how}")
+    with nokv.connect_sync(served) as client:
+        for number in (1, 2):
+            fs.pipe("/d/a", b"%d" % number)
+            client.snapshots.create("/d", old.at)
+            if number == 2:
+                with pytest.raises(errors.SnapshotGone):
+                    getattr(old, how)("/d/a")
+            assert int(getattr(old, how)("/d/a")) == number
+            client.snapshots.delete(old.at)
+    old.owner.close()
+
+
 def test_a_snapshot_that_does_not_exist_is_an_error_everywhere(fs: NokvFileSystem) -> None:
     fs.pipe("/d/a", b"")
     missing = fsspec.filesystem("nokv", at="missing")

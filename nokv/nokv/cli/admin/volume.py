@@ -114,11 +114,13 @@ def _confirm(original: str, gone: list[str]) -> None:
 
 
 async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.backup.gone import RECLAIM_S
     from nokv.backup.release import reclaim
 
     core = fs.core
     store, own = await core.object_store(), await own_cluster(core, options)
     by = await reclaim(store, core.volume.volume, own, options.gone)
     print(f"the volume belongs to this cluster again; cluster {by} is declared as gone")
+    print(f"its nodes find that out within {RECLAIM_S:g} s, and refuse requests until then")
     print("to find objects that it deleted: nokv fsck --deep")
     return 0

@@ -134,6 +134,8 @@ def _show(answer: Table) -> None:
         print("  ".join(map(str.ljust, row, widths)).rstrip())
     if answer.note:
         sys.stderr.write(f"nokv: {answer.note}\n")
+    if answer.total is not None and answer.total > len(answer.rows):
+        sys.stderr.write(f"nokv: {len(answer.rows)} of {answer.total} rows; for more: --limit\n")
 
 
 def _text(value: object) -> str:

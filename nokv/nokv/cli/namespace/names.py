@@ -230,6 +230,8 @@ def add_mv(parser: argparse.ArgumentParser) -> None:
 
 async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
     into = False
+    if options.exchange and options.no_replace:
+        raise UsageError("--exchange needs a TARGET that exists, and -n one that does not")
     if not (options.exchange or options.no_target_directory):
         into = await into_directory(fs, fs, options)
     elif len(options.sources) > 1:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from nokv.cli import output
 from nokv.cli.client import (
     Existing,
+    SnapshotName,
     basename,
     duration_ns,
     each,
@@ -36,7 +37,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     )
     create.add_argument("path", type=Existing, metavar="PATH", help="a directory of any size")
     create.add_argument(
-        "--name", default="", metavar="NAME",
+        "--name", action=SnapshotName, default="", metavar="NAME",
         help="unique in the volume, of letters, digits, '_', '-' and, not first, '.' and ':'"
         " (default: a name from the path and the time, which is printed)",
     )  # fmt: skip

@@ -24,7 +24,7 @@ import msgspec
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import tell_epoch
-from nokv.backup.gone import check_not_gone
+from nokv.backup.gone import RECLAIM_S, check_not_gone
 from nokv.errors import ConfigError, ForeignVolume, NokvError, NotSupported, Unavailable
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
@@ -271,7 +271,8 @@ class Worker:
     async def _watch_gone(self) -> None:
         """Check again and again, because another cluster may adopt the volume by mistake."""
         while True:
-            await asyncio.sleep(self.config.worker.sweep_interval_ms / 1000)
+            pause_s = self.config.worker.sweep_interval_ms / 1000
+            await asyncio.sleep(min(pause_s, RECLAIM_S) if self._gone else pause_s)
             with contextlib.suppress(NokvError):  # the periodic work reports a failing store
                 await self._look_gone()
 
