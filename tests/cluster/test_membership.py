@@ -173,6 +173,12 @@ def test_what_is_refused(rough_cluster: LocalCluster) -> None:
 # ---------------------------------------------------------------- the command line
 
 
+async def listens(cluster: LocalCluster, node: int) -> None:
+    async with asyncio.timeout(120):
+        while cluster.status(node) is None:  # noqa: ASYNC110 - another process brings it about
+            await asyncio.sleep(0.02)
+
+
 def test_the_commands_of_an_operator(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -208,9 +214,7 @@ def test_the_commands_of_an_operator(
     (line,) = [one for one in made.out.splitlines() if one.startswith(f"nokv member add {new} ")]
     cluster.folder.members = (*cluster.folder.members, NodePorts(new, *ports))
     cluster.start_node(new)
-    cluster_of_new = ("--cluster", f"127.0.0.1:{ports[1]}")
-    while not nokv("status", "--json", *cluster_of_new).json()[-1]["reachable"]:
-        pass
+    asyncio.run(listens(cluster, new))
     add = (*shlex.split(line)[1:], "--config", str(settings))
     swapped = ("--peer", f"127.0.0.1:{ports[1]}", "--rpc", f"127.0.0.1:{ports[0]}")
     for wrong in (swapped, ("--incarnation", "7")):

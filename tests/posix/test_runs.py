@@ -67,6 +67,21 @@ def test_a_command_gains_no_rights(namespace: Namespace, option: str) -> None:
     namespace.unmount()
 
 
+def test_get_into_its_own_source_ends(repo: Namespace) -> None:
+    repo.shell(f"{' '.join(NOKV)} get -r /repo $M/repo/src/in", timeout_s=60)
+    assert repo.shell("ls $M/repo/src/in/src") == "a\n"
+
+
+def test_a_renamed_top_of_a_mount_is_explained(namespace: Namespace) -> None:
+    namespace.nokv("mkdir", "/before")
+    namespace.mount("--subdir", "/before")
+    namespace.nokv("mv", "/before", "/after")
+    done = namespace.run("sh", "-c", f"cd $M; {RUN} true")
+    assert (done.returncode, "hint: " in done.stderr) == (2, True), done.stderr
+    namespace.unmount()
+    namespace.nokv("rmdir", "/after")
+
+
 def test_commands_use_the_cluster_of_the_mount(repo: Namespace) -> None:
     """Also in a directory that was just replaced."""
     repo.shell(f"""

@@ -19,7 +19,6 @@ from typing import Final
 import msgspec
 
 from nokv.errors import ConfigError, DataDirectoryError
-from nokv.objects.layout import VOLUME_OBJECT
 from nokv.server.config import NodeConfig, check_address, load
 from nokv.server.datadir import (
     FORMAT,
@@ -91,10 +90,6 @@ def init_cluster(
         message = f"{len(cluster.members)} members, but no join file to initialise the others"
         raise ConfigError(message, hint="add --join-file")
     _refuse_initialised(Path(config.data_dir))
-    if store.kind == "local" and os.path.lexists(Path(store.bucket, VOLUME_OBJECT)):
-        message = f"{store.bucket} is the store of another volume"
-        hint = "use another directory, or empty this one if its cluster is gone for good"
-        raise ConfigError(message, hint=hint)
     if join_file is not None:
         write_durably(join_file, msgspec.json.format(msgspec.json.encode(cluster), indent=2))
     create(Path(config.data_dir), identity, config.log.segment_bytes, _SEEDED)

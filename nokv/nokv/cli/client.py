@@ -226,13 +226,11 @@ def show_waiting(*, always: bool = False) -> None:
     warnings.setFormatter(logging.Formatter("nokv: warning: %(message)s"))
     warnings.setLevel(logging.WARNING)
     logging.lastResort = warnings
-    if always or sys.stderr.isatty():
-        shown = logging.StreamHandler()
-        shown.setFormatter(logging.Formatter("nokv: %(message)s"))
-        log = logging.getLogger("nokv.client.waiting")
-        log.handlers = [shown]
-        log.setLevel(logging.INFO)
-        log.propagate = False
+    log, shown = logging.getLogger("nokv.client.waiting"), logging.StreamHandler()
+    shown.setFormatter(logging.Formatter("nokv: %(message)s"))
+    is_shown = always or sys.stderr.isatty()
+    log.handlers, log.propagate = [shown] if is_shown else [], not is_shown
+    log.setLevel(logging.INFO if is_shown else logging.NOTSET)
 
 
 async def _connected(work: Work, options: argparse.Namespace, token: str) -> int:

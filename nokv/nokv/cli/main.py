@@ -18,7 +18,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 from types import FrameType
@@ -309,12 +309,20 @@ class Parser(argparse.ArgumentParser):
         # `ls -h` and `du -h` replace the short form of --help.
         super().__init__(**{"allow_abbrev": False, "conflict_handler": "resolve", **options})
         self._words: list[str] = []
+        self._is_mixing = False
         self.register("type", Path, lambda text: Path(filled(text)))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # noqa: ANN401
         """Parse the arguments. Unlike the base class, report unknown ones here."""
         self._words = list(sys.argv[1:] if args is None else args)
         found, unknown = super().parse_known_args(self._words, namespace)
+        if self._is_mixing:
+            return found, unknown
+        if unknown and "--" not in self._words:  # options between operands, as in `rm A -f B`
+            self._is_mixing, words = True, self._words
+            with suppress(TypeError):  # argparse cannot do that with actions or a command
+                found, unknown = self.parse_known_intermixed_args(words, namespace)
+            self._is_mixing, self._words = False, words
         if unknown:
             self.error(f"unknown argument: {' '.join(unknown)}")
         return found, unknown

@@ -74,10 +74,15 @@ def find(text: str) -> Place | None:
         directory = next(one for one in (local, *local.parents) if one.is_dir())
         found = os.getxattr(directory, PATH_XATTR)
     except OSError as error:
+        if error.errno in {errno.ENOENT, errno.ESTALE}:
+            message = f"{text} or the mounted directory was renamed or removed in the namespace"
+            hint = "give the absolute path in the namespace, or enter or mount the directory again"
+            raise UsageError(message, hint=hint) from None
         if error.errno != errno.ENODATA:
             raise
         message = f"{text} is in a snapshot, which has no path in the namespace"
-        raise UsageError(message, hint="give the absolute path, with --at SNAPSHOT") from None
+        hint = "give the path of the live file or directory; `nokv diff` takes the snapshot's name"
+        raise UsageError(message, hint=hint) from None
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
     return Place(path, top, cluster, cluster_id)

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.routing import Router, in_shard, waiting_log
+from nokv.client.cluster.routing import Router, in_shard, parse_cluster, waiting_log
 from nokv.errors import (
     ChangeRefused,
     DeadlineExceeded,
@@ -54,6 +54,7 @@ from nokv.wire.rpc import (
     TransferLeadership,
 )
 from nokv.wire.sessionless import proposal, result_of
+from nokv.wire.tls import TlsFiles, connect_context
 
 POLL_S: Final = 0.1
 """Pause between two checks of a learner that is catching up."""
@@ -95,20 +96,23 @@ class Admin:
     """A connection for administration: `async with Admin(addresses, token) as admin:`.
 
     Args:
-        addresses: `host:port` of some nodes.
+        addresses: `host:port` of some nodes, as for `connect`.
         token: the cluster's token. Changes need it; `status` and `member` do not.
         timeout_s: limit for each answer of the leader, in seconds.
-        tls: for all connections; None: unencrypted.
+        tls: for all connections; None: the files in NOKV_TLS_*, if set.
     """
 
     def __init__(
         self,
-        addresses: Sequence[str],
+        addresses: str | Sequence[str],
         token: str = "",
         *,
         timeout_s: float = 30.0,
-        tls: ssl.SSLContext | None = None,
+        tls: ssl.SSLContext | TlsFiles | None = None,
     ) -> None:
+        if not isinstance(tls, ssl.SSLContext):
+            tls = connect_context(tls)
+        addresses = parse_cluster(addresses if isinstance(addresses, str) else ",".join(addresses))
         self._router = Router(addresses, agent="nokv admin", tls=tls, token=token.encode())
         self._timeout_s = timeout_s
         self._token = token

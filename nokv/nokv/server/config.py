@@ -513,9 +513,14 @@ def _check_values(config: NodeConfig, sources: Mapping[str, str], path: Path) ->
         addresses[f"members.{node}.rpc"] = member.rpc
     for key, text in addresses.items():
         if text or key in {"peer.listen", "rpc.listen"}:
-            # The HTTP port is never encrypted, so it is limited to loopback.
-            tls = config.tls.enabled and key != "http.listen"
-            check_address(text, f"{sources.get(key, str(path))}: {key}", tls=tls)
+            where = f"{sources.get(key, str(path))}: {key}"
+            check_address(text, where, tls=config.tls.enabled or key == "http.listen")
+    # The HTTP port is never encrypted, so it is limited to loopback.
+    if config.http.listen and not is_loopback(parse_address(config.http.listen)[0]):
+        where = f"{sources.get('http.listen', str(path))}: http.listen"
+        message = f"{where}: {config.http.listen} is not a loopback address"
+        hint = "use 127.0.0.1; http.public = true then opens /healthz, /readyz and /metrics to all"
+        raise ConfigError(message, hint=hint)
     tls_files = (config.tls.ca, config.tls.cert, config.tls.key)
     if any(tls_files) and not all(tls_files):
         message = f"{path}: tls: ca, cert and key belong together, but one is missing"

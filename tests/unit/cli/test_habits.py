@@ -213,6 +213,24 @@ def test_options_that_contradict_or_are_empty(nokv) -> None:
     assert nokv("ls", "--timeout", "20s", "/both").code == 0
 
 
+def test_a_rolled_back_directory_is_not_listed_as_a_copy(nokv) -> None:
+    nokv("mkdir", "/original")
+    nokv("snapshot", "create", "/original", "--name", "original")
+    nokv("clone", "/original", "/copy")
+    nokv("rollback", "/original", "original")
+    rows = {one["path"]: one["rolled_back"] for one in nokv("workspace", "list", "--json").json()}
+    assert (rows["/original"], rows["/copy"]) == (True, False)
+
+
+def test_options_between_operands(nokv, tmp_path: Path) -> None:
+    assert nokv("mkdir", "/mixed/a", "-p", "/mixed/b", "-m", "700", "/mixed/c").code == 0
+    assert nokv("get", "/mixed/a", "/mixed/b", "-r", tmp_path).code == 0
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
+    assert nokv("rm", "/mixed/a", "--wrong", "/mixed/b", "-r").code == 2
+    assert nokv("rm", "/mixed/a", "-r", "/mixed/b").code == 0
+    assert nokv("ls", "/mixed").out == "c\n"
+
+
 def test_commands_in_hints_are_quoted(nokv) -> None:
     path = "/my runs/a b;c"
     nokv("mkdir", "-p", path)

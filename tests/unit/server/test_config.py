@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+from importlib.resources import files
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,7 +14,7 @@ from hypothesis import strategies as st
 from nokv.cli.main import main
 from nokv.errors import ConfigError
 from nokv.server import config as config_module
-from nokv.server.config import check, load, reserve_warning
+from nokv.server.config import NodeConfig, check, load, reserve_warning
 
 GOOD = """
 data_dir = "n1"
@@ -214,3 +217,17 @@ def test_missing_certificates_are_found(path: Path, capsys: pytest.CaptureFixtur
     path.write_text(f'{GOOD}[tls]\nca = "ca.crt"\ncert = "n.crt"\nkey = "n.key"\n')
     assert main(["config", "check", str(path)]) == 2
     assert f"{path.parent}/ca.crt: No such file" in capsys.readouterr().err
+
+
+def test_the_example_has_every_setting() -> None:
+    text = (files("nokv.server") / "node.toml").read_text()
+    for section in msgspec.structs.fields(NodeConfig):
+        if isinstance(section.type, type) and issubclass(section.type, msgspec.Struct):
+            shown = re.split(r"(?m)^(?:# )?\[", text.partition(f"[{section.name}]\n")[2])[0]
+            names = {one.name for one in msgspec.structs.fields(section.type)}
+            assert names <= set(re.findall(r"(\w+) = ", shown)), section.name
+
+
+def test_a_public_http_address_leads_to_its_setting(path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"http\.public"):
+        load(path, {"http.listen": "0.0.0.0:7301"})

@@ -137,12 +137,9 @@ def _admin(work: Work) -> Callable[[argparse.Namespace], int]:
 
 async def _connected(work: Work, options: argparse.Namespace) -> int:
     from nokv.client.admin import Admin
-    from nokv.client.cluster.routing import parse_cluster
-    from nokv.wire.tls import connect_context
 
     token = cluster_token(options) if work is not _list else ""
-    addresses = parse_cluster(cluster_of(options))
-    async with Admin(addresses, token, timeout_s=options.timeout, tls=connect_context()) as admin:
+    async with Admin(cluster_of(options), token, timeout_s=options.timeout) as admin:
         return await work(admin, options)
 
 
@@ -224,8 +221,10 @@ async def _add(admin: Admin, options: argparse.Namespace) -> int:
         raise UsageError("a new node needs --incarnation, --peer and --rpc, as nokv init printed")
     await admin.check_new(node, options.incarnation, options.rpc)
     await admin.add(node, options.incarnation, options.peer, options.rpc)
-    print(f"node {node} is a learner")
-    if not options.wait:
+    is_voter = (await admin.member(node)).voter  # if the command is repeated
+    if not is_voter:
+        print(f"node {node} is a learner")
+    if not (options.wait or is_voter):
         print(f"when it has caught up (see nokv member list): nokv member promote {node}")
         return 0
     return await _promote(admin, options)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -117,6 +118,8 @@ def _init(options: argparse.Namespace) -> int:
             raise UsageError(f"invalid member: {text}", hint="write NUMBER=PEER,RPC")
         members.append(MemberAddress(int(number), peer, rpc))
     store = parse_store(options.store, options.endpoint, options.region)
+    if store.kind == "local":
+        _refuse_used(Path(store.bucket), options.config, overrides)
     store = store._replace(region=find_region(store))
     spec = init.StoreSpec(**store._asdict())
     if options.inline_max is not None:
@@ -133,6 +136,18 @@ def _init(options: argparse.Namespace) -> int:
     if options.join_file is not None:
         print(f"copy {options.join_file} to the other nodes: nokv init --join FILE --node NUMBER")
     return 0
+
+
+def _refuse_used(store: Path, config_path: Path, overrides: dict[str, str]) -> None:
+    """Refuse the local store of another volume now, instead of after all nodes have started."""
+    from nokv.objects.layout import VOLUME_OBJECT
+    from nokv.server.config import load
+    from nokv.server.datadir import IDENTITY_FILE
+
+    is_repeated = os.path.lexists(Path(load(config_path, overrides).data_dir, IDENTITY_FILE))
+    if os.path.lexists(store / VOLUME_OBJECT) and not is_repeated:
+        hint = "use another directory, or empty this one if its cluster is gone for good"
+        raise UsageError(f"{store} is the store of another volume", hint=hint)
 
 
 def _own_address(config_path: Path, node: int, overrides: dict[str, str]) -> MemberAddress:

@@ -42,7 +42,7 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "-f", "--force", action="store_true",
-        help="accepted as in cp(1): existing files are replaced without a question",
+        help="has no effect: cp never asks, and replaces only files that you may write",
     )  # fmt: skip
     parser.add_argument("-n", "--no-replace", action="store_true", help="fail for files that exist")
     add_at(parser)

@@ -486,6 +486,9 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
     if not into and (len(options.paths) > 1 or (named and not options.recursive)):
         message = f"{options.local} is not a local directory"
         raise UsageError(message, hint="create it first: mkdir")
+    if not os.path.lexists(base.parent):  # noqa: ASYNC240 - quick
+        message = f"the local directory {base.parent} does not exist"
+        raise NotFound(message, hint="the last argument is the local target, such as .")
     tree = _Tree([], [], 0)
     try:
         for path in options.paths:
@@ -602,14 +605,16 @@ async def _take_tree(fs: ReadHandle, path: str, local: Path, root: Attr, tree: _
     """Create a tree's directories and links, and plan the download of its files."""
     places = {path.rstrip("/") or "/": (local, root)}
     skipped = Skipped()
-    async for found, below, others in fs.walk(path, onerror=skipped):
+    # List everything first: through a mount, the copy may lie inside its source.
+    for found, below, others in [one async for one in fs.walk(path, onerror=skipped)]:
+        if found not in places:
+            continue
         here, attr = places.pop(found)
         try:
             mode = _make_directory(here, attr)
         except OSError as error:
             # Report one error for everything below.
             tree.fail(error)
-            below.clear()
             continue
         if mode is not None:
             tree.directories.append(_Directory(here, mode, attr))

@@ -96,7 +96,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     create.add_argument("--json", action="store_true", help="print one JSON object")
     add_cluster(create)
     create.set_defaults(run=with_client(_create))
-    listing = add_action(actions, "list", "list workspaces and clones")
+    listing = add_action(actions, "list", "list workspaces, clones and rolled-back directories")
     listing.add_argument(
         "--own", action="store_true",
         help="also show the bytes written to each one; slow after many writes",
@@ -146,15 +146,19 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             output.line(fields)
             continue
         age = output.duration(max(0.0, time.time() - row.created_wall_ns / 1e9))
-        origin = output.shown(fields["origin_path"] or f"view {row.origin}")
-        lineage = f"of {origin}" if row.origin >= 0 else "without an origin"
+        if fields["rolled_back"]:
+            kind = "rolled-back directory"
+        elif row.origin >= 0:
+            origin = fields["origin_path"] or "a directory that was replaced or removed"
+            kind = f"copy of {output.shown(origin)}"
+        else:
+            kind = "workspace without an origin"
         if row.depth > 1:
-            lineage += f", {row.depth} deep"
-        kind = "rolled back" if row.replaces >= 0 else "copy" if row.origin >= 0 else "workspace"
+            kind += f", {row.depth} deep"
         size = f"{output.plural(row.entries, 'entry', 'entries')}, {output.size(row.size_bytes)}"
         if options.own:
             size += f", {output.size(fields['own_bytes'])} its own"
-        print(f"{output.shown(_path(row))}  view {row.view}  {kind} {lineage}  {age}  {size}")
+        print(f"{output.shown(_path(row))}  view {row.view}  {kind}  {age}  {size}")
     return 0
 
 
@@ -179,6 +183,7 @@ def _fields(row: ViewReply) -> dict[str, Any]:
         "origin_version": None if row.origin < 0 else row.origin_version,
         "depth": row.depth,
         "replaces": None if row.replaces < 0 else row.replaces,
+        "rolled_back": row.identity not in {(0, 0), (row.view, row.root)},
         "parent_view": row.parent_view,
         "entries": row.entries,
         "bytes": row.size_bytes,

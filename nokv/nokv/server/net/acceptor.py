@@ -172,7 +172,7 @@ def why(error: OSError) -> str:
         return reason_of(error)
     if isinstance(error, ConnectionError):
         return (
-            "the client closed the connection; it may trust another authority than that of this"
-            " node's certificate"
+            "the client closed the connection. This is harmless if it had just finished its work;"
+            " otherwise it may trust another authority than that of this node's certificate"
         )
     return error.strerror or str(error) or type(error).__name__

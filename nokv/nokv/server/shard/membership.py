@@ -235,14 +235,13 @@ class Membership:
                 raise ChangeRefused(message, hint=hint)
             call.answer(MemberChanged(change.node))
             return
-        taken = {
-            address for member in members.values() for address in (member.address, member.info)
-        }
-        taken |= set(self.addresses().values())
-        if change.peer == change.rpc or taken & {change.peer, change.rpc}:
-            raise InvalidArgument(
-                f"an address of node {change.node} is already in use by another node"
-            )
+        if change.peer == change.rpc:
+            raise InvalidArgument(f"{change.rpc} cannot be the address for both peers and clients")
+        for node, other in members.items():
+            if {other.address, other.info, self._rpc_address(other)} & {change.peer, change.rpc}:
+                message = f"an address of node {change.node} is in use by member {node}"
+                hint = f"use other ports, or if that node is lost, first: nokv member remove {node}"
+                raise InvalidArgument(message, hint=hint)
         member = Member(change.node, change.incarnation, change.peer, False, change.rpc)  # noqa: FBT003
         self._group.add_member(member, done)
 
