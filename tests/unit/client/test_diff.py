@@ -447,3 +447,40 @@ def test_history_goes_on_after_a_replacing_publish(top: str) -> None:
                 assert len(await other.history("/model/secret")) == 1
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", ["a", "w"])
+def test_a_clone_in_the_place_of_its_moved_source_is_new(name: str) -> None:
+    async def test(fs: AsyncClient) -> None:
+        await planted(fs)
+        await fs.rename(f"/run/{name}", "/run/z")
+        await fs.clone("/run/z", f"/run/{name}")
+        assert await told(fs, "one", expand=False) == [f"A {name}", f"R z < {name}"]
+        assert await told(fs, "/run", "one", expand=False) == [f"D {name}", f"R {name} < z"]
+
+    run(test)
+
+
+def test_a_directory_that_left_before_a_rollback_is_added_once() -> None:
+    async def test(fs: AsyncClient) -> None:
+        await planted(fs)
+        await fs.snapshots.create("/run/a", "inner")
+        await fs.rename("/run/a/in", "/run/out")
+        await fs.rename("/run/out/g", "/run/out/h")
+        await fs.rollback("/run/a", "inner")
+        assert await told(fs, "one") == ["A out", "A out/h"]
+        assert await told(fs, "/run", "one") == ["D out", "D out/h"]
+
+    run(test)
+
+
+def test_a_clone_takes_the_place_of_its_source() -> None:
+    async def test(fs: AsyncClient) -> None:
+        await planted(fs)
+        await fs.clone("/run/a", "/run/copy")
+        await fs.snapshots.create("/run", "two")
+        await fs.remove_tree("/run/a")
+        await fs.rename("/run/copy", "/run/a")
+        assert await told(fs, "two", expand=False) == ["D a", "R a < copy"]
+
+    run(test)

@@ -16,6 +16,7 @@ STEPS = 20
 KINDS = [
     *("write", "write", "mkdir", "mkdir", "rename", "rename", "rename", "exchange", "link"),
     *("remove", "trash", "clone", "workspace", "snapshot", "rollback", "rollback", "replace"),
+    "put aside",
 ]
 
 Tree = dict[str, tuple[int, bytes]]
@@ -59,6 +60,7 @@ def _applied(old: Tree, new: Tree, changes: list[Change], told: str) -> Tree:
     deleted = {one.path for one in changes if one.kind == "D"}
     moved = {one.old_path: one.path for one in changes if one.kind == "R"}
     assert deleted <= old.keys(), told
+    assert len(set(changes)) == len(changes), told
     tree: Tree = {}
     for path in old.keys() - deleted:
         above = path
@@ -111,6 +113,9 @@ async def _step(fs: AsyncClient, chance: random.Random) -> list[str]:
                 await fs.trash.put(one)
             case "clone":
                 await fs.clone(one, there)
+            case "put aside":
+                await fs.rename(one, there)
+                await fs.clone(there, one)
             case "workspace":
                 await fs.workspaces.create(there)
             case "snapshot":

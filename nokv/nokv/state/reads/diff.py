@@ -183,8 +183,25 @@ class _Page:
     def __init__(self, left: Side, right: Side) -> None:
         self.left, self.right = left, right
         self.rows: list[DiffRow] = []
-        self._views_entered: set[int] | None = None
         self._span = _Span(left.shard, (left.view, left.version), (right.view, right.version))
+        self._leave_out_entered()
+
+    def _leave_out_entered(self) -> None:
+        """Hide the contents of directories that one side has in its view, the other in another.
+
+        The client compares those by themselves. A file that left one before its rollback is then
+        an addition, and no rename: the directory has it too.
+        """
+        entered: dict[Side, list[int]] = {self.left: [], self.right: []}
+        for slot in {**self.left.grafts(), **self.right.grafts()}:
+            left, right = self.left.entry(slot), self.right.entry(slot)
+            if left is None or right is None or (left.view is None) == (right.view is None):
+                continue
+            if self._same(left, right):
+                entered[self.left if left.view is None else self.right].append(left.inode)
+        for side, directories in entered.items():
+            if directories:
+                side.leave_out(directories)
 
     def candidates(
         self, slot: Slot | None, ino: int
@@ -267,35 +284,13 @@ class _Page:
         return what
 
     def _moved(self, ino: int) -> bool:
-        """Whether an inode has one name on each side, and these names differ.
-
-        After a rollback, the old name can be there again, in the view that the directory now is.
-        The comparison of that directory reports it.
-        """
+        """Whether an inode has one name on each side, and these names differ."""
         if ino == self.left.root:
             return False
         left, right = self.left.look(ino), self.right.look(ino)
         if left is None or right is None or left.slots == right.slots:
             return False
-        if len(left.slots) != 1 or len(right.slots) != 1:
-            return False
-        entered = self._entered_directories()
-        if not entered:
-            return True
-        ((directory, _),), ((other, _),) = left.slots, right.slots
-        return not (self.left.below(directory, entered) or self.right.below(other, entered))
-
-    def _entered_directories(self) -> set[int]:
-        """Return the directories that one side shows in its own view, and the other in another."""
-        if self._views_entered is None:
-            self._views_entered = set()
-            for slot in {**self.left.grafts(), **self.right.grafts()}:
-                left, right = self.left.entry(slot), self.right.entry(slot)
-                if left is None or right is None or (left.view is None) == (right.view is None):
-                    continue
-                if self._same(left, right):
-                    self._views_entered.add(left.inode)
-        return self._views_entered
+        return len(left.slots) == len(right.slots) == 1
 
     def _renamed(self, slot: Slot, to: Slot, before: Seen, after: Seen, what: int) -> None:
         old, new = self.left.path(slot), self.right.path(to)
@@ -350,10 +345,18 @@ class _Page:
             return False
         if left.inode != right.inode or not left.file_type == right.file_type == _DIRECTORY:
             return False
+        if self._is_elsewhere(left, self.right) or self._is_elsewhere(right, self.left):
+            return False  # the other entry is a clone of it
         one = self.left.view if left.view is None else left.view
         two = self.right.view if right.view is None else right.view
         shard = self.left.shard
         return related(shard, (one, self.left.version), (two, self.right.version))
+
+    def _is_elsewhere(self, entry: Dentry, other: Side) -> bool:
+        """Whether the other side has the directory of an entry under another name."""
+        if entry.view is None:
+            return other.look(entry.inode) is not None
+        return self._graft_moved(entry.view) is not None
 
     def _replaced(self, left: Dentry, right: Dentry) -> bool:
         """Whether one entry replaced the other: neither has moved, and not both are directories."""

@@ -160,15 +160,12 @@ class Side:
             self._places[ino] = above
         return above
 
-    def below(self, directory: int, tops: set[int]) -> bool:
-        """Whether a directory that has a place is one of `tops` or lies below one."""
-        while directory not in tops:
-            if directory == self.root:
-                return False
-            inode = self.inode(directory)
-            assert inode is not None, f"inode {self.view}:{directory} has a place"
-            directory = inode.parent
-        return True
+    def leave_out(self, directories: list[int]) -> None:
+        """Treat everything in these directories as if it were not below the root."""
+        absent = {ino: None for ino, place in self._places.items() if place is None}
+        self._places = {self.root: (b"", True), **absent, **dict.fromkeys(directories)}
+        self._looks = {ino: None for ino, look in self._looks.items() if look is None}
+        self._grafts = None
 
     def path(self, slot: Slot) -> bytes | None:
         """Return a name's path, or None if the caller may not read and search its directories."""
