@@ -216,13 +216,12 @@ class WriterFile(io.BufferedIOBase):
 
         Python hides warnings about open files, but its own files are stored without a `close`.
         """
-        if not self.closed:
+        if not self.closed and self._owner.epoch == self._epoch:  # or the parent process has it
             message = f"{self.name} was never closed: the written data is discarded"
             warnings.warn(message, ResourceWarning, stacklevel=3, source=self)
             _LOG.warning(message)
-            super().close()
-            if self._owner.epoch == self._epoch:
-                self._owner.submit(self._file.abort())
+            self._owner.submit(self._file.abort())
+        super().close()
 
     def _pass_on(self) -> None:
         if self._buffer:

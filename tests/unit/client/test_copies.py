@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -400,3 +401,11 @@ def test_a_replacement_names_the_quota_that_it_exceeds(limited: str) -> None:
                 await fs.publish("/team/run", {"big": BIG}, "replace")
 
     asyncio.run(main())
+
+
+def test_one_stream_for_two_files_is_refused() -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        with pytest.raises(InvalidArgument):
+            await fs.publish("/twice", dict.fromkeys("ab", io.BytesIO(b"text")))
+
+    run(test)

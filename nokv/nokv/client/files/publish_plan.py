@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -118,6 +118,7 @@ def plan_files(files: Mapping[str, SourceLike], file_mode: int, directory_mode: 
     plan = Plan(PlannedDirectory((), directory_mode))
     made: set[Components] = set()
     named: set[Components] = set()
+    streams: set[int] = set()
     for name, source in files.items():
         path = relative(name)
         for depth in range(1, len(path)):
@@ -129,6 +130,11 @@ def plan_files(files: Mapping[str, SourceLike], file_mode: int, directory_mode: 
             raise InvalidArgument(message)
         named.add(path)
         plan.files.append(_planned(path, source, file_mode))
+        if isinstance(source, Iterator | AsyncIterator):
+            if id(source) in streams:
+                message = f"{name!r} has the stream of another file, which can be read only once"
+                raise InvalidArgument(message, hint="pass its bytes, or open it twice")
+            streams.add(id(source))
     both = named & made
     if both:
         message = f"{join(min(both))!r} is both a file and a directory"
