@@ -52,6 +52,7 @@ from nokv.client.readonly import PinnedView
 from nokv.client.reads import shown_path
 from nokv.client.runs import RunHandle
 from nokv.client.trash import TrashHandle
+from nokv.client.views import plain_path
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -177,7 +178,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             parents: also create missing parents, with mode 0o755.
             exist_ok: do not fail if the directory exists.
         """
-        if exist_ok and is_root(path):
+        if exist_ok and (is_root(path) or plain_path(path) == join(self._core.router.root)):
             return await self.stat(path)
         parent, name = split(path)
         try:

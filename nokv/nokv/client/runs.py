@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nokv.client import reserved
 from nokv.client.arguments import checked_methods
+from nokv.client.cluster.confine import inside
 from nokv.client.cluster.options import ask, expect, find_snapshot, query
 from nokv.client.diff import Difference, DiffHandle
 from nokv.client.entries import file_type
@@ -130,7 +131,8 @@ class Runs(Part):
             message = "the root cannot be copied"
             raise InvalidArgument(message, hint="copy a directory in it")
         handle = ReadHandle(self._core, self._options)
-        ends = range(1, len(path) + 1)
+        top = len(self._core.router.root)
+        ends = range(max(1, min(top, len(path))), len(path) + 1)
         found = await asyncio.gather(*[handle.lstat(join(path[:end])) for end in ends])
         if any(file_type(one) == FileType.SYMLINK for one in found):
             message = f"{shown_path(join(path))} leads through a symbolic link"
@@ -284,6 +286,7 @@ class Runs(Part):
             NotFound: the caller has no such copy.
         """
         run = await self.get(name)
+        inside(components(run.path), self._core.router.root)
         there = _address(run)
         with suppress(NotFound):
             await self._do(RemoveTree(replace(there, path=there.path[:-1]), there.path[-1]))

@@ -6,17 +6,19 @@ docs/namespace.md (Trash) defines the rules.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
 from nokv.client.arguments import check, checked_methods
+from nokv.client.cluster.confine import inside
 from nokv.client.cluster.options import ask, expect, query
 from nokv.client.copies import copy_to_trash
 from nokv.client.entries import file_type
 from nokv.client.paths import (
     AnyPath,
     decode_name,
+    join,
     needs_directory,
     split,
     split_file,
@@ -30,6 +32,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    OutsideRoot,
 )
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
@@ -119,8 +122,22 @@ class TrashCan(Part):
             AlreadyExists: the name is taken.
             NotFound: the entry is not in the trash, or its directory is missing.
         """
+        await self._need_inside([id_of(entry)])
         op = RestoreTrash(*id_of(entry), *await self._place(entry, path))
         return expect((await self._restore(op)).value, Made).attr
+
+    def _is_inside(self, row: TrashRow) -> bool:
+        """Return whether an entry came from the directory to which the client is confined."""
+        root = self._core.router.root
+        return not root or (row.path + b"/").startswith(join(root) + b"/")
+
+    async def _need_inside(self, ids: Sequence[Id]) -> None:
+        """Raise OutsideRoot if the client is confined, and an entry came from elsewhere."""
+        wanted = set(ids)
+        for row in await self.list() if self._core.router.root else ():
+            if id_of(row) in wanted and not self._is_inside(row):
+                message = f"{decode_name(row.path)!r} was outside this client's directory"
+                raise OutsideRoot(message)
 
     async def _restore(self, op: RestoreTrash) -> Result:
         """Run a restore, by path if the entry's directory is gone, and also across views."""
@@ -151,9 +168,9 @@ class TrashCan(Part):
                 replace(op, view=copy.view, trash=copy.trash), (), deadline_s
             )
         except NokvError:
-            await self.empty([copy])
+            await self._delete([id_of(copy)])
             raise
-        await self.empty([(op.view, op.trash)])
+        await self._delete([(op.view, op.trash)])
         return result
 
     async def _place(self, entry: Entry, path: AnyPath | None) -> tuple[At | None, bytes]:
@@ -190,12 +207,23 @@ class TrashCan(Part):
         Returns:
             The entry of the replaced file or directory, or None if the path was free.
         """
+        await self._need_inside([id_of(entry)])
         op = RestoreTrash(*id_of(entry), *await self._place(entry, path), exchange=True)
         return expect((await self._restore(op)).value, Published).replaced
 
     async def empty(self, entries: Iterable[Entry] | None = None) -> int:
-        """Delete entries permanently and return their number. None: all that `list` returns."""
-        ids = [id_of(entry) for entry in (await self.list() if entries is None else entries)]
+        """Delete entries permanently and return their number. None: all that `list` returns.
+
+        A client with a `root` deletes only entries that came from there.
+        """
+        if entries is None:
+            ids = [id_of(row) for row in await self.list() if self._is_inside(row)]
+        else:
+            ids = [id_of(entry) for entry in entries]
+            await self._need_inside(ids)
+        return await self._delete(ids)
+
+    async def _delete(self, ids: Sequence[Id]) -> int:
         removed = 0
         for shard in {shard_of(number) for _, number in ids}:
             here = [one for one in ids if shard_of(one[1]) == shard]
@@ -213,6 +241,7 @@ class TrashCan(Part):
         Raises:
             NotPermitted: the caller is not root.
         """
+        inside((), self._core.router.root)  # it concerns the whole volume
         if not math.isfinite(keep_s) or not 0 <= keep_s <= TRASH_KEEP_NS_MAX / 1e9:
             message = f"keep_s is out of range: {keep_s}"
             raise InvalidArgument(message, hint="use 0 s to a hundred years")

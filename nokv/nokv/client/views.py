@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client.arguments import checked_methods
+from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import (
     PLACED_S,
@@ -180,8 +181,12 @@ class Snapshots(Part):
 
     async def _do_for(self, name: str, op: Op) -> Result:
         """Run a command on the shard that has a snapshot."""
-        sharded = self._core.router.sharded
-        return await self._do_in(shard_of((await self.get(name)).version) if sharded else 0, op)
+        router = self._core.router
+        if not (router.sharded or router.root):
+            return await self._do_in(0, op)
+        found = await self.get(name)
+        inside(components(found.path), router.root)
+        return await self._do_in(shard_of(found.version), op)
 
 
 @checked_methods

@@ -156,3 +156,32 @@ def test_fsspec_is_confined(tmp_path: Path) -> None:
         for one in (free, own):
             one.owner.close()
         free.clear_instance_cache()
+
+
+def test_trash_snapshots_and_copies_of_others_are_out_of_reach() -> None:
+    async def test(_: Cluster, fs: AsyncClient, own: AsyncClient) -> None:
+        await fs.mkdir("/.nokv", 0o1777, exist_ok=True)
+        await fs.mkdir("/agents/a10")
+        await fs.snapshots.create("/agents/a10", "foreign")
+        await fs.runs.start("/agents/a10", "foreign")
+        entry = await fs.trash.put("/agents/secret")
+        for change in (
+            own.trash.restore(entry, "/agents/a1/got"),
+            own.trash.exchange(entry),
+            own.trash.empty([entry]),
+            own.trash.keep(0),
+            own.snapshots.delete("foreign"),
+            own.snapshots.renew("foreign", ttl_s=1),
+            own.runs.discard("foreign"),
+        ):
+            with pytest.raises(OutsideRoot):
+                await change
+        await own.mkdir("/agents/a1", exist_ok=True)
+        await own.mkdir("/agents/a1/work")
+        await own.runs.discard((await own.runs.start("/agents/a1/work")).name)
+        await own.trash.restore(await own.trash.put("/agents/a1/work"))
+        await own.trash.put("/agents/a1/work")
+        assert await own.trash.empty() == 1
+        assert [row.path for row in await fs.trash.list()] == [b"/agents/secret"]
+
+    run(test)

@@ -95,5 +95,6 @@ def inside(path: tuple[bytes, ...], root: tuple[bytes, ...]) -> tuple[bytes, ...
     if path[: len(root)] != root:
         shown, top = (text_of(b"/" + b"/".join(names)) for names in (path, root))
         message = f"{shown!r} is outside {top!r}, to which this client is confined"
-        raise OutsideRoot(message, hint=f"give a path that begins with {top}")
+        hint = f"give a path below {top}; that directory itself cannot be replaced or merged into"
+        raise OutsideRoot(message, hint=hint)
     return path
