@@ -23,6 +23,7 @@ on disk.
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import secrets
 import shutil
@@ -56,7 +57,7 @@ from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
 from nokv.state.context import is_alive, load_inode
-from nokv.state.ops.backup import origin_of
+from nokv.state.ops.backup import is_inherited, origin_of
 from nokv.state.ops.collect import counters_of, is_safe, read_guards, sessions_of
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
@@ -501,7 +502,12 @@ def _named(present: Present) -> Iterator[tuple[StoredObject, bool]]:
     it, because the collector may have deleted it. The grace period is ignored, since it may end
     during the check. The same goes for the collector of a volume that this one was restored from.
     """
-    guards = replace(read_guards(present), foreign=-1)
+
+    @functools.cache
+    def pins(view: int) -> tuple[int, ...]:
+        return tuple(one for one in present.pins(view) if not is_inherited(present, view, one))
+
+    guards = replace(read_guards(present), foreign=-1, pins=pins)
     bodies: dict[tuple[int, int, int], bool] = {}
     unsafe: list[tuple[StoredObject, ...]] = []
     safe: list[tuple[StoredObject, ...]] = []

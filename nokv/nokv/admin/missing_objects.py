@@ -20,6 +20,7 @@ from nokv.errors import InvalidArgument
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
 from nokv.objects.port import ObjectStore
+from nokv.state.ops.backup import is_inherited
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
@@ -82,7 +83,8 @@ def _collect(state: KV, named: LmdbKV) -> int:
     pins: dict[int, list[int]] = {}
     for key, _ in state.scan(Family.PIN, b"", b"\xff" * 9):
         view, version, _ = keys.pin_parts(key)
-        pins.setdefault(view, []).append(version)
+        if pins.get(view, [])[-1:] != [version] and not is_inherited(state, view, version):
+            pins.setdefault(view, []).append(version)
     for _, value in state.scan(Family.DROP, b"", b"\xff" * 9):
         drop = decode_drop(value)
         versions = pins.get(drop.view, [])

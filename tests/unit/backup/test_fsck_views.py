@@ -11,7 +11,11 @@ from tests.unit.state.viewing import Views, tree
 
 from nokv.admin.missing_objects import fsck
 from nokv.objects.memory import MemoryStore
-from nokv.types.commands import SetAttr, Unlink
+from nokv.state.store import keys
+from nokv.state.store.families import Family
+from nokv.state.store.records import Origin, encode
+from nokv.types.commands import CreateBackup, EndBackup, SetAttr, Unlink
+from nokv.types.diffs import History
 from nokv.types.views import SnapshotDelete
 
 
@@ -51,3 +55,41 @@ def test_what_a_snapshot_alone_shows_is_looked_for_until_it_goes(tmp_path: Path)
     assert lacking(shard, tmp_path) == named
     shard.done(SnapshotDelete("s"))
     assert lacking(shard, tmp_path) == held
+
+
+def back_up(shard: Views, name: str) -> int:
+    shard.do(CreateBackup(name, 1, 10**15, "bucket", "c" * 32))
+    return shard.machine.version
+
+
+def test_backups_that_overlap_do_not_keep_a_removed_file_for_ever(tmp_path: Path) -> None:
+    shard = tree()
+    held = lacking(shard, tmp_path)
+    shard.publish("a/big", stored(10))
+    first = back_up(shard, "first")
+    shard.done(Unlink(at("a"), b"big"))
+    back_up(shard, "second")
+    assert lacking(shard, tmp_path) > held
+    shard.done(EndBackup(first))
+    shard.done(EndBackup(first, release=True))
+    shard.settle()
+    assert lacking(shard, tmp_path) == held
+
+
+def test_a_restored_volume_does_not_rely_on_earlier_backups(tmp_path: Path) -> None:
+    """Their original may have ended them. What a snapshot shows too is still needed."""
+    shard = tree()
+    shard.publish("a/big", stored(10))
+    shard.snapshot("a", "s")
+    needed = lacking(shard, tmp_path)
+    shard.publish("a/big", stored(20))
+    back_up(shard, "first")
+    shard.publish("a/big")
+    version = back_up(shard, "second")
+
+    def sizes() -> set[int]:
+        return {row.size for row in shard.read(History(at("a/big"))).rows}
+
+    assert (sizes(), len(lacking(shard, tmp_path))) == ({0, 10, 20}, len(needed) + 1)
+    shard.kv.write(Family.META, [(keys.ORIGIN, encode(Origin("d" * 32, version, (), 0)))])
+    assert (sizes(), lacking(shard, tmp_path)) == ({0, 10}, needed)

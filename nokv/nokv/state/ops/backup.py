@@ -30,6 +30,7 @@ from nokv.state.store.records import (
     Pin,
     decode_backup,
     decode_origin,
+    decode_pin,
     decode_session,
 )
 from nokv.state.store.txn import Txn
@@ -40,6 +41,7 @@ from nokv.types.commands import (
     FinishBackup,
     RestoreVolume,
 )
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.results import Done
 
 BACKUPS_MAX = 1024
@@ -50,6 +52,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,99}")
 WHERE_CHARACTERS_MAX = 4096
 KEEP_NS_MAX = 100 * 365 * 86_400 * 1_000_000_000
 DIGEST_BYTES = 16
+BACKUP_PIN = Pin(0)
 
 
 def backups_of(source: Rows) -> Iterator[tuple[int, Backup]]:
@@ -120,6 +123,9 @@ def seal(txn: Txn, number: int) -> None:
 
     This also pins every version that is pinned already, because a restored volume has the snapshots
     and clones too. It runs after all commands of the entry, because the image shows all of them.
+
+    Versions that only other backups pin are left out: backups that overlap would keep them for
+    ever, as they do under format 1. See `is_inherited` for the consequence.
     """
     value = txn.get(Family.META, keys.backup(number))
     if value is None:
@@ -127,8 +133,38 @@ def seal(txn: Txn, number: int) -> None:
     version = txn.counters.version
     _save(txn, number, msgspec.structs.replace(decode_backup(value), version=version))
     present = {(view, version) for view in txn.views() if is_kept(txn, view)}
-    for view, at in sorted(present.union(txn.versions_held())):
-        txn.put_pin(view, at, number, Pin(0))
+    is_first = txn.counters.format == FIRST_STATE_FORMAT
+    held = [
+        (view, at)
+        for view, at in txn.versions_held()
+        if is_first or any(pin != BACKUP_PIN for _, pin in _pins_at(txn, view, at))
+    ]
+    for view, at in sorted(present.union(held)):
+        txn.put_pin(view, at, number, BACKUP_PIN)
+
+
+def _pins_at(source: Rows, view: int, version: int) -> Iterator[tuple[int, Pin]]:
+    """Yield (id, record) of the pins of a version. The id of a backup's pin is the backup's."""
+    prefix = keys.pack2(view, version)
+    for key, value in source.scan(Family.PIN, prefix, keys.after_prefix(prefix)):
+        yield keys.pin_parts(key)[2], decode_pin(value)
+
+
+def is_inherited(source: Rows, view: int, version: int) -> bool:
+    """Return whether only backups from before the restored one pin a version.
+
+    The original may have ended these and deleted their objects, so nothing may rely on the version.
+    """
+    origin = origin_of(source)
+    if origin is None:
+        return False
+    for number, pin in _pins_at(source, view, version):
+        if pin != BACKUP_PIN:
+            return False
+        row = source.get(Family.META, keys.backup(number))
+        if row is not None and decode_backup(row).version >= origin.version:
+            return False
+    return True
 
 
 def finish_backup(ctx: Context, op: FinishBackup) -> Done:

@@ -23,6 +23,7 @@ from nokv.state.context import (
     root_of,
     upwards,
 )
+from nokv.state.ops.backup import is_inherited
 from nokv.state.ops.collect import counters_of, live_sessions_of
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
@@ -157,6 +158,8 @@ class _File:
 
     def shown(self, view: int, version: int) -> Iterator[Showing]:
         """Yield the generations that one pin shows."""
+        if is_inherited(self._shard, view, version):
+            return
         source = PinnedSource(self._shard, version)
         for ino in self._inodes(source, view):
             inode = load_inode(source, view, ino)
