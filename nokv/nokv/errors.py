@@ -322,6 +322,10 @@ class CursorTooOld(NokvError):
     oldest = 0
     """The oldest cursor that still works; 0 if unknown."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickling, including `oldest`."""
+        return (*super().__reduce__(), {"oldest": self.oldest})
+
 
 class Internal(NokvError):
     """The command failed because of a defect in NoKV; nothing was changed."""

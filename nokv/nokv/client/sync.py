@@ -49,6 +49,7 @@ from nokv.client.trash import TrashCan
 from nokv.client.views import Snapshots, Workspaces
 from nokv.client.watch import WINDOW_BYTES
 from nokv.errors import InvalidArgument, Stale, Unavailable
+from nokv.objects.threads import Threads
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
 
@@ -195,6 +196,7 @@ class Owner:
 
     def _start(self) -> None:
         loop = asyncio.new_event_loop()
+        loop.set_default_executor(Threads(thread_name_prefix="nokv-helper"))
         started = threading.Event()
 
         def serve() -> None:

@@ -17,7 +17,6 @@ import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
@@ -39,6 +38,7 @@ from nokv.objects.port import (
     check_name,
     check_prefix,
 )
+from nokv.objects.threads import Threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class LocalStore:
         self.root = Path(root).absolute()
         self._before = before_call
         self._threads_count = threads
-        self._threads = ThreadPoolExecutor(threads, thread_name_prefix="nokv-objects")
+        self._threads = Threads(threads, thread_name_prefix="nokv-objects")
         self._durable: set[Path] = set()
         """Directories that exist and are synced into their parents; at most DURABLE_MAX."""
 

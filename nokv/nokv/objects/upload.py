@@ -13,7 +13,6 @@ import asyncio
 import hashlib
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,6 +21,7 @@ from nokv.objects.budget import ByteBudget
 from nokv.objects.layout import ObjectName, check_volume_id, format_name, sums_of
 from nokv.objects.port import DELETE_NAMES_MAX, Data, ObjectStore
 from nokv.objects.source import SmallFiles, Source, SourceLike, open_source
+from nokv.objects.threads import Threads
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.values import ChunkMap, Extent, ObjectPart
 
@@ -96,7 +96,7 @@ class Uploader:
         assert self.budget.limit_bytes >= BLOCK_BYTES
         self.slots = asyncio.Semaphore(parallel)
         self.settle_s = settle_s
-        self.threads = ThreadPoolExecutor(threads, thread_name_prefix="nokv-upload")
+        self.threads = Threads(threads, thread_name_prefix="nokv-upload")
         self._cleanups: set[asyncio.Task[Any]] = set()
         self._users = 0
         """Open `using` blocks, which keep the threads alive."""
@@ -117,7 +117,7 @@ class Uploader:
         return task
 
     @contextmanager
-    def using(self) -> Iterator[ThreadPoolExecutor]:
+    def using(self) -> Iterator[Threads]:
         """Keep the threads alive during a block, even if `close` is called meanwhile."""
         self._users += 1
         try:

@@ -1,7 +1,8 @@
-"""Blocks of the synchronous client in generators, which only the garbage collector ends."""
+"""The synchronous client at the end of a program, and in generators that the collector ends."""
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ import pytest
 from tests.unit.client.loopback import served
 
 from nokv import connect_sync
+from nokv.errors import CursorTooOld
 
 SUSPENDED = """
 import sys
@@ -30,6 +32,22 @@ for one in suspended:
 """
 
 
+LATE = """
+import atexit, sys, threading
+import nokv
+
+fs = nokv.connect_sync(sys.argv[1])
+
+def save(path):
+    fs.write_bytes(path, bytes(5_000_000))
+    assert fs.read_bytes(path) == bytes(5_000_000)
+
+threading.Thread(target=lambda: (threading.main_thread().join(), save("/thread"))).start()
+atexit.register(fs.close)
+atexit.register(save, "/atexit")
+"""
+
+
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with served(tmp_path_factory.mktemp("bucket")) as found:
@@ -42,6 +60,20 @@ def test_a_program_ends_with_suspended_blocks(address: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     with connect_sync(address) as fs:
         assert fs.read_bytes("/f") == b"old"
+
+
+def test_files_are_saved_after_the_main_thread_has_returned(address: str) -> None:
+    command = [sys.executable, "-c", LATE, address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    with connect_sync(address) as fs:
+        assert fs.stat("/thread").size == fs.stat("/atexit").size == 5_000_000
+
+
+def test_an_old_cursor_crosses_processes() -> None:
+    error = CursorTooOld("trimmed")
+    error.oldest = 214
+    assert pickle.loads(pickle.dumps(error)).oldest == 214
 
 
 def test_a_lock_is_released_in_the_thread_of_its_client(address: str) -> None:
