@@ -57,10 +57,11 @@ from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
 from nokv.state.context import is_alive, load_inode
-from nokv.state.ops.backup import is_inherited, origin_of
+from nokv.state.ops.backup import origin_of
 from nokv.state.ops.collect import counters_of, is_safe, read_guards, sessions_of
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Rows, Source

@@ -20,8 +20,8 @@ from nokv.errors import InvalidArgument
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
 from nokv.objects.port import ObjectStore
-from nokv.state.ops.backup import is_inherited
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
 from nokv.state.store.records import body_of, decode_chunk, decode_drop, is_whiteout

@@ -19,8 +19,9 @@ import random
 import secrets
 import shutil
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -71,6 +72,7 @@ from nokv.server.datadir import (
 )
 from nokv.state.machine import StateMachine
 from nokv.state.ops.backup import backups_of, origin_of
+from nokv.state.ops.internal import STEP_MAX
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
@@ -81,10 +83,11 @@ from nokv.types.commands import (
     ExpireSession,
     Op,
     OpenSession,
+    Reap,
     RemoveTree,
 )
 from nokv.types.limits import SESSION_TTL_NS_MIN
-from nokv.types.results import Result, SessionOpened
+from nokv.types.results import Reaped, Result, SessionOpened
 from nokv.types.shards import ListPlaced, PlacedReply, ShardMember
 from nokv.types.values import At, Caller
 from nokv.wire.codec import encode_command, result_codec
@@ -208,6 +211,7 @@ async def restore(
                     lineage = _lineage(kv)
                     await check_allowed(store, head, held=held)
                     trees = _lead_here(kv, identity.cluster.members[0])
+                _reap(kv)
                 position, silence_ns = _rewrite(kv, head, image, identity, lineage, silence_ns)
                 lacking, count = await fsck(
                     kv, store, head.volume.volume, made.with_name("fsck"), image.shard
@@ -318,6 +322,31 @@ def _lead_here(kv: LmdbKV, member: MemberAddress) -> frozenset[int]:
     return frozenset(one.number for one in found.placed)
 
 
+def _run(machine: StateMachine, op: Op, session: int = 0, seq: int = 0) -> Result:
+    """Apply a command to a state that no cluster has yet."""
+    at, counters = machine.applied(), machine.counters
+    command = Command(COMMAND_FORMAT, session, seq, 0, Caller(), op)
+    (answer,) = machine.apply(
+        msgspec.structs.replace(at, index=at.index + 1),
+        counters.wall_ns,
+        counters.cluster_ns,
+        [encode_command(command)],
+    )
+    result = result_codec.decode(answer)
+    if result.code:
+        raise from_wire(result.code, result.message, result.hint)
+    return result
+
+
+def _reap(kv: KV) -> None:
+    """Finish the removals in an image. The backup does not keep the objects of their files."""
+    if next(kv.scan(Family.META, keys.JOB_PREFIX, keys.after_prefix(keys.JOB_PREFIX)), None):
+        machine, more = StateMachine(kv), True
+        while more:
+            more = cast("Reaped", _run(machine, Reap(STEP_MAX)).value).more
+            machine.commit()
+
+
 def _end_nameless(kv: LmdbKV, named: frozenset[int]) -> None:
     """Remove the trees that shard 0 does not name.
 
@@ -328,20 +357,7 @@ def _end_nameless(kv: LmdbKV, named: frozenset[int]) -> None:
     if not nameless:
         return
 
-    def run(op: Op, session: int = 0, seq: int = 0) -> Result:
-        at, counters = machine.applied(), machine.counters
-        command = Command(COMMAND_FORMAT, session, seq, 0, Caller(), op)
-        (answer,) = machine.apply(
-            msgspec.structs.replace(at, index=at.index + 1),
-            counters.wall_ns,
-            counters.cluster_ns,
-            [encode_command(command)],
-        )
-        result = result_codec.decode(answer)
-        if result.code:
-            raise from_wire(result.code, result.message, result.hint)
-        return result
-
+    run = partial(_run, machine)
     opened = run(OpenSession(secrets.token_bytes(16), SESSION_TTL_NS_MIN)).value
     assert isinstance(opened, SessionOpened)
     for seq, number in enumerate(nameless, 1):

@@ -184,6 +184,8 @@ async def _theirs(
     store: ObjectStore, volume: str, clusters: set[str], *, abandon: bool
 ) -> list[Manifest]:
     """Return the backups of these clusters."""
+    if not clusters:  # without reading the manifests, of which one may be damaged
+        return []
     found = [one for one in await manifests(store, volume) if one.head.cluster in clusters]
     if found and not abandon:
         message = f"backups {_names(found)} are of clusters declared gone and need its data"

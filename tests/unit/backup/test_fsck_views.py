@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from tests.unit.state.files import stored
 from tests.unit.state.shard import VOLUME, at
 from tests.unit.state.viewing import Views, tree
 
 from nokv.admin.missing_objects import fsck
+from nokv.admin.restore import _reap
+from nokv.errors import VersionNotPinned
 from nokv.objects.memory import MemoryStore
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, encode
-from nokv.types.commands import CreateBackup, EndBackup, SetAttr, Unlink
+from nokv.types.commands import CreateBackup, EndBackup, RemoveTree, SetAttr, Unlink
 from nokv.types.diffs import History
 from nokv.types.views import SnapshotDelete
 
@@ -83,7 +86,7 @@ def test_a_restored_volume_does_not_rely_on_earlier_backups(tmp_path: Path) -> N
     shard.snapshot("a", "s")
     needed = lacking(shard, tmp_path)
     shard.publish("a/big", stored(20))
-    back_up(shard, "first")
+    first = back_up(shard, "first")
     shard.publish("a/big")
     version = back_up(shard, "second")
 
@@ -93,3 +96,19 @@ def test_a_restored_volume_does_not_rely_on_earlier_backups(tmp_path: Path) -> N
     assert (sizes(), len(lacking(shard, tmp_path))) == ({0, 10, 20}, len(needed) + 1)
     shard.kv.write(Family.META, [(keys.ORIGIN, encode(Origin("d" * 32, version, (), 0)))])
     assert (sizes(), lacking(shard, tmp_path)) == ({0, 10}, needed)
+    with pytest.raises(VersionNotPinned):
+        shard.attr(at("a/big"), first)
+
+
+def test_a_removed_tree_is_not_looked_for(tmp_path: Path) -> None:
+    """Its removal was not finished when the backup was made."""
+    shard = tree()
+    held = lacking(shard, tmp_path)
+    shard.mkdir("d")
+    shard.publish("d/big", stored(10))
+    shard.do(RemoveTree(at(), b"d"))
+    back_up(shard, "b")
+    assert lacking(shard, tmp_path) > held
+    shard.machine.commit()
+    _reap(shard.kv)
+    assert lacking(shard, tmp_path) == held

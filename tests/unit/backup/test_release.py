@@ -227,6 +227,13 @@ def test_the_end_of_a_backup_asks_states_and_keeps_ones_own_mark(world: World) -
     assert place(theirs) + MANIFEST not in left
 
 
+def test_a_damaged_manifest_does_not_prevent_the_end_of_a_backup(world: World) -> None:
+    one = world.back_up(OWN, 1, known=True)
+    asyncio.run(world.memory.put(place(one) + MANIFEST, b"{"))
+    assert world.end(world.rows[0])
+    assert place(one) + MANIFEST not in world.memory.names
+
+
 def test_the_originals_backup_is_not_ended_before_the_adoption(world: World) -> None:
     row = row_of(world.back_up(ORIGINAL, 1, OWN, OTHER))
     world.refused(lambda: world.end(row, OTHER, abandon=True), NotPermitted, "is not adopted")

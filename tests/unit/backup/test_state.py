@@ -107,6 +107,7 @@ def test_what_one_holds_is_bounded(files: Files, monkeypatch: pytest.MonkeyPatch
     files.do(create("a"))
     files.do(WorkspaceCreate(at(), b"w", 0o755))
     files.do(create("b"))
+    files.do(SnapshotCreate(at(), "s", b"/", 10**15))
     assert files.fails(create("c")) is ResultTooLarge
 
 

@@ -200,7 +200,8 @@ async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
 def add_rollback(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv rollback`."""
     parser.epilog = (
-        "The directory keeps its present quota. Directories below it get the quotas that they had"
+        "The directory gets the owner and mode that it had then, and keeps its present quota."
+        " Directories below it get the quotas that they had"
         " when the snapshot was made; to change them, use `nokv quota set`."
     )
     parser.add_argument("path", type=Existing, metavar="PATH", help="the directory to restore")

@@ -21,16 +21,15 @@ from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, 
 from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import BACKUP_PIN, pins_at
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows, Source
 from nokv.state.store.records import (
     Backup,
     Job,
     Origin,
-    Pin,
     decode_backup,
     decode_origin,
-    decode_pin,
     decode_session,
 )
 from nokv.state.store.txn import Txn
@@ -52,7 +51,6 @@ _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,99}")
 WHERE_CHARACTERS_MAX = 4096
 KEEP_NS_MAX = 100 * 365 * 86_400 * 1_000_000_000
 DIGEST_BYTES = 16
-BACKUP_PIN = Pin(0)
 
 
 def backups_of(source: Rows) -> Iterator[tuple[int, Backup]]:
@@ -99,7 +97,7 @@ def create_backup(ctx: Context, op: CreateBackup) -> Done:
     made = (one for _, one in found if one.complete or not one.ended_cluster_ns)
     if op.slot and any(one.slot >= op.slot and one.cluster == op.cluster for one in made):
         raise AlreadyExists(f"the scheduled backup of slot {op.slot} was made")
-    if len(ctx.txn.views()) + sum(1 for _ in ctx.txn.versions_held()) > PINS_A_BACKUP_MAX:
+    if len(ctx.txn.views()) + len(_held(ctx.txn)) > PINS_A_BACKUP_MAX:
         message = f"more than {PINS_A_BACKUP_MAX} views, and versions of them that are held"
         raise ResultTooLarge(message, hint="delete snapshots and clones")
     record = Backup(
@@ -133,38 +131,18 @@ def seal(txn: Txn, number: int) -> None:
     version = txn.counters.version
     _save(txn, number, msgspec.structs.replace(decode_backup(value), version=version))
     present = {(view, version) for view in txn.views() if is_kept(txn, view)}
-    is_first = txn.counters.format == FIRST_STATE_FORMAT
-    held = [
-        (view, at)
-        for view, at in txn.versions_held()
-        if is_first or any(pin != BACKUP_PIN for _, pin in _pins_at(txn, view, at))
-    ]
-    for view, at in sorted(present.union(held)):
+    for view, at in sorted(present.union(_held(txn))):
         txn.put_pin(view, at, number, BACKUP_PIN)
 
 
-def _pins_at(source: Rows, view: int, version: int) -> Iterator[tuple[int, Pin]]:
-    """Yield (id, record) of the pins of a version. The id of a backup's pin is the backup's."""
-    prefix = keys.pack2(view, version)
-    for key, value in source.scan(Family.PIN, prefix, keys.after_prefix(prefix)):
-        yield keys.pin_parts(key)[2], decode_pin(value)
-
-
-def is_inherited(source: Rows, view: int, version: int) -> bool:
-    """Return whether only backups from before the restored one pin a version.
-
-    The original may have ended these and deleted their objects, so nothing may rely on the version.
-    """
-    origin = origin_of(source)
-    if origin is None:
-        return False
-    for number, pin in _pins_at(source, view, version):
-        if pin != BACKUP_PIN:
-            return False
-        row = source.get(Family.META, keys.backup(number))
-        if row is not None and decode_backup(row).version >= origin.version:
-            return False
-    return True
+def _held(txn: Txn) -> list[tuple[int, int]]:
+    """Return each (view, version) of the past that a new backup pins."""
+    is_first = txn.counters.format == FIRST_STATE_FORMAT
+    return [
+        (view, at)
+        for view, at in txn.versions_held()
+        if is_first or any(pin != BACKUP_PIN for _, pin in pins_at(txn, view, at))
+    ]
 
 
 def finish_backup(ctx: Context, op: FinishBackup) -> Done:

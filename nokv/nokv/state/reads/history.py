@@ -23,9 +23,9 @@ from nokv.state.context import (
     root_of,
     upwards,
 )
-from nokv.state.ops.backup import is_inherited
 from nokv.state.ops.collect import counters_of, live_sessions_of
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.naming import special_kind, told_at

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from nokv.errors import NokvError, PermissionDenied
+from nokv.errors import NokvError, PermissionDenied, VersionNotPinned
+from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.pinned import PinnedSource, Shard, Source, Top
 from nokv.state.store.records import Snapshot
 from nokv.state.tree.reach import may_reach
@@ -20,6 +21,9 @@ def visit(shard: Shard, caller: Caller, view: int, version: int) -> PinnedSource
     source = PinnedSource(shard, version)
     source.enter(view)
     snapshot = shard.snapshot_at(version)
+    if snapshot is None and is_inherited(shard, view, version):
+        message = f"only a backup of the original volume kept version {version}"
+        raise VersionNotPinned(message)
     if snapshot is not None:
         need_open(shard, caller, snapshot)
         source.top = Top((snapshot.view, snapshot.inode), _names(snapshot.path), caller.uid != 0)
