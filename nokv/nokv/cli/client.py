@@ -75,7 +75,7 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
     """
     named: str = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     settings: Path | None = getattr(options, "config", None)
-    if not (named or settings):
+    if not (named or settings or getattr(options, "has_token", False)):
         named = present_cluster()
     if "config" in options and not (named or settings) and default_cluster.find() is None:
         settings = OWN_CONFIG if OWN_CONFIG.exists() else None
@@ -183,6 +183,7 @@ def cluster_token(options: argparse.Namespace) -> str:
     from nokv.server.datadir import read_identity
 
     path = config_path(options.config)
+    options.has_token = True  # it is not that of the present mount's cluster
     if path == OWN_CONFIG:
         options.config = path
     try:

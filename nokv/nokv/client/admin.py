@@ -99,7 +99,7 @@ class Admin:
         addresses: `host:port` of some nodes, as for `connect`.
         token: the cluster's token. Changes need it; `status` and `member` do not.
         timeout_s: limit for each answer of the leader, in seconds.
-        tls: for all connections; None: the files in NOKV_TLS_*, if set.
+        tls: for all connections; None: unencrypted, whatever NOKV_TLS_* names.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Admin:
         timeout_s: float = 30.0,
         tls: ssl.SSLContext | TlsFiles | None = None,
     ) -> None:
-        if not isinstance(tls, ssl.SSLContext):
+        if isinstance(tls, TlsFiles):
             tls = connect_context(tls)
         addresses = parse_cluster(addresses if isinstance(addresses, str) else ",".join(addresses))
         self._router = Router(addresses, agent="nokv admin", tls=tls, token=token.encode())

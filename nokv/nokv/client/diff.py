@@ -6,6 +6,7 @@ continues the comparison in views that lie below both sides.
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, suppress
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from nokv.client.arguments import check, checked_methods
+from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.options import expect, find_snapshot, reading_snapshots, snapshot_address
 from nokv.client.entries import file_type
 from nokv.client.files.bodies import read_at
@@ -27,7 +29,7 @@ from nokv.client.paths import (
     relative,
     split,
 )
-from nokv.client.views import Snapshots, ViewHandle
+from nokv.client.views import ViewHandle, snapshot_pages
 from nokv.errors import (
     CrossesShard,
     InvalidArgument,
@@ -71,6 +73,7 @@ from nokv.types.reads import (
 from nokv.types.results import Published
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
+from nokv.types.views import SnapshotReply
 
 PAGE: Final = 512
 """Inodes that a node examines per request, which takes it a few milliseconds."""
@@ -482,31 +485,41 @@ class DiffHandle(ViewHandle):
                 known = rows.get(key)
                 rows[key] = row if known is None else _both(known, row)
             more, after = page.more, page.after
-        listed = {holder for row in rows.values() for holder in row.holders}
-        async for row in self._at_same_path(path, listed):
+        async for row in self._at_same_path(path, list(rows.values())):
             key = row.generation, row.inode
             rows[key] = _both(rows[key], row) if key in rows else row
         found = [_generation(row) for row in rows.values()]
         return sorted(found, key=lambda one: (one.live, one.generation), reverse=True)
 
-    async def _at_same_path(self, path: AnyPath, listed: set[Holder]) -> AsyncIterator[Showing]:
+    async def _at_same_path(self, path: AnyPath, known: list[Showing]) -> AsyncIterator[Showing]:
         """Yield what further snapshots show at a file's path, in directories that were replaced."""
+        core = await self._core.shards.core(shard_of(known[0].view))
+        if not await core.speaks(CONFINED_FORMAT):
+            return
+        listed = {holder for row in known for holder in row.holders}
         above, last = await self._followed(path)
         parts = (*above, last)
-        for snapshot in await Snapshots(self._core, self._options).list():
+
+        async def shown(snapshot: SnapshotReply) -> Showing | None:
             holder, base = Holder(HolderKind.SNAPSHOT, snapshot.name), components(snapshot.path)
             if holder in listed or parts[: len(base)] != base:
-                continue
+                return None
             with suppress(*_NOT_SHOWN):
                 there = snapshot_address(self._core, snapshot, parts[len(base) :], follow=False)
+                there = structs.replace(there, top=max(there.top, 0))  # root could leave it
                 attr = expect(await self._ask(GetAttr(there, snapshot.version)), AttrReply).attr
                 await self._ask(Access(there, os.R_OK, snapshot.version))
                 if file_type(attr) == FileType.REGULAR:
-                    yield Showing(
+                    return Showing(
                         attr.view, attr.inode, snapshot.version, attr.generation, attr.size,
                         attr.mtime_ns, attr.ctime_ns, attr.uid, attr.gid, attr.sha256, attr.body,
                         (holder,),
                     )  # fmt: skip
+            return None
+
+        async for page in snapshot_pages(core, self._options):
+            for row in filter(None, await asyncio.gather(*map(shown, page))):
+                yield row
 
     async def revert(self, path: AnyPath, generation: int) -> Attr:
         """Restore an earlier generation of a file, without copying its data.

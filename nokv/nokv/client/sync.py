@@ -196,7 +196,8 @@ class Owner:
 
     def _start(self) -> None:
         loop = asyncio.new_event_loop()
-        loop.set_default_executor(Threads(thread_name_prefix="nokv-helper"))
+        self._helpers = Threads(thread_name_prefix="nokv-helper")
+        loop.set_default_executor(self._helpers)
         started = threading.Event()
 
         def serve() -> None:
@@ -214,7 +215,8 @@ class Owner:
         self._loop = self._thread = None
         if loop is None or thread is None:
             return
-        asyncio.run_coroutine_threadsafe(_shut_down(loop), loop).result()
+        asyncio.run_coroutine_threadsafe(loop.shutdown_asyncgens(), loop).result()
+        self._helpers.shutdown()  # the loop would need a new thread for this, which atexit forbids
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
@@ -237,11 +239,6 @@ os.register_at_fork(after_in_child=_forget_parents)
 
 async def _awaited(make: Callable[[], Awaitable[T]]) -> T:
     return await make()
-
-
-async def _shut_down(loop: asyncio.AbstractEventLoop) -> None:
-    await loop.shutdown_asyncgens()
-    await loop.shutdown_default_executor()
 
 
 async def _take(items: AsyncIterator[T], count: int) -> list[T]:

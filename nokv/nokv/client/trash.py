@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -17,8 +18,8 @@ from nokv.client.copies import copy_to_trash
 from nokv.client.entries import file_type
 from nokv.client.paths import (
     AnyPath,
+    Components,
     decode_name,
-    join,
     needs_directory,
     split,
     split_file,
@@ -33,6 +34,7 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     OutsideRoot,
+    PermissionDenied,
 )
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
@@ -126,18 +128,37 @@ class TrashCan(Part):
         op = RestoreTrash(*id_of(entry), *await self._place(entry, path))
         return expect((await self._restore(op)).value, Made).attr
 
-    def _is_inside(self, row: TrashRow) -> bool:
-        """Return whether an entry came from the directory to which the client is confined."""
+    async def _outside(self, rows: Iterable[TrashRow]) -> Sequence[TrashRow]:
+        """Return the entries that came from outside the directory of a confined client."""
         root = self._core.router.root
-        return not root or (row.path + b"/").startswith(join(root) + b"/")
+        if not root:
+            return ()
+        places: dict[Components, tuple[int, int] | None] = {}
+
+        async def place(path: Components) -> tuple[int, int] | None:
+            if path not in places:
+                places[path] = None
+                with suppress(NotFound, NotADirectory, PermissionDenied):
+                    read = GetAttr(At(path=path, top=len(path)))
+                    attr = expect((await ask(self._core, self._options, read))[1], AttrReply).attr
+                    places[path] = attr.view, attr.inode
+            return places[path]
+
+        async def is_inside(path: Components) -> bool:
+            if path[: len(root)] == root:
+                return True
+            # Entries have their real paths, and the root may lead through a symbolic link.
+            above = [await place(path[:end]) for end in range(1, len(path))]
+            return (top := await place(root)) is not None and top in above
+
+        return [row for row in rows if not await is_inside(tuple(row.path.split(b"/")[1:]))]
 
     async def _need_inside(self, ids: Sequence[Id]) -> None:
         """Raise OutsideRoot if the client is confined, and an entry came from elsewhere."""
-        wanted = set(ids)
-        for row in await self.list() if self._core.router.root else ():
-            if id_of(row) in wanted and not self._is_inside(row):
-                message = f"{decode_name(row.path)!r} was outside this client's directory"
-                raise OutsideRoot(message)
+        wanted, rows = set(ids), await self.list() if self._core.router.root else ()
+        for row in await self._outside(row for row in rows if id_of(row) in wanted):
+            message = f"{decode_name(row.path)!r} was outside this client's directory"
+            raise OutsideRoot(message)
 
     async def _restore(self, op: RestoreTrash) -> Result:
         """Run a restore, by path if the entry's directory is gone, and also across views."""
@@ -217,7 +238,9 @@ class TrashCan(Part):
         A client with a `root` deletes only entries that came from there.
         """
         if entries is None:
-            ids = [id_of(row) for row in await self.list() if self._is_inside(row)]
+            rows = await self.list()
+            foreign = set(map(id_of, await self._outside(rows)))
+            ids = [one for one in map(id_of, rows) if one not in foreign]
         else:
             ids = [id_of(entry) for entry in entries]
             await self._need_inside(ids)

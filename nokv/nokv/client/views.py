@@ -6,7 +6,7 @@ docs/namespace.md (Views) defines what they do.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -99,6 +99,16 @@ def plain_path(path: AnyPath) -> bytes:
     return join(tuple(part for part in components(path) if part != b"."))
 
 
+async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[SnapshotReply, ...]]:
+    """Yield the snapshots of one shard, in pages."""
+    more, after = True, ""
+    while more:
+        page = expect((await query(core, options, ListSnapshots(after)))[1], SnapshotsReply)
+        yield page.rows
+        more = page.more and bool(page.rows)
+        after = page.rows[-1].name if page.rows else after
+
+
 @checked_methods
 class Snapshots(Part):
     """The snapshots of a volume: `fs.snapshots`."""
@@ -146,16 +156,11 @@ class Snapshots(Part):
         base = () if path is None else components(plain_path(path))
         rows, shards = [], self._core.shards
         async for core in shards.answering():
-            more, after = True, ""
-            while more:
-                _, value = await query(core, self._options, ListSnapshots(after))
-                page = expect(value, SnapshotsReply)
-                for row in page.rows:
+            async for page in snapshot_pages(core, self._options):
+                for row in page:
                     if components(row.path)[: len(base)] == base:
                         paths = [await shards.path_of(core.shard, one) for one in row.clone_paths]
                         rows.append(replace(row, clone_paths=tuple(paths)))
-                more = page.more and bool(page.rows)
-                after = page.rows[-1].name if page.rows else after
         return tuple(sorted(rows, key=lambda row: row.name))
 
     async def renew(

@@ -185,3 +185,16 @@ def test_trash_snapshots_and_copies_of_others_are_out_of_reach() -> None:
         assert [row.path for row in await fs.trash.list()] == [b"/agents/secret"]
 
     run(test)
+
+
+def test_a_root_behind_a_link_has_its_trash() -> None:
+    async def test(running: Cluster, fs: AsyncClient, _: AsyncClient) -> None:
+        await fs.symlink("agents/a1", "/link")
+        await fs.trash.put("/agents/secret")
+        async with running.connect(root="/link") as own:
+            await own.write_bytes("/link/f", b"text")
+            await own.trash.restore(await own.trash.put("/link/f"), "/link/f")
+            await own.trash.put("/link/f")
+            assert await own.trash.empty() == 1
+
+    run(test)

@@ -484,3 +484,15 @@ def test_a_clone_takes_the_place_of_its_source() -> None:
         assert await told(fs, "two", expand=False) == ["D a", "R a < copy"]
 
     run(test)
+
+
+def test_a_snapshot_does_not_hold_what_its_links_lead_out_to() -> None:
+    async def test(fs: AsyncClient) -> None:
+        await fs.publish("/outside", {"f": b"old"})
+        await fs.mkdir("/inside")
+        await fs.symlink("../outside", "/inside/link")
+        await fs.snapshots.create("/inside", "s")
+        await fs.write_bytes("/outside/f", b"new")
+        assert len(await fs.history("/inside/link/f")) == 1
+
+    run(test)

@@ -137,9 +137,11 @@ def _admin(work: Work) -> Callable[[argparse.Namespace], int]:
 
 async def _connected(work: Work, options: argparse.Namespace) -> int:
     from nokv.client.admin import Admin
+    from nokv.wire.tls import connect_context
 
     token = cluster_token(options) if work is not _list else ""
-    async with Admin(cluster_of(options), token, timeout_s=options.timeout) as admin:
+    addresses = cluster_of(options)
+    async with Admin(addresses, token, timeout_s=options.timeout, tls=connect_context()) as admin:
         return await work(admin, options)
 
 
