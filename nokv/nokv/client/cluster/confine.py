@@ -95,6 +95,8 @@ def inside(path: tuple[bytes, ...], root: tuple[bytes, ...]) -> tuple[bytes, ...
     if path[: len(root)] != root:
         shown, top = (text_of(b"/" + b"/".join(names)) for names in (path, root))
         message = f"{shown!r} is outside {top!r}, to which this client is confined"
-        hint = f"give a path below {top}; that directory itself cannot be replaced or merged into"
+        hint = f"give a path that begins with {top}"
+        if path == root[:-1]:  # a change of the root itself addresses its parent
+            hint += "; that directory itself cannot be replaced or merged into"
         raise OutsideRoot(message, hint=hint)
     return path
