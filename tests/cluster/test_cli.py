@@ -120,7 +120,7 @@ def test_a_tree_again(nokv: Nokv, base: str, tmp_path: Path) -> None:
     assert done.code == 1
     assert f"nokv: {tmp_path}/none: no such file or directory\n" in done.err
     assert f"{base}/source/link: " in done.err
-    assert f"{base}/source/small" in done.err
+    assert f"nokv: {base}/source/small is a directory\n" in done.err
     assert len(done.err.splitlines()) == 3
     assert nokv("cat", f"{base}/source/later").out == "later"
     assert not [one for one in nokv("ls", f"{base}/source").out.split() if one.startswith(".")]

@@ -40,6 +40,12 @@ def cluster() -> Iterator[LocalCluster]:
         yield found
 
 
+@pytest.fixture
+def environment(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in cluster.folder.environment.items():
+        monkeypatch.setenv(name, value)
+
+
 def folder(cluster: LocalCluster, node: int, shard: int) -> Path:
     return cluster.folder.node_path(node) / "data" / (f"shard-{shard}" if shard else "")
 
@@ -114,11 +120,8 @@ def test_processes_and_nodes_die(cluster: LocalCluster) -> None:
     asyncio.run(compare())
 
 
-def test_tools_name_the_shards(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    for name, value in cluster.folder.environment.items():
-        monkeypatch.setenv(name, value)
+@pytest.mark.usefixtures("environment")
+def test_tools_name_the_shards(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> None:
     config = f"--config={cluster.folder.node_path(1) / 'node.toml'}"
 
     def nokv(*arguments: str) -> Done:
@@ -163,11 +166,10 @@ async def count(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.allow_logs("does not start", "will be restarted")
+@pytest.mark.usefixtures("environment")
 def test_status_shows_why_a_process_stays_down(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    for name, value in cluster.folder.environment.items():
-        monkeypatch.setenv(name, value)
     node = cluster.followers()[0]
     identity = folder(cluster, node, 1) / "node.json"
     sound = identity.read_bytes()
@@ -183,11 +185,10 @@ def test_status_shows_why_a_process_stays_down(
 
 
 @pytest.mark.allow_logs("does not start", "will be restarted")
+@pytest.mark.usefixtures("environment")
 def test_tools_find_the_damaged_log_of_a_shard(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    for name, value in cluster.folder.environment.items():
-        monkeypatch.setenv(name, value)
     node = cluster.followers()[0]
     cluster.stop(node)
     data_dir = str(folder(cluster, node, 0))

@@ -25,12 +25,12 @@ from nokv.state.context import (
 )
 from nokv.state.ops.collect import counters_of, live_sessions_of
 from nokv.state.store import keys
-from nokv.state.store.backup_pins import is_inherited
+from nokv.state.store.backup_pins import is_inherited, pins_at
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Shard, Source
-from nokv.state.store.records import Inode, Pin, Snapshot, decode_events, decode_pin
+from nokv.state.store.records import Inode, Pin, Snapshot, decode_events
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import R, X, may, need
 from nokv.state.tree.resolve import Found, resolve
@@ -189,9 +189,8 @@ class _File:
             above.update(takewhile(lambda one: one not in above, upwards(source, view, directory)))
         if root_of(source, view) not in above:
             return  # the file was in the trash
-        prefix = keys.pack2(view, version)
-        for _, value in self._shard.scan(Family.PIN, prefix, keys.after_prefix(prefix)):
-            holder = self._holder(decode_pin(value), view, above)
+        for _, pin in pins_at(self._shard, view, version):
+            holder = self._holder(pin, view, above)
             if holder is not None:
                 yield holder
 

@@ -10,11 +10,12 @@ from nokv.state.context import ended_at, load_usage
 from nokv.state.ops.backup import need_backup
 from nokv.state.ops.collect import counters_of
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import pins_at
 from nokv.state.store.families import Family
 from nokv.state.store.kept import alone
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Snapshot, View, decode_pin, decode_view
+from nokv.state.store.records import Snapshot, View, decode_view
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import is_open, need_open
 from nokv.state.views.lifecycle import depth_of, identity_of, origin_at
@@ -88,18 +89,14 @@ def _snapshot_reply(source: Shard, name: str, s: Snapshot, cluster_ns: int) -> S
 
 def _clones(source: Shard, snapshot: Snapshot) -> list[int]:
     """Return the views that have the snapshot's contents as their origin."""
-    prefix = keys.pack2(*origin_at(source, snapshot.view, snapshot.version))
-    rows = source.scan(Family.PIN, prefix, keys.after_prefix(prefix))
-    return [number for _, value in rows if (number := decode_pin(value).clone)]
+    pins = pins_at(source, *origin_at(source, snapshot.view, snapshot.version))
+    return [pin.clone for _, pin in pins if pin.clone]
 
 
 def _backups(source: Shard, snapshot: Snapshot) -> list[int]:
     """Return the backups that also pin the version of a snapshot, except released ones."""
-    prefix = keys.pack2(snapshot.view, snapshot.version)
     found: list[int] = []
-    for key, row in source.scan(Family.PIN, prefix, keys.after_prefix(prefix)):
-        pin = decode_pin(row)
-        number = keys.pin_parts(key)[2]
+    for number, pin in pins_at(source, snapshot.view, snapshot.version):
         others = pin.session or pin.snapshot or pin.clone
         if not others and source.get(Family.META, keys.backup(number)) is not None:
             found.append(number)

@@ -70,7 +70,7 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[st
     ("arguments", "said"),
     [
         (("node", "1"), "nokv certs init"),
-        (("init", "--cluster", "no/name"), "'no/name'"),
+        (("init", "--cluster", "no/name"), "32 lower-case hex digits, got 'no/name'"),
         (("init", "--cluster", CLUSTER, "--days", "-1"), "-1 days"),
         (("init", "--cluster", CLUSTER, "--days", "0"), "0 days"),
         (("init", "--config", "/nowhere/node.toml"), "/nowhere/node.toml: No such file"),
