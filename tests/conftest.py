@@ -16,6 +16,7 @@ import os
 import re
 import signal
 import socket
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ import pytest
 from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
 
+from nokv.kv.image import LmdbImageSink
+from nokv.kv.lmdb_store import LmdbKV
 from nokv.testing.minio import MinIO
 from nokv.testing.programs import ProgramUnavailable, add_to_path
 from nokv.testing.s3server import S3Server
@@ -135,6 +138,35 @@ def s3(shared_s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> S3Server:
     for name, value in shared_s3.environment.items():
         monkeypatch.setenv(name, value)
     return shared_s3
+
+
+# --- LMDB -----------------------------------------------------------------------------------------
+
+
+@pytest.fixture(autouse=True)
+def _stores_closed() -> Iterator[None]:
+    """Close the stores that a test leaves open, before another thread can collect them.
+
+    An open store holds a robust mutex, which only its own thread can unlock. Another thread would
+    unmap it while it is locked, and closing the next store here would crash the process.
+    """
+    opened: list[Callable[[], None]] = []
+    thread = threading.current_thread()
+
+    def recording(start: Callable[..., None], end: Callable[..., None]) -> Callable[..., None]:
+        def init(store: object, path: Path) -> None:
+            start(store, path)
+            if threading.current_thread() is thread:
+                opened.append(lambda: end(store))
+
+        return init
+
+    with pytest.MonkeyPatch.context() as patch:
+        for kind, end in ((LmdbKV, LmdbKV.close), (LmdbImageSink, LmdbImageSink.abort)):
+            patch.setattr(kind, "__init__", recording(kind.__init__, end))
+        yield
+    for close in opened:
+        close()
 
 
 # --- log lines ------------------------------------------------------------------------------------

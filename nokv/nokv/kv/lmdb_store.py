@@ -284,7 +284,8 @@ class LmdbKV:
     process crashed.
 
     After a failure, every method raises StoreFailed and the process must exit. Use it from one
-    thread only.
+    thread only, and close it there: if the garbage collector frees an open store in another thread,
+    LMDB unmaps a locked mutex, and the first thread crashes when it next unlocks one.
     """
 
     def __init__(self, path: Path) -> None:
