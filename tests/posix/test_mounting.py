@@ -35,6 +35,25 @@ def test_the_mount_of_a_dead_process_is_replaced(mount: Namespace) -> None:
     assert mount.shell("cat $M/f; findmnt -no SOURCE $M | wc -l") == "synced\n1\n"
 
 
+def test_an_interrupted_daemon_leaves_no_process(namespace: Namespace) -> None:
+    script = f"""
+import os, signal, socket, subprocess, sys
+silent = socket.create_server(("127.0.0.1", 0))
+line = ["mount", "127.0.0.1:%d" % silent.getsockname()[1], os.environ["M"], "--daemon"]
+command = subprocess.Popen([*{NOKV!r}, *line, "--log", {str(namespace.log)!r}])
+connection = silent.accept()[0]
+daemon = int(open("/proc/{{0}}/task/{{0}}/children".format(command.pid)).read())
+command.terminate()
+print(command.wait())
+try:
+    os.kill(daemon, 0)
+except ProcessLookupError:
+    print("ended")
+"""
+    done = namespace.run(sys.executable, "-c", script)
+    assert done.stdout.split() == [str(-signal.SIGTERM), "ended"], done.stderr
+
+
 WATCHER = """
 import os, select, signal, sys
 top, xattr, watcher = sys.argv[1:]
@@ -186,6 +205,14 @@ def test_commands_take_relative_paths_inside_a_mount(mount: Namespace) -> None:
     out = mount.shell(script).splitlines()
     assert out[:4] == ["M  d/f", "new", "relative /team/data", "1"]
     assert "is in a snapshot" in out[4]
+
+
+def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:
+    mount.shell("mkdir -p $M/team/data")
+    mount.unmount()
+    mount.mount("--subdir", "/team")
+    done = mount.run(*NOKV, "rm", "-rf", f"{mount.directory}/data")
+    assert done.stderr.split()[-1] == "/team/data"
 
 
 def test_a_mount_in_use(mount: Namespace) -> None:

@@ -75,7 +75,11 @@ class Difference(msgspec.Struct):
 
 async def write(context: Context, wanted: arguments.Write) -> Changed:
     """Replace the contents of a file, or create it."""
+    _need_whole(wanted.path)
     client, (path, generation) = context.client, _based_on(context, wanted.path)
+    if wanted.path.endswith("/"):
+        message = f"{wanted.path} ends with a slash, which names a directory"
+        raise InvalidArgument(message, hint="add the name of the file")
     data = texts.encoded(wanted.text)
     if not generation:
         await _make_parents(client, path)
@@ -95,8 +99,11 @@ async def edit(context: Context, wanted: arguments.Edit) -> Changed:
 async def move(context: Context, wanted: arguments.Move) -> Changed:
     """Rename a file or directory."""
     client, (path, generation) = context.client, _based_on(context, wanted.path)
-    await _look(client, path, generation, missing_ok=False)
+    there = await _look(client, path, generation, missing_ok=False)
     to, _ = _based_on(context, wanted.to)
+    if wanted.to.endswith("/") and there and file_type(there) != FileType.DIRECTORY:
+        message = f"{wanted.to} ends with a slash, but must be the new path of the file"
+        raise InvalidArgument(message, hint=f"move it to {wanted.to}{path.rpartition('/')[2]}")
     await _need_one_shard(client, path, to)
     await _make_parents(client, to)
     return await _move(await _at_home(client, path), path, generation, to)
@@ -104,6 +111,7 @@ async def move(context: Context, wanted: arguments.Move) -> Changed:
 
 async def remove(context: Context, wanted: arguments.Remove) -> Changed:
     """Move a file, or a directory with its contents, to the trash."""
+    _need_whole(wanted.path)
     path, generation = _based_on(context, wanted.path)
     return await _remove(await _at_home(context.client, path), path, generation)
 
@@ -271,6 +279,15 @@ def _based_on(context: Context, text: str) -> tuple[str, int]:
     if not text:
         raise InvalidArgument("the path is empty", hint="name the file or directory to change")
     return context.path(text), citation_of(text).generation or 0
+
+
+def _need_whole(text: str) -> None:
+    """Raise InvalidArgument for a citation of lines, whose caller would lose all other lines."""
+    cited = citation_of(text)
+    if cited.first:
+        message = f"{text} names lines, but the whole file would be changed"
+        whole = Citation(cited.path, cited.generation)
+        raise InvalidArgument(message, hint=f"change lines with edit; or name the file: {whole}")
 
 
 async def _make_parents(client: AsyncClient, path: str) -> None:

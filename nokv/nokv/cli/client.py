@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
-from nokv.cli.relative import present_cluster, resolve
+from nokv.cli.relative import mounted_as, present_cluster, resolve
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -424,6 +424,9 @@ def new_path(text: str) -> str:
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:
     """Replace the patterns among the options with the matching paths."""
     for name, value in vars(options).items():
+        first = value[0] if isinstance(value, list) and value else value
+        if isinstance(first, Existing):
+            await _note_mounted(fs, first)
         if isinstance(value, Existing):
             found = await _matches(fs, value, skipped)
             if len(found) > 1:
@@ -433,6 +436,15 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
         elif isinstance(value, list) and any(isinstance(one, Existing) for one in value):
             found = [path for one in value for path in await _matches(fs, one, skipped)]
             setattr(options, name, found)
+
+
+async def _note_mounted(fs: ReadHandle, path: str) -> None:
+    """Print a note if a path is that of a local mount, as in `nokv rm -f $PWD/file`."""
+    top, there = mounted_as(path)
+    with contextlib.suppress(NokvError):
+        if top and not await _names_something(fs, top):
+            text = f"{top} is a mount on this machine; the path in the namespace is {there}"
+            sys.stderr.write(f"nokv: note: {one_line(text)}\n")
 
 
 async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:

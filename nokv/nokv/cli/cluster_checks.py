@@ -233,7 +233,7 @@ def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Fi
         late = every_ms > 0 and age_ns > 2 * every_ms * 1_000_000
     if late:
         advice = "find the reason in the leader's log, or run nokv backup create"
-        text += f"; one is scheduled every {every_ms / 3.6e6:g} h"
+        text += f"; one is scheduled every {output.duration(every_ms / 1000)}"
         return [Finding("warning", "backups", text, advice)]
     return [Finding("ok", "backups", text)] if made else []
 

@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import select
+import signal
 import socket
 import sys
 from collections.abc import Callable
@@ -275,9 +276,14 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
     if process:
         os.close(writer)
         os.close(log_fd)
-        with open(reader, "rb") as pipe:
-            if pipe.read():
-                return None
+        try:
+            with open(reader, "rb") as pipe:
+                if pipe.read():
+                    return None
+        except KeyboardInterrupt:  # the other process has its own session, so it got no signal
+            os.kill(process, signal.SIGTERM)
+            os.waitpid(process, 0)
+            raise
         raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
     os.close(reader)
     os.setsid()

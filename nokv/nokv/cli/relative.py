@@ -67,7 +67,7 @@ def find(text: str) -> Place | None:
     except FileNotFoundError:  # of getcwd(3)
         message = "the present directory was replaced or removed"
         raise UsageError(message, hint="enter it again: cd .") from None
-    top, cluster = _mount_of(local)
+    top, cluster, _ = _mount_of(local)
     if not top:
         return None
     try:
@@ -97,16 +97,30 @@ def present_cluster() -> str:
         return ""
 
 
-def _mount_of(local: Path) -> tuple[str, str]:
-    """Return the directory and addresses of the mount that has a path; empty if it is not ours."""
-    from nokv.mount.mounts import FILESYSTEM, find_mount
+def mounted_as(local: str) -> tuple[str, str]:
+    """Return the mount that has an absolute local path, and the path in the namespace; or empty.
 
+    Unlike `find`, it does not touch the mount.
+    """
+    try:
+        top, _, subdir = _mount_of(Path(local))
+    except OSError:  # not Linux
+        return "", ""
+    return top, top and str(Path("/", subdir, Path(local).relative_to(top)))
+
+
+def _mount_of(local: Path) -> tuple[str, str, str]:
+    """Return the directory, addresses and --subdir of our mount that has a path; or empty."""
+    from nokv.mount.mounts import FILESYSTEM, mount_table
+
+    table = mount_table()
     for top in map(str, (local, *local.parents)):
-        if (mounted := find_mount(top)) is not None:
+        if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:
-                return top, mounted.source.removeprefix("nokv:").partition("/")[0]
+                addresses, _, subdir = mounted.source.removeprefix("nokv:").partition("/")
+                return top, addresses, subdir
             break
-    return "", ""
+    return "", "", ""
 
 
 @asynccontextmanager

@@ -188,6 +188,8 @@ class DiffHandle(ViewHandle):
         Directories without common inodes are compared by name, for example after a publish replaced
         the contents. Files of equal size are then compared by SHA-256, or else by their bytes.
 
+        Changes below a directory that the caller may not read on one side are left out.
+
         The present can change during the comparison. To compare fixed states, use two snapshots.
 
         Args:
@@ -353,7 +355,7 @@ class DiffHandle(ViewHandle):
         waiting = [(left, right, path)]
         while waiting:
             one, two, above = waiting.pop()
-            async for name, a, b in _merged(self._entries(one), self._entries(two)):
+            async for name, a, b in self._pairs(one, two):
                 there = _below(above, name)
                 was = None if a is None or there in departed else await self._counted(one, a, b)
                 now = None if b is None or there in arrived else await self._counted(two, b, a)
@@ -372,6 +374,14 @@ class DiffHandle(ViewHandle):
                         _append(rows, DiffRow(DiffKind.MODIFIED, there, was, now, what))
                     if was.file_type == FileType.DIRECTORY:
                         waiting.append((one.inside(was), two.inside(now), there))
+
+    async def _pairs(
+        self, one: _Side, two: _Side
+    ) -> AsyncIterator[tuple[bytes, Attr | None, Attr | None]]:
+        """Yield the names of two directories as `_merged` does; nothing if one is closed."""
+        with suppress(PermissionDenied):
+            async for pair in _merged(self._entries(one), self._entries(two)):
+                yield pair
 
     async def _counted(self, side: _Side, attr: Attr, other: Attr | None) -> Seen:
         """Return the state of an inode. If only this side has the directory, include its usage."""
@@ -419,13 +429,14 @@ class DiffHandle(ViewHandle):
         return expect(await self._ask(read), BytesReply).data
 
     async def _entries(self, side: _Side) -> AsyncIterator[tuple[bytes, Attr]]:
-        """Yield (name, attributes) of a directory; stop if it disappears or is not readable."""
+        """Yield (name, attributes) of a directory; stop if it disappears."""
+        searched = structs.replace(side.at, path=(*side.at.path, b"."))  # needs x as well as r
         more, after = True, b""
         while more:
-            read = ReadDir(side.at, after, ENTRIES, plus=True, at_version=side.version)
+            read = ReadDir(searched, after, ENTRIES, plus=True, at_version=side.version)
             try:
                 page = expect(await self._ask(read), DirPage)
-            except (NotFound, NotADirectory, Stale, PermissionDenied):
+            except (NotFound, NotADirectory, Stale):
                 return
             for entry in page.entries:
                 assert entry.attr is not None, "a listing with attributes has them"
@@ -455,14 +466,15 @@ class DiffHandle(ViewHandle):
         waiting = [(side, path)]
         while waiting:
             where, above = waiting.pop()
-            async for name, attr in self._entries(where):
-                there = _below(above, name)
-                if there in told:
-                    continue
-                seen = _seen(attr)
-                yield there, seen
-                if seen.file_type == FileType.DIRECTORY:
-                    waiting.append((where.inside(seen), there))
+            with suppress(PermissionDenied):
+                async for name, attr in self._entries(where):
+                    there = _below(above, name)
+                    if there in told:
+                        continue
+                    seen = _seen(attr)
+                    yield there, seen
+                    if seen.file_type == FileType.DIRECTORY:
+                        waiting.append((where.inside(seen), there))
 
     # ------------------------------------------------------------ past generations
 

@@ -23,15 +23,17 @@ from nokv.types.values import At
 NAME: Final = b".nokv"
 
 
-def own(core: Core, use: bytes, *below: bytes, shard: int | None = None) -> At:
+def own(
+    core: Core, use: bytes, *below: bytes, shard: int | None = None, uid: int | None = None
+) -> At:
     """Return the address of the caller's directory for a use, or of a name in it.
 
     It works for confined clients too, because it cannot lead anywhere else. `shard` is the one that
-    has the directory; None: that of `core`.
+    has the directory; None: that of `core`. `uid` selects another user's directory.
     """
     shard = core.shard if shard is None else shard
     above = (NAME, b"shard-%d" % shard) if shard else (NAME,)
-    path = (*above, use + b"-%d" % core.caller.uid)
+    path = (*above, use + b"-%d" % (core.caller.uid if uid is None else uid))
     return At(path=(*path, *below), follow=False, top=len(path))
 
 

@@ -6,18 +6,21 @@ docs/namespace.md (Views) defines what they do.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.client import reserved
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.confine import inside
+from nokv.client.cluster.confine import CONFINED_FORMAT, inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import (
     PLACED_S,
     Options,
+    ask,
     change,
     expect,
     find_snapshot,
@@ -32,14 +35,17 @@ from nokv.errors import (
     AlreadyExists,
     CrossesShard,
     InvalidArgument,
+    NotADirectory,
+    NotEmpty,
     NotFound,
+    PermissionDenied,
     PredicateFailed,
     Unavailable,
     quoted,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
-from nokv.types.reads import PRESENT, BodiesReply, ListBodies
+from nokv.types.reads import PRESENT, BodiesReply, GetAttr, ListBodies
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr
@@ -178,11 +184,31 @@ class Snapshots(Part):
         return expect((await self._do_for(name, op)).value, SnapshotMade)
 
     async def delete(self, name: str) -> None:
-        """Delete a snapshot. Raises the errors of `renew`.
+        """Delete a snapshot. Also raises the errors of `renew`.
 
         Data that only this snapshot retained is reclaimed in the background.
+
+        Raises:
+            NotEmpty: the snapshot keeps a private copy (`fs.runs`), which would end with it.
         """
+        if copy := await self._copy_kept_by(name):
+            message = f"{name} keeps the private copy {copy}, which would be deleted with it"
+            hint = "its owner can accept or discard it: nokv run --list; or remove it: nokv rm -r"
+            raise NotEmpty(message, hint=hint)
         await self._do_for(name, SnapshotDelete(name))
+
+    async def _copy_kept_by(self, name: str) -> str:
+        """Return the path of the private copy that lives as long as a snapshot; or empty."""
+        parts = re.fullmatch(r"run-(0|[1-9][0-9]*)-([^./][^/]*)", name)
+        if parts is None or not await self._core.speaks(CONFINED_FORMAT):
+            return ""
+        shard = shard_of((await self.get(name)).version)
+        copy = reserved.own(self._core, b"run", parts[2].encode(), shard=shard, uid=int(parts[1]))
+        try:
+            await ask(self._core, self._options, GetAttr(copy))
+        except (NotFound, NotADirectory, PermissionDenied):
+            return ""
+        return shown_path(join(copy.path))
 
     async def _do_for(self, name: str, op: Op) -> Result:
         """Run a command on the shard that has a snapshot."""

@@ -47,6 +47,7 @@ from nokv.errors import (
     InvalidArgument,
     IsADirectory,
     NotADirectory,
+    NotEmpty,
     NotFound,
     NotSupported,
     PermissionDenied,
@@ -247,6 +248,12 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _exists(self, path: str, **kwargs: object) -> bool:
         del kwargs
         return await self.reader.exists(self._strip_protocol(path))
+
+    async def _lexists(self, path: str, **kwargs: object) -> bool:
+        del kwargs
+        return await self._exists(path) or await self.reader.is_symlink(self._strip_protocol(path))
+
+    lexists = sync_wrapper(_lexists)
 
     async def _isdir(self, path: str) -> bool:
         return await self.reader.is_dir(self._strip_protocol(path))
@@ -525,6 +532,19 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     mv = sync_wrapper(_mv)
 
     async def _move(self, source: str, target: str) -> None:
+        """Move a file or directory. As in a copy, a directory is merged into an existing one."""
+        try:
+            await self._rename(source, target)
+        except NotEmpty:
+            names, into = await self.writer.listdir(source), target.rstrip("/")
+            if any(f"{source}/".startswith(f"{into}/{name}/") for name in names):
+                message = f"{source} cannot be merged into {target}: a part would land on itself"
+                raise InvalidArgument(message, hint="rename it first") from None
+            for name in names:
+                await self._move(f"{source}/{name}", f"{into}/{name}")
+            await self.writer.rmdir(source)
+
+    async def _rename(self, source: str, target: str) -> None:
         try:
             await self._place(self.writer.rename, source, target)
         except (CrossesShard, CrossesView):

@@ -65,13 +65,18 @@ class Mounted(NamedTuple):
 
 def find_mount(directory: str) -> Mounted | None:
     """Return the uppermost mount at an absolute path, without touching its filesystem."""
-    found = None
+    return mount_table().get(directory)
+
+
+def mount_table() -> dict[str, Mounted]:
+    """Return the uppermost mount at each directory that has one."""
+    found = {}
     with open("/proc/self/mountinfo", "rb") as file:
         for line in file:
-            _, _, device, _, point, *rest = line.split()
-            if _unescape(point) == os.fsencode(directory):
-                kind, source = rest[rest.index(b"-") + 1 :][:2]
-                found = Mounted(device.decode(), os.fsdecode(kind), os.fsdecode(_unescape(source)))
+            _, _, device, _, point, *rest = line.rstrip(b"\n").split(b" ")
+            kind, source = rest[rest.index(b"-") + 1 :][:2]
+            mounted = Mounted(device.decode(), os.fsdecode(kind), os.fsdecode(_unescape(source)))
+            found[os.fsdecode(_unescape(point))] = mounted
     return found
 
 

@@ -16,7 +16,10 @@ from nokv.errors import NokvError
 
 TEXTS: Final[dict[str, tuple[str, str]]] = {
     # Access.
-    "permission denied: uid {} lacks '{}' (mode {:04o})": ("uid {} lacks {} on mode {:04o}", ""),
+    "permission denied: uid {0} lacks '{1}' for {3} (mode {2:04o}, owner {4}:{5})": (
+        "uid {} lacks {} on mode {:04o}",
+        "",
+    ),
     "only the owner (uid {1}) or root may do this, not uid {0}": (
         "uid {} is not the owner, {}",
         "",

@@ -122,7 +122,10 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
         try:
             Path(path).read_bytes()
         except OSError as error:
-            raise ConfigError(f"{path}: {error.strerror}", hint="nokv certs makes them") from None
+            hint = "check the path; nokv certs creates these files"
+            if isinstance(error, PermissionError):
+                hint = f"let uid {os.geteuid()} read it, for example with chown"
+            raise ConfigError(f"{path}: {error.strerror}", hint=hint) from None
     try:
         context.load_verify_locations(files.ca)
     except ssl.SSLError as error:

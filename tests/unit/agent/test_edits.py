@@ -45,6 +45,32 @@ def run(test: Callable[[Cluster, AsyncClient, Verbs[AsyncClient]], Awaitable[Non
     asyncio.run(main())
 
 
+def test_a_citation_of_lines_does_not_replace_or_remove_the_file() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        line = (await edits.write("/a/f", "one\ntwo\n")).uri + "#L2"
+        with pytest.raises(InvalidArgument):
+            await edits.write(line, "2\n")
+        with pytest.raises(InvalidArgument):
+            await edits.remove(line)
+        await edits.edit(line, "two", "2")
+        assert await fs.read("/a/f") == b"one\n2\n"
+
+    run(test)
+
+
+def test_no_file_gets_a_name_that_ends_with_a_slash() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        made = await edits.write("/a/d/f", "text")
+        with pytest.raises(InvalidArgument):
+            await edits.write("/a/new/", "text")
+        with pytest.raises(InvalidArgument):
+            await edits.move(made.uri, "/a/archive/")
+        await edits.move("/a/d/", "/a/e/")
+        assert await fs.listdir("/a") == ["e"]
+
+    run(test)
+
+
 def test_a_write_and_its_undo() -> None:
     async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
         first = await edits.write("/a/f", "one\n")

@@ -223,6 +223,21 @@ def test_a_move_between_an_open_and_a_closed_directory_is_half_a_move() -> None:
     asyncio.run(test())
 
 
+@pytest.mark.parametrize("mode", [0o700, 0o744, 0o711])
+def test_a_directory_that_is_closed_on_one_side_has_no_rows(mode: int) -> None:
+    async def test() -> None:
+        async with client() as (running, fs), running.connect(caller=Caller(1000, 1000)) as user:
+            for path in ("/a", "/b"):
+                await fs.publish(path, {"secret/k": b"1", "top": path.encode()})
+            await fs.mkdir("/b/new", mode=mode)
+            await fs.create("/b/new/f")
+            await fs.chmod("/b/secret", mode)
+            assert await told(user, "/a", "/b") == ["A new", "M secret", "M top"]
+            assert await told(user, "/b", "/a") == ["D new", "M secret", "M top"]
+
+    asyncio.run(test())
+
+
 def test_equal_contents_are_no_change() -> None:
     async def test(fs: AsyncClient) -> None:
         await planted(fs)

@@ -12,6 +12,7 @@ from nokv.client import AsyncClient
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
+    NotEmpty,
     NotFound,
     NotPermitted,
     PredicateFailed,
@@ -40,6 +41,20 @@ def run(test: Callable[[AsyncClient, AsyncClient], Awaitable[None]]) -> None:
 
 async def changes(found: object) -> list[tuple[str, str]]:
     return [(one.kind, one.path) async for one in found]
+
+
+def test_the_snapshot_of_a_copy_cannot_be_deleted() -> None:
+    async def test(alice: AsyncClient, root: AsyncClient) -> None:
+        started = await alice.runs.start("/home/a")
+        for fs in (alice, root):
+            with pytest.raises(NotEmpty):
+                await fs.snapshots.delete(started.snapshot)
+        for name in ("run-7-best", "run-01000-1", "run-1000-..", f"run-{10**30}-1"):
+            await alice.snapshots.create("/home/a", name)
+            await alice.snapshots.delete(name)
+        assert [one.name for one in await alice.runs.list()] == ["1"]
+
+    run(test)
 
 
 def test_a_copy_is_accepted_and_that_is_undone() -> None:

@@ -387,9 +387,39 @@ def test_a_move_never_replaces_what_it_moved(fs: NokvFileSystem) -> None:
             copy(["/a/f", "/b/f"], "/into")
     with pytest.raises(errors.NotSupported, match="maxdepth"):
         fs.mv("/c", "/into", recursive=True, maxdepth=1)
-    with pytest.raises(errors.NotEmpty):
-        fs.mv("/a", "/c", recursive=True)
     assert fs.cat("/", recursive=True) == files
+
+
+@pytest.mark.parametrize(
+    ("source", "target"), [("/d/", "/e/"), ("/d/*", "/e/d/"), ("/d", "/e"), ("/e/d/", "/e")]
+)
+def test_mv_merges_directories_as_a_copy_does(fs: NokvFileSystem, source, target) -> None:
+    files = {"/d/a": b"1", "/d/s/b": b"2", "/e/x": b"3", "/e/d/s/old": b"4", "/e/d/a": b"5"}
+    fs.pipe(files)
+    memory = fsspec.filesystem("memory")
+    memory.pipe({f"/merge{path}": data for path, data in files.items()})
+    try:
+        memory.mv(f"/merge{source}", f"/merge{target}", recursive=True)
+        expected = {path[6:]: memory.cat(path) for path in memory.find("/merge")}
+    finally:
+        memory.rm("/merge", recursive=True)
+    fs.mv(source, target, recursive=True)
+    assert fs.cat("/", recursive=True) == expected
+
+
+def test_mv_does_not_merge_a_directory_into_itself(fs: NokvFileSystem) -> None:
+    files = {"/a/b/x": b"1", "/a/b/b/x": b"2"}
+    fs.pipe(files)
+    with pytest.raises(errors.InvalidArgument):
+        fs.mv("/a/b/", "/a", recursive=True)
+    assert fs.cat("/", recursive=True) == files
+
+
+def test_a_dangling_link_exists_as_a_link(fs: NokvFileSystem) -> None:
+    with nokv.connect_sync() as client:
+        client.symlink("nothing", "/link")
+    assert (fs.exists("/link"), fs.lexists("/link")) == (False, True)
+    assert (fs.lexists("/"), fs.lexists("/nothing")) == (True, False)
 
 
 def test_rm_of_paths_inside_each_other(fs: NokvFileSystem) -> None:

@@ -28,7 +28,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv diff`."""
     parser.epilog = (
         "A file that was written in place through a mount counts as modified, even with the same"
-        " bytes."
+        " bytes. Changes below a directory that you may not read are left out, without a warning."
     )
     parser.add_argument(
         "left",

@@ -119,6 +119,10 @@ def add_chmod(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv chmod`."""
     # Like "-1", which argparse takes for a number and not for a flag, "-w" is a mode.
     parser._negative_number_matcher = re.compile("-[rwxXstugo]")  # noqa: SLF001
+    parser.epilog = (
+        "An octal mode sets all bits, so 775 clears the set-group-ID bit of a directory."
+        " To keep it, write 2775 or a symbolic mode."
+    )
     parser.add_argument(
         "mode", type=mode_text, metavar="MODE", help="octal (644) or symbolic (u+x, go-w, a=rX)"
     )

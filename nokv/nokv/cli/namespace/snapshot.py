@@ -22,7 +22,6 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_action, add_cluster
-from nokv.errors import NotEmpty
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -193,23 +192,4 @@ async def _renew(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
-    async def one(name: str) -> None:
-        if copy := await _private_copy(fs, name):
-            message = f"{name} keeps the private copy {copy}, which would be deleted with it"
-            hint = "its owner can accept or discard it: nokv run --list; or remove it: nokv rm -r"
-            raise NotEmpty(message, hint=hint)
-        await fs.snapshots.delete(name)
-
-    return await each(options.names, one)
-
-
-async def _private_copy(fs: AsyncClient, name: str) -> str:
-    """Return the path of the copy of `nokv run` that lives as long as a snapshot; or empty."""
-    from nokv.types.shards import shard_of
-
-    parts = re.fullmatch(r"(run-\d+)-(.+)", name)
-    if parts is None:
-        return ""
-    shard = shard_of((await fs.snapshots.get(name)).version)
-    path = f"/.nokv{f'/shard-{shard}' if shard else ''}/{parts[1]}/{parts[2]}"
-    return path if await fs.exists(path) else ""
+    return await each(options.names, fs.snapshots.delete)

@@ -121,6 +121,10 @@ def own_caller() -> Caller:
     return Caller(os.geteuid(), os.getegid(), groups[:GROUPS_MAX])
 
 
+REFUSED_WRITES_MAX: Final = 32
+"""Writes that are sent again at a time after their chunk was full. More would fill it again."""
+
+
 class Core:
     """Shared by all handles of a client. Use it from one event loop.
 
@@ -161,6 +165,7 @@ class Core:
         """The last opened session, which may have ended; None before the first one."""
         self.compacting: Final[dict[At, asyncio.Task[object]]] = {}
         """The files that are being compacted."""
+        self.refused_writes: Final = asyncio.Semaphore(REFUSED_WRITES_MAX)
         self._reader: Reader | None = None
         self._uploader: Uploader | None = None
         self.rng: Final = rng or random.Random()

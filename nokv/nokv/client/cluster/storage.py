@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from nokv.client.cluster.routing import PATIENCE_S, waiting_log
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
@@ -51,6 +52,9 @@ class Storage:
             async with self._opening:
                 if self._store is None:
                     store = self._given or open_store(volume, self.retries, self.outcomes)
+                    waiting = asyncio.get_running_loop().call_later(
+                        PATIENCE_S, waiting_log.info, "waiting for the object store"
+                    )
                     try:
                         patience_s = CLAIM_S if self._given is None else 0.0
                         await await_volume(store, volume.volume, patience_s)
@@ -58,6 +62,8 @@ class Storage:
                         if self._given is None:
                             await store.close()
                         raise
+                    finally:
+                        waiting.cancel()
                     self._store = store
         return self._store
 

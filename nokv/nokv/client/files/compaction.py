@@ -71,19 +71,27 @@ async def propose_part(core: Core, options: Options, upload: BodyUpload, op: Pub
     Return the result of the last attempt, even a failed one. Raises the errors of `propose_uploads`
     and those of reading and uploading the compacted part.
     """
-    for _ in range(TRIES - 1):
+
+    async def send() -> Result:
         result = await propose_uploads(core, upload.session, op, [upload], (), options.deadline_s)
-        if result.code != ResultTooLarge.code:
-            if isinstance(result.value, Published):
-                tidy(core, options, result.value, *_written(op, result.value))
-            return result
-        try:
-            folded = await _fold_for(core, options, upload, op)
-        except PermissionDenied:  # the caller may write the file but not read it
-            folded = False
-        if not folded:
-            return result
-    return await propose_uploads(core, upload.session, op, [upload], (), options.deadline_s)
+        if isinstance(result.value, Published):
+            tidy(core, options, result.value, *_written(op, result.value))
+        return result
+
+    result = await send()
+    if result.code != ResultTooLarge.code:
+        return result
+    async with core.refused_writes:
+        for _ in range(TRIES - 1):
+            try:
+                if not await _fold_for(core, options, upload, op):
+                    break
+            except PermissionDenied:  # the caller may write the file but not read it
+                break
+            result = await send()
+            if result.code != ResultTooLarge.code:
+                break
+    return result
 
 
 async def append_or_create(
@@ -191,7 +199,7 @@ async def _store_again(
 
 
 async def _fold_for(core: Core, options: Options, upload: BodyUpload, op: Publish) -> bool:
-    """Compact the first crowded chunk that the write touches. Return False if none is crowded."""
+    """Compact the first crowded chunk that the write touches. Return as `fold` does."""
     _, value = await query(core, options, GetAttr(op.parent))
     attr = expect(value, AttrReply).attr
     assert upload.body is not None
@@ -202,8 +210,8 @@ async def _fold_for(core: Core, options: Options, upload: BodyUpload, op: Publis
 async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -> bool:
     """Compact the first crowded chunk of a file among those of bytes `start` to `end`.
 
-    Return whether the refused write may succeed then: False if no chunk is crowded and the file is
-    the same as in `attr`.
+    Return whether the refused write may succeed then: False if the cluster refused to compact. If
+    no chunk is crowded, another writer has made room.
     """
     first = start // CHUNK_BYTES
     n_bytes = end - first * CHUNK_BYTES
@@ -212,7 +220,7 @@ async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -
     for index, chunk in sorted(view.chunks.items()):
         if _is_crowded(chunk):
             return await _fold(core, options, handle, view.attr.generation, index, chunk)
-    return view.attr.generation != attr.generation
+    return True
 
 
 def _is_crowded(chunk: StoredChunk) -> bool:

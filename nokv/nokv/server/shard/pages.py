@@ -27,6 +27,7 @@ from nokv.monitoring.http import JSON, PROMETHEUS, TEXT, Answer
 from nokv.server.datadir import further_shards
 from nokv.server.metrics import raft_metrics
 from nokv.server.shard.shard import Shard
+from nokv.state.ops.backup import backups_of
 
 PUBLIC: Final = ("/healthz", "/metrics", "/readyz")
 """The pages that other machines can read with `http.public`."""
@@ -108,9 +109,10 @@ class NodeView:
         self._state(out)
         self._network(out)
         self._process(out)
-        ready = [(str(number), int(not reason)) for number, reason in self._others().items()]
-        if ready:
-            text = "1 while this node's part of another shard is ready."
+        if not self._shard.number:
+            reasons = {0: self._shard.not_ready(), **self._others()}
+            ready = [(str(number), int(not reason)) for number, reason in reasons.items()]
+            text = "1 while this node's part of a shard is ready."
             out.gauges("nokv_shard_ready", text, "shard", ready)
         for number, metrics in [] if self._shard.hosting is None else self._shard.hosting.metrics():
             out.add(metrics, f'shard="{number}"')
@@ -165,19 +167,35 @@ class NodeView:
         out.gauge("nokv_state_history", "Rows of history.", counters.history)
         out.gauge("nokv_state_sessions", "Sessions and tombstones.", counters.sessions)
         out.gauge("nokv_state_store_bytes", "Size of the store's file.", shard.kv.file_bytes())
+        if not shard.number:
+            text = "Start of the newest complete backup, in seconds since the epoch; 0: no backup."
+            out.gauge("nokv_backup_last_seconds", text, self._last_backup_ns() / 1e9)
         out.gauge("nokv_disk_free_bytes", "Free space for state and log.", shard.free_bytes)
         out.gauge(
             "nokv_disk_low",
             "1 while growth is refused.",
             int(shard.space.low),
         )
-        gauges = ("sessions_live", "checkpoint", "watches_open", "watches_lagging")
+        gauges = (
+            "sessions_live",
+            "checkpoint",
+            "watches_open",
+            "watches_lagging",
+            "bucket_failing",
+        )
         for name, value in shard.service.counters().items():
             text = f"Service: {name.replace('_', ' ')}."
             if name in gauges:
                 out.gauge(f"nokv_{name}", text, value)
             else:
                 out.counter(f"nokv_{name}_total", text, value)
+
+    def _last_backup_ns(self) -> int:
+        own = self._shard.identity.cluster.cluster
+        kept = (one for _, one in backups_of(self._shard.kv) if not one.ended_cluster_ns)
+        return max(
+            (one.created_wall_ns for one in kept if one.complete and one.cluster == own), default=0
+        )
 
     def _network(self, out: Exposition) -> None:
         shard = self._shard

@@ -598,6 +598,7 @@ class Service:
             "gc_bytes": self.gc.totals.size_bytes,
             "gc_orphans": self.gc.totals.orphans,
             "gc_orphan_bytes": self.gc.totals.orphan_bytes,
+            "bucket_failing": int(bool(self._store_problem)),
             "marks": self._duties.marks_total,
             "snapshots_expired": self._duties.snapshots_expired_total,
             "trash_expired": self._duties.trash_expired_total,

@@ -15,7 +15,7 @@ import socket
 import ssl
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -25,7 +25,14 @@ import msgspec
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import tell_epoch
 from nokv.backup.gone import RECLAIM_S, check_not_gone
-from nokv.errors import ConfigError, ForeignVolume, NokvError, NotSupported, Unavailable
+from nokv.errors import (
+    ConfigError,
+    ForeignVolume,
+    NokvError,
+    NotSupported,
+    ObjectStoreError,
+    Unavailable,
+)
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
 from nokv.objects.volume import claim_volume
@@ -191,6 +198,8 @@ class Worker:
         """Whether the bucket was claimed for this volume; never reset."""
         self._unclaimed = ""
         """Why the last attempt to claim it failed."""
+        self._store_errors: Final[dict[str, str]] = {}
+        """The periodic duties whose last round failed in the object store, with the error."""
         self._gone: str | None = None
         """Why this cluster must stop deleting, because another one owns the volume. Empty if it may
         continue, None if that is not known yet."""
@@ -273,8 +282,22 @@ class Worker:
         while True:
             pause_s = self.config.worker.sweep_interval_ms / 1000
             await asyncio.sleep(min(pause_s, RECLAIM_S) if self._gone else pause_s)
-            with contextlib.suppress(NokvError):  # the periodic work reports a failing store
+            with contextlib.suppress(NokvError), self._using_store("owner"):
                 await self._look_gone()
+
+    @contextlib.contextmanager
+    def _using_store(self, duty: str) -> Iterator[None]:
+        """Remember whether a round of a duty fails in the object store, for `nokv status`."""
+        try:
+            yield
+        except ObjectStoreError as error:
+            if not isinstance(error, ForeignVolume):  # `_gone` reports that
+                if not self._store_errors:
+                    log.warning("the object store cannot be used: %s", error)
+                self._store_errors[duty] = str(error)
+            raise
+        if self._store_errors.pop(duty, "") and not self._store_errors:
+            log.info("the object store is available again")
 
     async def _check_mine(self) -> None:
         cluster = self.identity.cluster
@@ -292,8 +315,9 @@ class Worker:
             try:
                 leads = await self.client.leads()
                 self._seen_node = True
-                if leads:
-                    await work()
+                with self._using_store(name):
+                    if leads:
+                        await work()
             except NokvError as error:
                 starting = not self._seen_node and self._now_s() < self._started_s + QUIET_S
                 remains = isinstance(error, ConfigError | NotSupported)
@@ -388,8 +412,8 @@ class Worker:
         running: asyncio.Task[None] | None = None
         while True:
             try:
-                if problem != self._unclaimed:
-                    reported = self._unclaimed
+                reported = self._unclaimed or next(iter(self._store_errors.values()), "")
+                if problem != reported:
                     await self.client.call(ReportStore(reported))
                     problem = reported
                 reply = await self.client.call(

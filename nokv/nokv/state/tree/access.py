@@ -6,6 +6,8 @@ inode flags.
 
 from __future__ import annotations
 
+import stat
+
 from nokv.errors import Immutable, NotPermitted, PermissionDenied
 from nokv.state.store.records import Inode
 from nokv.state.tree.acl import allows
@@ -56,12 +58,17 @@ def permissions(inode: Inode, caller: Caller) -> int:
     return sum(one for one in (R, W, X) if may(inode, caller, one))
 
 
-def need(inode: Inode, caller: Caller, mask: int) -> None:
-    """Raise PermissionDenied unless the caller has all permissions in `mask`."""
+def need(inode: Inode, caller: Caller, mask: int, what: str = "") -> None:
+    """Raise PermissionDenied unless the caller has all permissions in `mask`.
+
+    `what` names the inode in the message; empty: by its type.
+    """
     if caller.uid and not may(inode, caller, mask):
         wanted = "".join(letter for letter, bit in zip("rwx", (R, W, X), strict=True) if mask & bit)
-        message = "permission denied: uid {} lacks '{}' (mode {:04o})"
-        raise PermissionDenied(message, caller.uid, wanted, inode.mode & PERMISSIONS)
+        message = "permission denied: uid {0} lacks '{1}' for {3} (mode {2:04o}, owner {4}:{5})"
+        what = what or ("the directory" if stat.S_ISDIR(inode.mode) else "the file")
+        mode = inode.mode & PERMISSIONS
+        raise PermissionDenied(message, caller.uid, wanted, mode, what, inode.uid, inode.gid)
 
 
 def need_owner(inode: Inode, caller: Caller) -> None:
@@ -83,7 +90,7 @@ def may_create(parent: Inode, caller: Caller) -> None:
 
     Check the search permission (x) first. Raises PermissionDenied (no w) or Immutable.
     """
-    need(parent, caller, W)
+    need(parent, caller, W, "the parent directory")
     if parent.flags & _IMMUTABLE:
         message = "the directory is immutable"
         raise Immutable(message)
@@ -95,7 +102,7 @@ def may_delete(parent: Inode, entry: Inode, caller: Caller) -> None:
     Check the search permission (x) first. Raises PermissionDenied (no w), NotPermitted (sticky) or
     Immutable.
     """
-    need(parent, caller, W)
+    need(parent, caller, W, "the parent directory")
     if parent.mode & STICKY and not (owns(parent, caller) or owns(entry, caller)):
         message = "uid {} owns neither the entry nor the directory, which is sticky"
         raise NotPermitted(message, caller.uid)

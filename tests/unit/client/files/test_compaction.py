@@ -35,6 +35,18 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "CROWDED_EXTENTS", EXTENTS // 2)
 
 
+def test_a_burst_of_appends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+
+    async def test(_: Cluster, fs: AsyncClient) -> None:
+        await fs.create("/log")
+        lines = [b"%05d\n" % number for number in range(2200)]
+        await asyncio.gather(*[fs.append("/log", line) for line in lines])
+        assert sorted((await fs.read_bytes("/log")).splitlines(keepends=True)) == lines
+
+    run(test)
+
+
 def test_appends_never_end() -> None:
     async def test(_: Cluster, fs: AsyncClient) -> None:
         await fs.write_bytes("/log", b"")

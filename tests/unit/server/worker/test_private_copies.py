@@ -7,6 +7,7 @@ import asyncio
 from tests.unit.client.loopback import client
 
 from nokv.server.worker.private_copies import PrivateCopies
+from nokv.types.views import SnapshotDelete
 
 
 def test_only_expired_copies_go() -> None:
@@ -18,7 +19,7 @@ def test_only_expired_copies_go() -> None:
             await fs.mkdir("/a/b", parents=True)
             kept, ended = await fs.runs.start("/a"), await fs.runs.start("/a")
             await fs.mkdir("/.nokv/run-0/mine")
-            await fs.snapshots.delete(ended.snapshot)
+            await fs.core.propose(SnapshotDelete(ended.snapshot), (), 10)  # as if it had expired
             for left in (["1", "2", "mine"], ["1", "mine"]):
                 await copies.remove()
                 assert await fs.listdir("/.nokv/run-0") == left

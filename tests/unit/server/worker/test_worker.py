@@ -66,6 +66,44 @@ def test_a_store_that_is_down_is_warned_of_once_and_tried_on(
     ]
 
 
+@pytest.mark.allow_logs("the object store cannot be used")
+def test_a_store_that_fails_later_is_reported_until_it_works(tmp_path: Path) -> None:
+    reports: asyncio.Queue[str] = asyncio.Queue()
+
+    class Store(MemoryStore):
+        is_down = False
+
+        async def get(self, *args, **kwargs):
+            if self.is_down:
+                raise ObjectStoreUnavailable("it is down")
+            return await super().get(*args, **kwargs)
+
+    class Follower:
+        async def call(self, body: RequestBody) -> ResponseBody:
+            if isinstance(body, ReportStore):
+                reports.put_nowait(body.problem)
+            if isinstance(body, ReportGc):
+                raise Unavailable("it does not lead")
+            return Pong()
+
+    async def main() -> None:
+        store = Store()
+        identity = init_first(tmp_path)
+        config = load(tmp_path / "node1.toml", {"worker.sweep_interval_ms": "1"}, {})
+        worker = Worker(config, identity, store)
+        worker.client = Follower()
+        await worker._claim()
+        store.is_down = True
+        working = asyncio.gather(worker._take_orders(), worker._watch_gone())
+        assert "it is down" in await reports.get()
+        store.is_down = False
+        assert await reports.get() == ""
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+
+    asyncio.run(main())
+
+
 @pytest.mark.allow_logs("has the volume: it was told")
 def test_a_cluster_that_was_stated_to_be_gone_deletes_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
