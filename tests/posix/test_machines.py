@@ -22,6 +22,38 @@ while os.pread(fd, 9, 0) == b"old":
 print(os.pread(fd, 9, 0))
 """
 
+REPLACED = """
+import concurrent.futures, mmap, os, sys, nokv
+path = sys.argv[1] + "/weights"
+
+def contents(number):
+    return bytes([number]) * (300_000 + 5000 * (number % 7))
+
+def read_again():
+    while True:
+        with open(path, "rb", buffering=0) as file:
+            data = b""
+            while piece := file.read(100_000):
+                data += piece
+                os.stat(path)
+        assert data == contents(data[0]), (len(data), set(data))
+        if data[0] == 60:
+            return
+
+with nokv.connect_sync() as fs, concurrent.futures.ThreadPoolExecutor() as pool:
+    fs.write_bytes("/weights", contents(0))
+    with open(path, "rb") as file:
+        mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+    readers = [pool.submit(read_again) for _ in range(3)]
+    for number in range(1, 61):
+        fs.write_bytes("/weights", contents(number))
+        with open(path, "rb") as file:
+            print(file.read() == contents(number))
+    for one in readers:
+        one.result()
+    print(mapped[:] == contents(0))
+"""
+
 GROWING = """
 import contextlib, pathlib, sys
 here, there = (pathlib.Path(one) for one in sys.argv[1:])
@@ -140,6 +172,11 @@ def test_an_open_file_shows_what_another_machine_writes(mount: Namespace) -> Non
         mount.shell("printf new | dd of=/mnt/other/f conv=notrunc status=none")
         assert reader.communicate(timeout=60)[0] == "b'new'\n"
     mount.shell(f"{nokv} umount /mnt/other")
+
+
+def test_readers_keep_a_file_that_a_publish_replaces(mount: Namespace) -> None:
+    done = mount.run(sys.executable, "-c", REPLACED, str(mount.directory))
+    assert done.stdout.split() == ["True"] * 61, done.stderr
 
 
 def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:

@@ -59,6 +59,8 @@ class Handle:
         self.file: Final = file
         self.writes: Final = writes
         """Whether its close publishes the file."""
+        self.generation: Final = file.contents.attr.generation
+        """That of the file when it was opened."""
         self.error: OSError | None = None
         """A failed publish, for the next call that can report it."""
         self.lost: OSError | None = None
@@ -119,6 +121,7 @@ class File:
         drop_pages: makes the kernel drop its pages. The result is done when it has.
         drop_end: makes it drop its pages from an offset on, then gives it the byte at another one.
         named: returns the file's path, for messages.
+        retire: called when the file goes on with contents that a publish has replaced.
     """
 
     def __init__(
@@ -131,6 +134,7 @@ class File:
         drop_pages: Callable[[], asyncio.Future[None]],
         drop_end: Callable[[int, int, bytes], asyncio.Future[None]],
         named: Callable[[], str],
+        retire: Callable[[], None],
     ) -> None:
         self.contents: Final = Contents(attr, fresh=fresh)
         self.handles: Final[set[Handle]] = set()
@@ -141,7 +145,7 @@ class File:
         """The session that holds the locks; None for a file that is not locked in the cluster."""
         self._files = files
         self._drop_pages, self._drop_end = drop_pages, drop_end
-        self._named = named
+        self._named, self._retire = named, retire
         self._dropped: asyncio.Future[None] | None = None
         """When the kernel has dropped the pages that another machine has changed."""
         self._read_end: int | None = None
@@ -160,6 +164,7 @@ class File:
         """When the last publish began, in event loop time."""
         self._given_up_s = -inf
         """When a read last gave up waiting for the store."""
+        self._is_retired = False
         self._is_due = False
         """Whether a publish was started that has not begun."""
         self._publishing = asyncio.Lock()
@@ -295,6 +300,9 @@ class File:
                         assert self._body is not None
                         self._body.body.outlives_session = True
                         break
+                    if self._keeps_body(body.attr) or self._is_retired:
+                        body.close()
+                        break
                     if self._body is not None:
                         self._body.close()
                     before, self.contents.attr = self.contents.attr, body.attr
@@ -335,9 +343,36 @@ class File:
 
     def seen(self, attr: Attr) -> None:
         """Take over the attributes that a read returned, unless newer ones are known."""
-        before = self.contents.attr
-        self.contents.seen(attr)
-        self._replaced(before)
+        if not self._keeps_body(attr):
+            before = self.contents.attr
+            self.contents.seen(attr)
+            self._replaced(before)
+
+    def _keeps_body(self, attr: Attr) -> bool:
+        """Retire a file that programs only read if `attr` shows that it was replaced as a whole.
+
+        They then go on with its old contents, as after a rename over it. Only whole publishes have
+        a SHA-256; what other mounts write in place has to reach the programs.
+        """
+        if self._body is None or not attr.sha256 or not self.is_idle:
+            return False
+        held = self._body.body.attr
+        if held.body in {0, attr.body} or attr.version <= self.contents.attr.version:
+            return False
+        if any(one.writes for one in self.handles):
+            return False
+        self.retire()
+        return True
+
+    def retire(self) -> None:
+        """Go on with the body that was read, as a file without a name."""
+        assert self._body is not None
+        body = self._body.body
+        if not self._has_map():
+            self.contents.attr = body.attr
+        body.outlives_session = self._is_retired = True
+        self.lose_name()
+        self._retire()
 
     def _replaced(self, before: Attr) -> None:
         """Make the kernel drop its pages if another machine has changed the file."""

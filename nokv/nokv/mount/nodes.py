@@ -81,6 +81,8 @@ class Node(Struct, eq=False, gc=False):
     is_directory: bool = False
     is_top: bool = False
     """Whether paths begin here: the root of the mount, and a directory that covers another one."""
+    is_retired: bool = False
+    """Whether it is a file's former contents. The present ones get another node."""
     is_searched: bool = False
     """Whether the kernel has looked up a name in the directory since it was last opened."""
     is_elsewhere: bool = False
@@ -112,6 +114,8 @@ class Node(Struct, eq=False, gc=False):
     """The last one."""
     cached: int = 0
     """The generation of the pages that the kernel may have; 0: unknown."""
+    caching: int = 0
+    """What `cached` will be once the kernel has dropped its pages for the last OPEN."""
 
     @property
     def names(self) -> dict[Name, int]:
@@ -186,6 +190,10 @@ class Nodes:
         """Return the node that the kernel was last given for a name."""
         return self._named.get((parent, name))
 
+    def of(self, attr: Attr) -> Node | None:
+        """Return the node of an inode, if the kernel knows it."""
+        return self._inodes.get(_key(attr.view, attr.inode))
+
     def is_outdated(self, attr: Attr) -> bool:
         """Return whether newer attributes of an inode are known."""
         node = self._inodes.get(_key(attr.view, attr.inode))
@@ -232,6 +240,12 @@ class Nodes:
         node.view, node.inode = attr.view, attr.inode
         self._inodes[_key(node.view, node.inode)] = node
 
+    def retire(self, node: Node) -> None:
+        """Give an inode another node from now on, so that the kernel keeps their pages apart."""
+        if not node.is_retired:
+            node.is_retired = True
+            del self._inodes[_key(node.view, node.inode)]
+
     def forget(self, number: int, count: int) -> None:
         """Take back `count` entries. The kernel does not use an id without entries again."""
         node = self._nodes.get(number)
@@ -242,7 +256,7 @@ class Nodes:
             for name in list(node.names):
                 self.drop(*name)
             del self._nodes[number]
-            del self._inodes[_key(node.view, node.inode)]
+            self.retire(node)
 
     def drop(self, parent: int, name: bytes) -> None:
         """Forget a name, because it was removed or leads elsewhere."""

@@ -281,7 +281,7 @@ class Opening:
                 return body, access
         body = await self._checked(who.pid, node, names)
         if body is None and not is_open and not is_retry:
-            raise self._stale(who.pid)
+            raise self.stale(who.pid)
         return body, None
 
     async def _open_as(
@@ -311,10 +311,10 @@ class Opening:
         try:
             body = await self._requests.body(names[0])
         except ELSEWHERE:
-            raise self._stale(thread) from None
+            raise self.stale(thread) from None
         if not node.is_of(body.attr):
             body.close()
-            raise self._stale(thread)
+            raise self.stale(thread)
         return body
 
     async def open_directory(self, who: Who, caller: Caller, node: Node) -> tuple[Listing, bool]:
@@ -334,9 +334,9 @@ class Opening:
             except PermissionDenied:  # perhaps for a directory above, which does not matter
                 directory, is_allowed = await listing.begin(names[0], ROOT), False
         except ELSEWHERE:
-            raise self._stale(who.pid) from None
+            raise self.stale(who.pid) from None
         if not node.is_of(directory):
-            raise self._stale(who.pid)
+            raise self.stale(who.pid)
         return listing, is_allowed
 
     async def read_link(self, who: Who, caller: Caller, node: Node) -> bytes:
@@ -368,11 +368,11 @@ class Opening:
         try:
             attr = expect(await self._requests.read(GetAttr(at)), AttrReply).attr
         except ELSEWHERE:
-            raise self._stale(thread) from None
+            raise self.stale(thread) from None
         if not node.is_of(attr):
-            raise self._stale(thread)
+            raise self.stale(thread)
 
-    def _stale(self, thread: int) -> Stale:
+    def stale(self, thread: int) -> Stale:
         """Return the error that makes the kernel look the path up again.
 
         The stale name remains known, because the kernel may have used another one, and may still
@@ -380,6 +380,10 @@ class Opening:
         """
         _remember(self._retries, thread, time.monotonic() + RETRY_S)
         return Stale("the name leads to another file now")
+
+    def is_retrying(self, thread: int) -> bool:
+        """Return whether a thread repeats a call that got ESTALE."""
+        return time.monotonic() < self._retries.get(thread, 0.0)
 
     def _is_retry(self, thread: int) -> bool:
         """Return whether a thread repeats a call that got ESTALE, and forget it."""

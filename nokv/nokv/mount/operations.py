@@ -25,6 +25,7 @@ from nokv.client.paths import decode_name, join
 from nokv.errors import (
     AlreadyExists,
     FileTooLarge,
+    GenerationMismatch,
     Immutable,
     NoAttribute,
     NotADirectory,
@@ -49,7 +50,7 @@ from nokv.mount.nodes import NEVER_NS, NOWHERE, Name, Node, Nodes, st_ino
 from nokv.mount.opening import OPEN_S, Opening
 from nokv.mount.publishing import clear
 from nokv.mount.quotas import Quotas
-from nokv.mount.requests import Requests
+from nokv.mount.requests import ROOT, Requests
 from nokv.mount.top import VOLUME, Cover, Top, find_top
 from nokv.mount.values import (
     FAILURES,
@@ -69,6 +70,7 @@ from nokv.mount.values import (
 from nokv.objects.port import Data
 from nokv.types.commands import (
     Create,
+    GenerationIs,
     Link,
     Mkdir,
     Mknod,
@@ -448,6 +450,7 @@ class Operations:
         if handle is not None:
             self._handle(handle, writes=changes.size is not None)
         found, file = self._nodes.get(node), self._files.get(node)
+        _need_present(found)
         if file is None:
             return await self._set(who, found, changes)
         if changes.size is not None:
@@ -614,6 +617,8 @@ class Operations:
         found = self._nodes.get(node)
         caller, is_open = self._caller(who, found), node in self._files
         changes, until_s = found.changes, self._until_s() - OPEN_S
+        writes = flags & os.O_ACCMODE != os.O_RDONLY
+        accepts_old = self._opening.is_retrying(who.pid) and not writes and not flags & os.O_TRUNC
         body, access = await self._opening.open(who, caller, found, is_open=is_open)
         if body is not None:
             try:
@@ -628,10 +633,17 @@ class Operations:
                 raise Stale
             file.lose_name()
         elif file is None:
+            if found.is_retired and not accepts_old:
+                body.close()
+                raise self._opening.stale(who.pid)
             file = self._add(node, body.attr, body)
+            if found.is_retired:
+                file.retire()
         else:
             file.seen(body.attr)
             body.close()
+        if found.is_retired and not accepts_old:
+            raise self._opening.stale(who.pid)
         is_mixed = time.monotonic_ns() < found.mixed_until_ns
         stored_bytes, size = file.stored_bytes, file.contents.attr.size
         is_sparse = stored_bytes is not None and stored_bytes < size
@@ -640,7 +652,7 @@ class Operations:
             if found.changes == changes and file.contents.attr.version >= found.version:
                 found.kept = file.contents.attr, until_s  # the kernel asks for them next
             self._forget_attributes(node)
-        opened = self._open(node, file, writes=flags & os.O_ACCMODE != os.O_RDONLY, flags=flags)
+        opened = self._open(node, file, writes=writes, flags=flags)
         if flags & os.O_TRUNC:
             try:
                 await self._truncate(who, file, 0)
@@ -814,6 +826,7 @@ class Operations:
     def _remove(self, opened: Handle) -> None:
         """Forget a handle, and close its file if it was the last one."""
         file = opened.file
+        self._note_pages(opened)
         file.handles.remove(opened)
         if not file.handles:
             del self._files[opened.node]
@@ -892,7 +905,11 @@ class Operations:
                 raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
         places = self._nodes.get(here.node).at, self._nodes.get(there.node).at
         op = CopyRange(*places, offset, target_offset, length)
-        result = await self._requests.do(op, session=there.file.lock_session)
+        unchanged = GenerationIs(places[0], here.file.contents.attr.generation)
+        try:
+            result = await self._requests.do(op, ROOT, there.file.lock_session, (unchanged,))
+        except GenerationMismatch:  # `read` knows which contents the program gets
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP)) from None
         copied = expect(result.value, Copied)
         if copied.attr is not None:
             there.file.contents.seen(copied.attr)
@@ -910,6 +927,7 @@ class Operations:
                 raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
             return
         opened = self._handle(handle)
+        _need_present(self._nodes.get(opened.node))
         opened.file.was_locked = True
         if lock.kind == LockKind.RECORD:
             opened.lock_owners.add(lock.owner)
@@ -987,6 +1005,8 @@ class Operations:
             if self._cover is not None and found.inode == self._cover.original.inode:
                 attr = None  # LOOKUP shows what covers it
             if attr is not None and not nodes.is_outdated(attr):
+                if files:
+                    self._tell_file(attr)
                 node = nodes.give(attr, directory.id, name, now_ns)
                 if node.id not in files:
                     self._note(node, attr, now_ns)
@@ -1021,6 +1041,7 @@ class Operations:
             drop_pages=drop,
             drop_end=drop_end,
             named=named,
+            retire=partial(self._nodes.retire, self._nodes.get(node)),
         )
         self._files[node] = file
         return file
@@ -1039,7 +1060,8 @@ class Operations:
         found, generation = self._nodes.get(node), file.contents.attr.generation
         is_written = any(one.writes for one in file.handles)
         is_cached = found.cached == generation != 0 and not is_written
-        found.cached = 0 if is_written else generation
+        found.caching = 0 if is_written else generation
+        found.cached = generation if is_cached else 0
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
             return Opened(number, FOPEN_DIRECT_IO)
         return Opened(number, FOPEN_KEEP_CACHE if is_cached else 0)
@@ -1048,9 +1070,19 @@ class Operations:
         """Return an open file. Raises EIO if it has lost its locks."""
         handle = self._handles[number]
         handle.check_lock()
+        self._note_pages(handle)
         if writes and handle.file.locks.held:
             handle.file.locks.users.add(handle)
         return handle
+
+    def _note_pages(self, handle: Handle) -> None:
+        """Note that the kernel has dropped older pages, because it uses a handle.
+
+        It drops them after the reply to OPEN. Until then, another program could still read them.
+        """
+        node = self._nodes.known(handle.node)
+        if node is not None and node.caching == handle.generation:
+            node.cached = handle.generation
 
     def _new_handle(self) -> int:
         self._next_handle += 1
@@ -1149,9 +1181,16 @@ class Operations:
 
     def _entry(self, attr: Attr, parent: int, name: bytes) -> Entry:
         now_ns = time.monotonic_ns()
+        self._tell_file(attr)
         node = self._nodes.give(attr, parent, name, now_ns)
         self._forget_surplus()
         return self._attributes(node, attr, now_ns)
+
+    def _tell_file(self, attr: Attr) -> None:
+        """Pass attributes to an open file, whose node they may retire before the kernel gets it."""
+        node = self._nodes.of(attr) if attr.sha256 else None
+        if node is not None and node.id in self._files:
+            self._files[node.id].seen(attr)
 
     def _forget_surplus(self) -> None:
         """Make the kernel forget old files if it knows too many."""
@@ -1221,6 +1260,13 @@ def _check_flags(attr: Attr, flags: int) -> None:
     appends = flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND
     if writes and (attr.flags & InodeFlag.IMMUTABLE or (attr.flags and not appends)):
         raise Immutable
+
+
+def _need_present(node: Node) -> None:
+    """Raise Stale for former contents of a file, where a change or lock would have no effect."""
+    if node.is_retired:
+        message = "the file was replaced while it was open"
+        raise Stale(message)
 
 
 def _refuse_label(name: bytes) -> None:

@@ -27,7 +27,7 @@ from nokv.mount.binding import KILLED_POLL_S, OWN_XATTRS, errno_of, own_attribut
 from nokv.mount.callers import is_killed, squashed
 from nokv.mount.calls import storable_time
 from nokv.mount.metrics import Metrics
-from nokv.mount.nodes import Node
+from nokv.mount.nodes import Node, st_ino
 from nokv.mount.notifier import Notifier
 from nokv.mount.operations import SERVICE, Operations
 from nokv.mount.protocol import Header, Opcode, blocks
@@ -278,9 +278,21 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     def _given(self, entry: Entry) -> EntryAttributes:
         """Return an entry that counts as a lookup."""
-        self._nodes[entry.ino], self._inos[entry.node] = entry.node, entry.ino
-        self._lookups[entry.ino] += 1
-        return _attributes(entry)
+        ino = self._ino(entry)
+        self._nodes[ino], self._inos[entry.node] = entry.node, ino
+        self._lookups[ino] += 1
+        return self._attributes(entry)
+
+    def _ino(self, entry: Entry) -> int:
+        """Return st_ino, which pyfuse3 also uses as node id. A retired node may still have it."""
+        if entry.node in self._inos:
+            return self._inos[entry.node]
+        return entry.ino if entry.ino not in self._nodes else st_ino(entry.node, entry.ino, 1)
+
+    def _attributes(self, entry: Entry) -> EntryAttributes:
+        found = _attributes(entry)
+        found.st_ino = self._ino(entry)
+        return found
 
     async def forget(self, inodes: Sequence[tuple[int, int]]) -> None:
         """Take back lookups."""
@@ -358,7 +370,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     async def getattr(self, ino: int, ctx: RequestContext) -> EntryAttributes:
         """Return the attributes of an inode."""
-        return _attributes(await self._ask(ctx, Operations.getattr, self._nodes[ino], None))
+        return self._attributes(await self._ask(ctx, Operations.getattr, self._nodes[ino], None))
 
     async def setattr(
         self,
@@ -383,7 +395,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
             mtime_ns=storable_time(attr.st_mtime_ns) if fields.update_mtime else None,
         )
         arguments = (self._nodes[ino], changes, None if handle is None else _number(handle))
-        return _attributes(await self._ask(ctx, Operations.setattr, *arguments, as_root=True))
+        return self._attributes(await self._ask(ctx, Operations.setattr, *arguments, as_root=True))
 
     async def access(self, ino: int, mask: int, ctx: RequestContext) -> bool:
         """Check the caller's permissions."""
@@ -497,7 +509,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
                         entry = await fs.lookup(SERVICE, self._listed[handle], listed.name)
                     except NotFound:
                         continue
-                shown = _attributes(entry) if entry else _directory(listed)
+                shown = self._attributes(entry) if entry else _directory(listed)
                 if not pyfuse3.readdir_reply(token, listed.name, shown, listed.cookie):
                     if entry:
                         self._forget(entry.node, 1)
@@ -518,7 +530,6 @@ def _number(handle: int) -> int:
 
 def _attributes(entry: Entry) -> EntryAttributes:
     attr, found = entry.attr, EntryAttributes()
-    found.st_ino = entry.ino
     found.attr_timeout = entry.valid_s
     found.entry_timeout = entry.valid_s if entry.name_s is None else entry.name_s
     found.st_mode, found.st_nlink, found.st_rdev = attr.mode, attr.nlink, attr.rdev

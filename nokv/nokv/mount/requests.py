@@ -22,7 +22,7 @@ from nokv.client.files.bodies import OpenBody, look_up, open_body
 from nokv.errors import CrossesShard, ReadOnly, SessionExpired, Stale
 from nokv.mount.clock import FileClock
 from nokv.mount.values import FAILURES, io_error
-from nokv.types.commands import Op
+from nokv.types.commands import Op, Predicate
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read, ReadValue, StatFsReply
 from nokv.types.results import Made, Result
 from nokv.types.shards import shard_of
@@ -81,7 +81,13 @@ class Requests:
         except FAILURES as error:
             raise io_error(error) from error
 
-    async def do(self, op: Op, caller: Caller = ROOT, session: Session | None = None) -> Result:
+    async def do(
+        self,
+        op: Op,
+        caller: Caller = ROOT,
+        session: Session | None = None,
+        predicates: tuple[Predicate, ...] = (),
+    ) -> Result:
         """Run a command and return its successful result. With `session`, run it in no other."""
         core, deadline_s = self.core, self.options.deadline_s
         if self.options.at_version:
@@ -91,10 +97,10 @@ class Requests:
         try:
             result: Result | None
             if session is None:
-                result = await change(core, self._as(caller), op)
+                result = await change(core, self._as(caller), op, predicates)
             else:
                 core = await core.shards.core(session.shard)
-                result = await core.submit(session, op, (), deadline_s, caller=caller)
+                result = await core.submit(session, op, predicates, deadline_s, caller=caller)
             if result is None:
                 message = "the session ended before the command was applied"
                 raise SessionExpired(message)

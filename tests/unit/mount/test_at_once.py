@@ -54,10 +54,10 @@ def test_a_small_file_is_read_at_once_until_it_changes() -> None:
         handle = (await fs.open(ROOT, node, os.O_RDONLY)).handle
         ranges = ((0, 4096), (3, 2), (10, 5), (4096, 5))
         assert [fs.read_at_once(handle, *one) for one in ranges] == [b"0123456789", b"34", b"", b""]
-        await client.write_bytes("/f", b"other")
+        await client.patch("/f", 0, b"other")
         await fs.lookup(ROOT, 1, b"f")
-        assert fs.read_at_once(handle, 0, 99) in (None, b"other")
-        assert await fs.read(handle, 0, 99) == b"other"
+        assert fs.read_at_once(handle, 0, 99) in (None, b"other56789")
+        assert await fs.read(handle, 0, 99) == b"other56789"
 
     run(test)
 

@@ -124,7 +124,7 @@ def test_a_new_generation_drops_what_was_read_ahead() -> None:
         for offset in range(0, 4 * MIB, MIB):
             await fs.read(handle, offset, MIB)
         assert fs.memory.ahead_bytes
-        await client.write_bytes("/f", b"b" * 12 * MIB)
+        await client.patch("/f", 0, b"b" * 12 * MIB)
         await fs.lookup(ROOT, 1, b"f")
         assert await fs.read(handle, 8 * MIB, MIB) == b"b" * MIB
         await close(fs, handle)
