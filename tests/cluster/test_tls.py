@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -111,6 +112,16 @@ def test_config_check_refuses_what_serve_would(cluster: LocalCluster, tmp_path: 
     assert main([*check, *uninitialised, *strange]) == 2
 
 
+@pytest.mark.usefixtures("environment")
+def test_doctor_warns_of_a_client_certificate_that_ends(cluster, monkeypatch, capfd) -> None:
+    folder = cluster.folder.path / CERTS
+    certs.make_client(folder, "short", days=2)
+    monkeypatch.setenv("NOKV_TLS_CERT", str(folder / "client-short.crt"))
+    monkeypatch.setenv("NOKV_TLS_KEY", str(folder / "client-short.key"))
+    found = {one["subject"]: one["level"] for one in nokv(capfd, "doctor", "--json").json()}
+    assert found[str(folder / "client-short.crt")] == "warning"
+
+
 def test_the_end_of_the_certificate_is_in_the_metrics(cluster: LocalCluster) -> None:
     status = cluster.status(1)
     assert status is not None
@@ -135,7 +146,10 @@ def test_a_node_with_anothers_certificate_does_not_start(cluster: LocalCluster) 
 def test_the_authority_is_exchanged_while_clients_work(
     cluster: LocalCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """As the manual says: trust both, exchange the certificates, trust the new one."""
+    """As the manual says: trust both, exchange the certificates, trust the new one.
+
+    One client runs throughout, so it has to read its files again.
+    """
     status = cluster.status(1)
     assert status is not None
     path, new = cluster.folder.path / CERTS, tmp_path / "new"
@@ -164,8 +178,7 @@ def test_the_authority_is_exchanged_while_clients_work(
         restart_all()
 
     async def work() -> None:
-        tls = before._replace(ca=str(both))
-        async with connect(cluster.addresses, tls=tls) as fs:
+        async with connect(cluster.addresses, tls=before) as fs:
             await fs.mkdir("/exchange")
             exchanging = asyncio.ensure_future(asyncio.to_thread(exchange))
             number = 0
@@ -174,9 +187,9 @@ def test_the_authority_is_exchanged_while_clients_work(
                 await asyncio.sleep(PAUSE_S)
                 number += 1
             await exchanging
-        (path / "ca.crt").write_bytes(new_ca)
-        await asyncio.to_thread(restart_all)
-        async with connect(cluster.addresses, tls=after) as fs:
+            for old, renewed in zip(before, after, strict=True):
+                await asyncio.to_thread(shutil.copyfile, renewed, old)
+            await asyncio.to_thread(restart_all)
             assert len(await fs.listdir("/exchange")) == number
 
     asyncio.run(work())

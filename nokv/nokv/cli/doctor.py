@@ -72,6 +72,8 @@ def _doctor(options: argparse.Namespace) -> int:
     except FileNotFoundError:
         text = "not checked: the working directory was removed"
         tell(checks.Finding("warning", "disk", text, "name a directory with --dir"))
+    for finding in checks.client_certificate():
+        tell(finding)
     if config is not None:
         use_certificate(config.tls)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")

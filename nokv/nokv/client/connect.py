@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Generator, Sequence
+from functools import partial
 from types import TracebackType
 
 from nokv.client.arguments import checked
@@ -19,7 +20,7 @@ from nokv.default_cluster import find_running
 from nokv.errors import NotSupported
 from nokv.objects.port import ObjectStore
 from nokv.types.values import Caller
-from nokv.wire.tls import TlsFiles, connect_context
+from nokv.wire.tls import TlsFiles, connect_context, files_from_environment
 
 
 class Connecting(Unawaited):
@@ -56,12 +57,15 @@ class Connecting(Unawaited):
         self._client: AsyncClient | None = None
 
     async def _connect(self) -> AsyncClient:
+        files = self._tls or files_from_environment()
+        files = files and TlsFiles(*map(os.path.abspath, files))
         router = Router(
             self._addresses,
             cluster=self._cluster_id,
             agent=self._config.agent,
             rng=self._rng,
-            tls=connect_context(self._tls),
+            tls=connect_context(files),
+            renew_tls=None if files is None else partial(connect_context, files),
             token=self._token.encode(),
         )
         core = Core(

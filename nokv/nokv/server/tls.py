@@ -5,13 +5,14 @@ from __future__ import annotations
 import ssl
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.errors import ConfigError, Forbidden
 from nokv.server.config import TlsConfig
 from nokv.types.shards import node_of
 from nokv.wire.identity import Identity, identity_of
 from nokv.wire.tls import (
+    EXPIRY_WARN_S,
     TlsFiles,
     client_context,
     reason_of,
@@ -22,9 +23,6 @@ from nokv.wire.tls import (
 
 if TYPE_CHECKING:
     from nokv_replication.net.tls import PeerTls
-
-EXPIRY_WARN_S: Final = 30 * 86_400
-"""How long before its certificate expires the node starts to warn."""
 
 
 class NodeTls(NamedTuple):

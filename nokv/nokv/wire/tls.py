@@ -6,6 +6,7 @@ reads. Only TLS 1.3 is accepted (RFC 8446).
 
 from __future__ import annotations
 
+import math
 import os
 import ssl
 from collections.abc import Mapping
@@ -31,6 +32,8 @@ PLAIN_HINT: Final = (
     " (nokv certs client); else look at that node's log"
 )
 
+EXPIRY_WARN_S: Final = 30 * 86_400
+"""How long before a certificate expires the warnings begin."""
 
 _NOT_NOW: Final = frozenset({9, 10})
 """X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
@@ -66,23 +69,25 @@ def connect_context(files: TlsFiles | None = None) -> ssl.SSLContext | None:
     files = files or files_from_environment()
     if files is None:
         return None
-    _refuse_expired(files)
+    client_expires_s(files)
     return client_context(files)
 
 
-def _refuse_expired(files: TlsFiles) -> None:
-    """Raise ConfigError if the certificate is not valid now.
+def client_expires_s(files: TlsFiles) -> float:
+    """Return when a client's certificate expires, since the epoch; inf if that is unknown.
 
-    A node would only close the connection, without a reason.
+    Raises:
+        ConfigError: it is not valid now. A node would only close the connection, without a reason.
     """
     server, trusting = server_context(files), client_context(files)
     trusting.verify_mode = ssl.CERT_NONE
     try:
-        shake_hands(server, trusting)
+        return ssl.cert_time_to_seconds(shake_hands(server, trusting, of_client=True)["notAfter"])
     except ssl.SSLError as error:  # the nodes decide about everything else
         if getattr(error, "verify_code", 0) in _NOT_NOW:
             message = f"{files.cert}: {reason_of(error)}"
             raise ConfigError(message, hint="make another: nokv certs client") from None
+        return math.inf
 
 
 def check_files(files: TlsFiles, what: str) -> TlsFiles | None:
@@ -156,10 +161,13 @@ def reason_of(error: ssl.SSLError) -> str:
     return (error.reason or str(error)).lower().replace("_", " ")
 
 
-def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> Mapping[str, Any]:
+def shake_hands(
+    server: ssl.SSLContext, client: ssl.SSLContext, *, of_client: bool = False
+) -> Mapping[str, Any]:
     """Connect two contexts in memory, to check that each accepts the other's certificate.
 
-    Returns the server's certificate. Raises ssl.SSLError with the reason if one side rejects it.
+    Returns the server's certificate, or that `of_client`. Raises ssl.SSLError with the reason if
+    one side rejects it.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialer = client.wrap_bio(to_client, to_server)
@@ -174,7 +182,7 @@ def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> Mapping[str, 
             waiting.remove(side)
         if not waiting:
             break
-    certificate = dialer.getpeercert()
+    certificate = (listener if of_client else dialer).getpeercert()
     assert not waiting, "a handshake in memory did not finish"
     assert certificate is not None, "the context requires a certificate"
     return certificate

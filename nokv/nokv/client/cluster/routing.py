@@ -123,6 +123,7 @@ class Router:
         agent: the client's name in the nodes' logs.
         rng: random numbers for pauses and the order of nodes.
         tls: for all connections; None: unencrypted.
+        renew_tls: reads the files of `tls` again, after a connection could not be opened.
         token: the cluster's token for administration tools; empty for ordinary clients.
         shard: the number of the shard.
     """
@@ -135,6 +136,7 @@ class Router:
         agent: str = "",
         rng: random.Random | None = None,
         tls: ssl.SSLContext | None = None,
+        renew_tls: Callable[[], ssl.SSLContext | None] | None = None,
         token: bytes = b"",
         shard: int = 0,
     ) -> None:
@@ -151,7 +153,8 @@ class Router:
         self.root: tuple[bytes, ...] = ()
         """The directory to which commands and reads are confined; empty: the whole namespace."""
         self._agent = agent
-        self._tls = tls
+        self._tls, self._renew_tls = tls, renew_tls
+        self._tls_problem = ""
         self._token = token
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
@@ -218,6 +221,7 @@ class Router:
             agent=self._agent,
             rng=self._rng,
             tls=self._tls,
+            renew_tls=self._renew_tls,
             token=self._token,
             shard=shard,
         )
@@ -277,6 +281,7 @@ class Router:
         except NokvError as error:
             node.full = error.message if isinstance(error, Overloaded) else ""
             self._rest(node)
+            await self._read_certificate()
             raise
         node.full = ""
         reply = connection.hello
@@ -297,6 +302,17 @@ class Router:
         if reply.leader and self.leader is None:
             self._leader = self._nodes.resolve(reply.leader)
         return connection
+
+    async def _read_certificate(self) -> None:
+        """Take over a renewed certificate or authority, because mounts outlive both."""
+        if self._renew_tls is None or self.volume is None:
+            return
+        try:
+            self._tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
+        except ConfigError as error:
+            if str(error) != self._tls_problem:
+                log.warning("the nodes may refuse this client: %s", error)
+            self._tls_problem = str(error)
 
     def _take_format(self, number: int) -> None:
         """Note the state format that a node reports, which all members support then."""
