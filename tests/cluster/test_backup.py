@@ -394,6 +394,8 @@ def test_a_replica_that_dies_costs_an_attempt(
         run("backup", "verify", "b", "--store", f"local:{cluster.folder.path / 'store'}")
         told = run("backup", "create", "--to", f"file:{path}", "--json", *named, cluster=at)
         made = json.loads(told)
+        stored = run(*LIST, "--store", f"local:{cluster.folder.path / 'store'}").splitlines()
+        assert [json.loads(line)["name"] for line in stored] == ["b", made["name"]]
         run("backup", "verify", f"file:{path}")
         rows = [json.loads(line) for line in run(*LIST, cluster=at).splitlines()]
         states = [(row["name"], row["state"]) for row in rows]

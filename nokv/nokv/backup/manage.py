@@ -42,7 +42,7 @@ from nokv.types.reads import BackupRow
 
 BACKUPS: Final = "backups/"
 KNOWN_MAX: Final = 8
-"""Maximum number of backups named in an error, the last ones by name."""
+"""Maximum number of backups named in an error."""
 
 
 async def names_of(store: ObjectStore, prefix: str) -> list[str]:
@@ -106,8 +106,10 @@ async def find(store: ObjectStore, source: str) -> Manifest:
         if one.name == name and cluster in {"", one.cluster}
     }
     if not found:
-        names = ", ".join(sorted({one.name for one in known.values()})[-KNOWN_MAX:])
-        hint = f"complete there: {names}" if names else "no complete backup is there"
+        names = sorted({one.name for one in known.values()})
+        hint = f"complete there: {', '.join(names)}" if names else "no complete backup is there"
+        if len(names) > KNOWN_MAX:
+            hint = f"list the {len(names)} that are there: nokv backup list --store STORE"
         raise BackupGone(f"no complete backup is named {source}", hint=hint)
     if len(found) > 1:
         choice = ", ".join(f"{name}/{one}" for one in sorted(found))

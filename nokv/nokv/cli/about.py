@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +19,8 @@ ANSWER_S: Final = 2.0
 """Timeout of the cluster when the user presses Tab."""
 NAMES_MAX: Final = 1000
 """Maximum number of names that Tab offers."""
+
+_QUOTED_OR_HASH: Final = re.compile(r"""('[^']*'?|"(?:\\.|[^"\\])*"?|\\.)|#""")
 
 
 def add_help(parser: argparse.ArgumentParser) -> None:
@@ -78,7 +81,21 @@ def complete(line: str) -> None:
                 action.completer = _remote_paths  # type: ignore[attr-defined]
             elif action.metavar == "SNAPSHOT":
                 action.completer = _snapshots  # type: ignore[attr-defined]
-    argcomplete.autocomplete(parser, always_complete_options=False)
+
+    class Finder(argcomplete.CompletionFinder):
+        def quote_completions(
+            self, completions: list[str], cword_prequote: str, last_wordbreak_pos: int | None
+        ) -> list[str]:
+            at = last_wordbreak_pos
+            if at is not None and completions and completions[0][at:].startswith("@"):
+                at -= 1  # bash replaces an `@` too, unlike other characters that end a word
+            return super().quote_completions(completions, cword_prequote, at)
+
+    # argcomplete takes every `#` outside of quotes for the start of a comment.
+    typed = line[: int(os.environ.get("COMP_POINT", len(line)))]
+    typed = _QUOTED_OR_HASH.sub(lambda found: found[1] or r"\#", typed)
+    os.environ.update(COMP_LINE=typed, COMP_POINT=str(len(typed)))
+    Finder()(parser, always_complete_options=False)
 
 
 def _remote_paths(prefix: str, parsed_args: argparse.Namespace, **rest: object) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
@@ -106,10 +107,13 @@ class CopyHandle(ViewHandle):
         return mode & ~self._core.config.umask
 
     async def _copy_here(
-        self, source: AnyPath, target: AnyPath, at: str | None, *, replace: bool
+        self, source: AnyPath, target: AnyPath, at: str | None, *, replace: bool, follow: bool
     ) -> FileInfo:
         """Copy a file inside one shard. Raises CrossesShard for two."""
         parent, name = split_file(target)
+        if follow and replace:
+            with suppress(NotFound):
+                parent, name = await self._followed(target)
         origin = await _origin(self if at is None else self.at(at), source)
         mode = CopyMode.REPLACE if replace else CopyMode.CREATE
         bits = self._mode_of_copy(origin.attr)

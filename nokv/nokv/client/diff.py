@@ -21,13 +21,11 @@ from nokv.client.entries import file_type
 from nokv.client.files.bodies import read_at
 from nokv.client.paths import (
     AnyPath,
-    Components,
     at,
     components,
     decode_name,
     join,
     relative,
-    split,
 )
 from nokv.client.views import ViewHandle, snapshot_pages
 from nokv.errors import (
@@ -57,7 +55,7 @@ from nokv.types.diffs import (
     Seen,
     Showing,
 )
-from nokv.types.limits import BLOCK_BYTES, SYMLINK_HOPS_MAX
+from nokv.types.limits import BLOCK_BYTES
 from nokv.types.reads import (
     PRESENT,
     Access,
@@ -563,23 +561,6 @@ class DiffHandle(ViewHandle):
         unchanged = GenerationIs(At(0, 1, (*parent, last)), live.generation)
         made = expect((await self._do(op, (unchanged,))).value, Published)
         return made.attr if made.attr is not None else await self.stat(path)
-
-    async def _followed(self, path: AnyPath) -> tuple[Components, bytes]:
-        """Return the parent and name of a path after following symbolic links."""
-        above, last = split(path)
-        for _ in range(SYMLINK_HOPS_MAX):
-            where = At(0, 1, (*above, last), follow=False)
-            attr = expect(await self._ask(GetAttr(where)), AttrReply).attr
-            if file_type(attr) != FileType.SYMLINK:
-                break
-            target = expect(await self._ask(ReadLink(where)), BytesReply).data
-            parts = tuple(part for part in target.split(b"/") if part)
-            if not parts:
-                break  # `/`: history() found a file here, so the link has just changed
-            beside = () if target.startswith(b"/") else above
-            *before, last = parts
-            above = (*beside, *before)
-        return above, last
 
 
 # ---------------------------------------------------------------- rows

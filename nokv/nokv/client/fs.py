@@ -536,7 +536,13 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
                 raise Unavailable(message, hint="write the file again") from None
 
     async def copy(
-        self, source: AnyPath, target: AnyPath, *, at: str | None = None, replace: bool = True
+        self,
+        source: AnyPath,
+        target: AnyPath,
+        *,
+        at: str | None = None,
+        replace: bool = True,
+        follow: bool = False,
     ) -> FileInfo:
         """Copy a file without copying its data.
 
@@ -549,16 +555,17 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             target: the path of the copy.
             at: read `source` in this snapshot.
             replace: replace an existing file; otherwise raise AlreadyExists.
+            follow: if `target` is a symbolic link, replace its file; otherwise refuse it.
 
         Raises:
             IsADirectory: the source or the target is a directory. Use `clone` for directories.
             SourceChanged: a very large source changed during the copy; nothing was copied.
         """
         try:
-            return await self._copy_here(source, target, at, replace=replace)
+            return await self._copy_here(source, target, at, replace=replace, follow=follow)
         except CrossesShard:
             past = self if at is None else self.at(at)
-        if replace and await self.is_symlink(target):  # refused within a shard, too
+        if replace and not follow and await self.is_symlink(target):  # refused within a shard, too
             message = f"{shown_path(target)} is a symbolic link, not a regular file"
             raise NotSupported(message)
         async with past.open(source) as reader:

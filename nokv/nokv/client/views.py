@@ -27,7 +27,8 @@ from nokv.client.cluster.options import (
     query,
     snapshot_address,
 )
-from nokv.client.paths import AnyPath, components, join, split
+from nokv.client.entries import file_type
+from nokv.client.paths import AnyPath, Components, components, join, split
 from nokv.client.paths import at as address
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ChangeHandle, Part, ReadHandle, shown_path
@@ -44,11 +45,19 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
-from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
-from nokv.types.reads import PRESENT, BodiesReply, GetAttr, ListBodies
+from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
+from nokv.types.reads import (
+    PRESENT,
+    AttrReply,
+    BodiesReply,
+    BytesReply,
+    GetAttr,
+    ListBodies,
+    ReadLink,
+)
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
-from nokv.types.values import At, Attr
+from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     HELD,
     Clone,
@@ -321,6 +330,23 @@ class ViewHandle(ChangeHandle):
     def workspaces(self) -> Workspaces:
         """The workspaces: create, list, delete."""
         return Workspaces(self._core, self._options)
+
+    async def _followed(self, path: AnyPath) -> tuple[Components, bytes]:
+        """Return the parent and name of a path after following symbolic links."""
+        above, last = split(path)
+        for _ in range(SYMLINK_HOPS_MAX):
+            where = At(0, 1, (*above, last), follow=False)
+            attr = expect(await self._ask(GetAttr(where)), AttrReply).attr
+            if file_type(attr) != FileType.SYMLINK:
+                break
+            target = expect(await self._ask(ReadLink(where)), BytesReply).data
+            parts = tuple(part for part in target.split(b"/") if part)
+            if not parts:
+                break  # `/`: it has no name, and is no file
+            beside = () if target.startswith(b"/") else above
+            *before, last = parts
+            above = (*beside, *before)
+        return above, last
 
     def at(self, snapshot: str) -> SnapshotView:
         """Return a read-only handle of a snapshot. Paths stay absolute, as in the live tree.

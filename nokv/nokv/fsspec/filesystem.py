@@ -26,7 +26,6 @@ from typing import Any, BinaryIO, TypeGuard, TypeVar, cast
 
 from fsspec.asyn import AsyncFileSystem, sync_wrapper
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
-from fsspec.compression import compr
 from fsspec.core import get_compression
 from fsspec.utils import is_exception
 
@@ -57,6 +56,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
+from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
 from nokv.fsspec.writer import Writer
@@ -401,9 +401,15 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         """Open a file, as `AbstractFileSystem.open`.
 
         A new file becomes visible when it is closed. After an exception inside its `with`, nothing
-        changes; with `compression`, what was written before it becomes visible.
+        changes.
+
+        Raises:
+            NotSupported: `autocommit` is False outside of a transaction.
         """
         compression = get_compression(path, compression)
+        if "r" not in mode and not kwargs.get("autocommit", True) and not self._intrans:
+            message = "autocommit=False is not supported"
+            raise NotSupported(message, hint="write the file inside `with fs.transaction:`")
         if "b" not in mode:
             kwargs["encoding"] = kwargs.get("encoding") or "utf-8"
         if "r" in mode or ("b" in mode and compression is None):
@@ -411,12 +417,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         text = {name: kwargs.pop(name, None) for name in ("encoding", "errors", "newline")}
         file = super().open(path, mode.replace("t", "").replace("b", "") + "b", **kwargs)
         if compression is not None:
-            file = compressed(file, compression)
-        if "b" in mode:
-            return file
-        if compression is not None:
-            return io.TextIOWrapper(file, **text)
-        return TextWriterFile(file, **text)
+            file = CompressedFile(file, compression)
+        return file if "b" in mode else TextWriterFile(file, **text)
 
     # ------------------------------------------------------------ writing
 
@@ -644,19 +646,6 @@ def refuse_depth(name: str, maxdepth: int | None) -> None:
     if maxdepth is not None:
         message = f"{name} does not support maxdepth, got {maxdepth}"
         raise NotSupported(message, hint="pass the paths that find(path, maxdepth=...) returns")
-
-
-def compressed(file: io.IOBase, compression: str) -> Any:
-    """Return a file that compresses what is written to `file`, and closes it at the end."""
-    packed = compr[compression](file, mode="w")
-    close = packed.close
-
-    def close_both() -> None:
-        close()
-        file.close()
-
-    packed.close = close_both
-    return packed
 
 
 def _omit(error: OSError) -> None:

@@ -272,6 +272,8 @@ def warnings(config: NodeConfig) -> list[str]:
     found = [reserve_warning(config)]
     if 0 < config.backup.every_ms < 60_000:
         found.append(f'backup.every_ms is {config.backup.every_ms} ms; for hours, write "24h"')
+    if config.backup.keep_ms < 60_000:
+        found.append(f'backup.keep_ms is {config.backup.keep_ms} ms; for days, write "30d"')
     to = config.backup.to
     if "://" in to and not to.startswith("file:"):
         found.append(f'backup.to: {to} cannot work: use "bucket", or "file:" and a directory')

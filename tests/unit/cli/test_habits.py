@@ -141,13 +141,19 @@ def completions(line: str, out: Path) -> list[str]:
     return [one.strip() for one in out.read_text().splitlines()]
 
 
-def test_completion(nokv, tmp_path: Path) -> None:
+def test_completion(nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nokv("mkdir", "-p", "/tab/sub", "/tab/sum", "/tab/other")
     out = tmp_path / "out"
     assert completions("nokv sn", out) == ["snapshot"]
     assert completions("nokv snapshot cr", out) == ["create"]
     assert completions("nokv chmod --rec", out) == ["--recursive"]
     assert completions("nokv ls /tab/su", out) == ["/tab/sub/", "/tab/sum/"]
+    nokv("mkdir", "/tab/m@v2", "/tab/r#3")
+    monkeypatch.setenv("_ARGCOMPLETE_COMP_WORDBREAKS", " @=:")
+    assert completions("nokv ls /tab/m@v", out) == ["@v2/"]
+    assert (
+        completions("nokv ls /tab/r#", out) == completions("nokv ls '/tab/r#", out) == ["/tab/r#3/"]
+    )
     nokv("snapshot", "create", "/tab", "--name", "tabbed")
     for line in ("ls --at tabb", "rollback /tab tabb", "snapshot delete tabb"):
         assert completions(f"nokv {line}", out) == ["tabbed"]

@@ -308,6 +308,26 @@ def test_an_exception_leaves_the_file_as_it_was(fs: NokvFileSystem, mode: str) -
     assert fs.cat("/f") == b"old"
 
 
+@pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "zip"])
+@pytest.mark.parametrize("kind", ["b", "t"])
+def test_an_exception_leaves_a_compressed_file(fs: NokvFileSystem, compression, kind) -> None:
+    def write(text: str, divisor: int) -> None:
+        with fs.open("/f", f"w{kind}", compression=compression) as file:
+            file.write(text.encode() if kind == "b" else text)
+            assert 1 / divisor
+
+    write("old", 1)
+    with pytest.raises(ZeroDivisionError):
+        write("half", 0)
+    with fs.open("/f", compression=compression) as file:
+        assert file.read() == b"old"
+
+
+def test_a_file_cannot_wait_for_a_commit_of_its_own(fs: NokvFileSystem) -> None:
+    with pytest.raises(errors.NotSupported):
+        fs.open("/f", "wb", autocommit=False)
+
+
 def test_get_into_a_file_that_takes_little_at_a_time(fs: NokvFileSystem) -> None:
     taken = bytearray()
 

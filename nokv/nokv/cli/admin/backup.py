@@ -21,7 +21,8 @@ from nokv.cli.client import (
     own_cluster,
     with_client,
 )
-from nokv.cli.main import EXIT_FAILED, add_action, add_cluster
+from nokv.cli.local import add_store, parse_store
+from nokv.cli.main import EXIT_FAILED, add_action, add_cluster, complain
 from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, UsageError
 
 if TYPE_CHECKING:
@@ -55,11 +56,16 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     create.add_argument("--json", action="store_true", help="print one JSON object")
     create.set_defaults(run=with_client(_create, operator=True))
-    listing = add_action(actions, "list", "list the backups of a cluster")
+    listing = add_action(
+        actions,
+        "list",
+        "list the backups of a cluster, or with --store the complete ones in a bucket",
+    )
+    add_store(listing)
     add_cluster(listing)
     add_node(listing)
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
-    listing.set_defaults(run=with_client(_list))
+    listing.set_defaults(run=_run_list)
     verify = add_action(actions, "verify", "read a whole backup and verify its checksums")
     _add_source(verify)
     add_cluster(verify)
@@ -113,8 +119,6 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_source(parser: argparse.ArgumentParser) -> None:
-    from nokv.cli.local import add_store
-
     parser.add_argument(
         "source", metavar="SOURCE", help="a backup's name, NAME/CLUSTER, or file:PATH"
     )
@@ -169,6 +173,37 @@ async def _rows(fs: AsyncClient) -> BackupsReply:
     reply = await _core(fs).read(ListBackups())
     assert isinstance(reply, BackupsReply)
     return reply
+
+
+def _run_list(options: argparse.Namespace) -> int:
+    return asyncio.run(_list_stored(options)) if options.store else with_client(_list)(options)
+
+
+async def _list_stored(options: argparse.Namespace) -> int:
+    """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
+    from nokv.backup.manage import complete, read_manifest
+
+    store, found, code = await _store_of(options), [], 0
+    try:
+        for where in await complete(store):
+            try:
+                found.append(await read_manifest(store, where))
+            except BackupGone:
+                continue
+            except BackupDamaged as error:
+                complain(error)
+                code = EXIT_FAILED
+    finally:
+        await store.close()
+    for one in sorted(found, key=lambda one: one.head.created_ns):
+        if options.json:
+            output.line(_fields(one))
+            continue
+        head = one.head
+        age = output.duration(max(0, time.time_ns() - head.created_ns) / 1e9)
+        what = f"{head.name}/{head.cluster}  version {head.version}"
+        print(f"{what}  {output.size(one.size_bytes)}  {age} old  {output.shown(one.where)}")
+    return code
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -251,8 +286,6 @@ def _file_of(text: str) -> Path | None:
 
 
 def _store_named(options: argparse.Namespace) -> Store:
-    from nokv.cli.local import parse_store
-
     return parse_store(options.store, options.endpoint, options.region)
 
 

@@ -53,6 +53,7 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
 class _File(NamedTuple):
     source: str
     target: str
+    is_argument: bool = False
 
 
 async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -69,7 +70,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
         target = join(options.target, basename(source)) if into else options.target
         try:
             if not is_directory(await shown.stat(source)):
-                files.append(_File(source, target))
+                files.append(_File(source, target, is_argument=True))
             elif options.recursive:
                 code = await _tree(fs, shown, source, target, files, replace=replace) or code
             else:
@@ -80,7 +81,13 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             code = EXIT_FAILED
 
     async def one(file: _File) -> None:
-        await fs.copy(file.source, file.target, at=options.at or None, replace=replace)
+        await fs.copy(
+            file.source,
+            file.target,
+            at=options.at or None,
+            replace=replace,
+            follow=file.is_argument,
+        )
 
     return await in_parallel(files, one, lambda file: f"{file.source} to {file.target}") or code
 

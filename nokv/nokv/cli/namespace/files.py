@@ -206,7 +206,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         if failed:
             code = EXIT_FAILED
         uploads += [
-            _Upload(path, _below(target, below), st, in_tree=bool(below))
+            _Upload(path, _below(target, below), st, in_tree=below != ".")
             for below, path, st in local.files
             if not _is_in(below, failed)
         ]

@@ -278,6 +278,20 @@ def test_a_given_mode_keeps_the_inherited_set_gid_bit(
     assert nokv("stat", "--json", path).json()[0]["mode"] == "2777"
 
 
+def test_a_link_that_is_the_target_is_followed(nokv: Callable[..., Done], tmp_path: Path) -> None:
+    (tmp_path / "new").write_text("put")
+    nokv("mkdir", "-p", "/behind/d")
+    for name in ("real", "source"):
+        (tmp_path / name).write_text(name)
+        nokv("put", tmp_path / name, "/behind")
+    nokv("ln", "-s", "../real", "/behind/d/one")
+    nokv("ln", "-s", "/behind/d/one", "/behind/two")
+    assert nokv("put", tmp_path / "new", "/behind/two") == (0, "", "")
+    assert nokv("cat", "/behind/real").out == "put"
+    assert nokv("cp", "/behind/source", "/behind/two") == (0, "", "")
+    assert nokv("cat", "/behind/real").out == "source"
+
+
 def test_the_umask(nokv: Callable[..., Done], tmp_path: Path) -> None:
     """As with mkdir(1), cp(1) and cat(1). `publish` keeps all bits, like `cp -a`."""
     source = tmp_path / "source"
@@ -461,7 +475,8 @@ def test_a_link_in_the_place_of_a_target_is_explained(
     ):
         done = nokv(*line.split())
         assert (done.code, "first" in done.err) == (1, True)
-    done = nokv("cp", "/explained/first/w", "/explained/w")
+    nokv("mv", "/explained/first/w", "/explained/v")  # the link leads nowhere now
+    done = nokv("cp", "/explained/v", "/explained/w")
     assert (done.code, "/explained/w" in done.err) == (1, True)
 
 
