@@ -389,7 +389,7 @@ class _Check:
         """
         batch: list[StoredObject] = []
         packs: set[bytes] = set()
-        for obj, needed in _named(present):
+        for obj, needed in _named(present, inherited=True):  # `confirm` ignores missing ones
             if not needed or _key(obj) in self.missing or _key(obj) in packs:
                 continue
             if (pack := load_pack(present, obj)) is not None:
@@ -496,17 +496,20 @@ def _present(state: LmdbReader) -> Present:
     return Txn(kv, counters_of(cast("Source", state))).present
 
 
-def _named(present: Present) -> Iterator[tuple[StoredObject, bool]]:
+def _named(present: Present, *, inherited: bool = False) -> Iterator[tuple[StoredObject, bool]]:
     """Yield every object named by a record and whether it must exist.
 
     Objects that must exist come first. An object need not exist if only safe, released holds name
     it, because the collector may have deleted it. The grace period is ignored, since it may end
-    during the check. The same goes for the collector of a volume that this one was restored from.
+    during the check. The same goes for the collector of a volume that this one was restored from,
+    unless `inherited` counts the holds of its older backups.
     """
 
     @functools.cache
     def pins(view: int) -> tuple[int, ...]:
-        return tuple(one for one in present.pins(view) if not is_inherited(present, view, one))
+        return tuple(
+            one for one in present.pins(view) if inherited or not is_inherited(present, view, one)
+        )
 
     guards = replace(read_guards(present), foreign=-1, pins=pins)
     bodies: dict[tuple[int, int, int], bool] = {}

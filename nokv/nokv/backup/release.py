@@ -174,8 +174,15 @@ async def _unknown(core: Core, store: ObjectStore, *, abandon: bool) -> list[Man
     known = {(row.cluster, row.backup) for row in rows.rows}
     unknown = [one for one in found if (one.head.cluster, one.head.backup) not in known]
     if unknown and not abandon:
+        original = (await _origin(core)).lineage[-1][0]
+        later = [one for one in unknown if one.head.cluster == original]
         message = f"backups {_names(unknown)} are unknown here, so their data is not held"
-        hint = "restore the latest one instead; --abandon discards these backups"
+        if later:
+            hint = f"the original made {later[-1].head.name} later: restore it instead"
+        else:
+            makers = ", ".join(sorted({one.head.cluster for one in unknown}))
+            hint = f"cluster {makers} made them, not the original; restore one if you need its work"
+        hint += "; otherwise --abandon discards these backups"
         raise NotPermitted(message, hint=hint)
     return unknown
 

@@ -154,6 +154,14 @@ def test_every_cluster_that_may_live_is_asked_of(world: World) -> None:
     assert world.adopt(OTHER, "c6", abandon=True) == [ORIGINAL, OTHER, "c6"]
 
 
+def test_the_backups_of_a_drill_are_named_by_their_cluster(world: World) -> None:
+    world.back_up(ORIGINAL, 1, OWN, OTHER, known=True)
+    world.back_up(OTHER, 2)
+    with pytest.raises(NotPermitted) as refused:
+        world.adopt(OTHER)
+    assert f"cluster {OTHER}" in refused.value.hint
+
+
 def test_backups_that_nobody_would_hold_end_before_the_adoption(world: World) -> None:
     world.back_up(ORIGINAL, 1, OWN, known=True)
     later = world.back_up(ORIGINAL, 2)

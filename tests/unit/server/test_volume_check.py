@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from tests.unit.backup.test_fsck_views import back_up
 from tests.unit.server.local import LocalShard
 from tests.unit.state.files import DAY_NS, GRACE_NS, Files
 from tests.unit.state.shard import VOLUME, at
@@ -262,6 +263,19 @@ def test_objects_that_nothing_names_are_judged_by_their_session_alone(files: Ser
     assert (repaired.damaged, repaired.repaired) == (0, 2)
     assert before - set(files.store.names) == {leaked, files.name(late, dead)}
     assert files.run(deep=True).damaged == 0
+
+
+def test_objects_of_the_originals_older_backups_are_verified_if_they_exist(files: Serving) -> None:
+    damaged, freed = files.write("f", b"0123456789"), files.write("g", b"data")
+    back_up(files, "monday")
+    for name in (b"f", b"g"):
+        files.do(Unlink(at(), name))
+    files.raise_floor()
+    origin = Origin("c", back_up(files, "tuesday"), (), 5, ready=True, adopted=True)
+    files.lmdb.write(Family.META, [(keys.ORIGIN, encode(origin))])
+    files.delete(freed)
+    asyncio.run(flip_bit(files.store, damaged, 3))
+    assert kinds(files.run(deep=True)) == {"corrupt": 1}
 
 
 def test_a_restored_volume_repairs_nothing_before_it_is_adopted(files: Serving) -> None:

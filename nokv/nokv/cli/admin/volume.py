@@ -38,7 +38,8 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     )
     adopt.add_argument(
         "--abandon", action="store_true",
-        help="discard the backups that the original made later than the restored one",
+        help="discard the backups that the original made after the restored one, and those of"
+        " other restored clusters",
     )  # fmt: skip
     adopt.set_defaults(run=with_client(_adopt, operator=True))
     reclaim = add_action(
