@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import codecs
 import io
 import logging
@@ -9,6 +10,7 @@ import sys
 import warnings
 from collections import deque
 from collections.abc import Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeVar
 
@@ -58,6 +60,28 @@ class Runner(Protocol):
         ...
 
 
+class _Filling:
+    """A read into a caller's buffer, which has to stop before the caller goes on after Ctrl-C.
+
+    The buffer of `io.BufferedReader` does not keep its memory alive.
+    """
+
+    def __init__(self, file: AsyncReader, out: memoryview) -> None:
+        self._file = file
+        self._out = out
+        self._task: asyncio.Task[object] | None = None
+
+    async def run(self) -> int:
+        self._task = asyncio.current_task()
+        return await self._file.readinto(self._out)
+
+    async def stop(self) -> None:
+        self._out = memoryview(bytearray())  # for a `run` that has not begun
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+
 class ReaderFile(io.RawIOBase):
     """An unbuffered, seekable file open for reading.
 
@@ -102,7 +126,15 @@ class ReaderFile(io.RawIOBase):
             Stale: the file was opened before a fork, or its session has ended.
         """
         self._check()
-        return self._owner.run(self._file.readinto(memoryview(buffer)))
+        filling = _Filling(self._file, memoryview(buffer))
+        try:
+            return self._owner.run(filling.run())
+        except BaseException:
+            while True:
+                with suppress(KeyboardInterrupt):
+                    self._owner.clean_up(filling.stop())
+                    break
+            raise
 
     def readall(self) -> bytes:
         """Return the rest of the file."""

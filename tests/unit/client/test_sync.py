@@ -9,6 +9,7 @@ import io
 import itertools
 import os
 import random
+import signal
 import threading
 import traceback
 import zipfile
@@ -22,6 +23,7 @@ from tests.unit.client.loopback import ROOT, Cluster, cluster
 
 import nokv
 from nokv.client import AsyncClient, ClientConfig, PinnedView, SnapshotView
+from nokv.client.files.file_objects import AsyncReader
 from nokv.client.placing import ShardSet
 from nokv.client.readonly import CHANGES
 from nokv.client.reads import ReadHandle
@@ -448,3 +450,23 @@ def test_snapshots_and_clones(fs: Client) -> None:
     fs.workspaces.delete("/ws")
     with pytest.raises(NotFound):
         fs.stat("/ws")
+
+
+def test_ctrl_c_ends_a_read_before_its_buffer_is_freed(fs: Client, monkeypatch) -> None:
+    ended = threading.Event()
+
+    async def slow(*_: object) -> int:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        try:
+            return await asyncio.Future()
+        finally:
+            await asyncio.sleep(0.05)  # as long as other blocks take to be copied
+            ended.set()
+
+    fs.write_bytes("/interrupted", b"data")
+    with fs.open("/interrupted") as file:
+        with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patched.setattr(AsyncReader, "readinto", slow)
+            file.read(4)
+        assert ended.is_set()
+        assert file.read(4) == b"data"
