@@ -29,7 +29,15 @@ from nokv.cli.main import EXIT_FAILED, add_cluster, complain, filled
 from nokv.cli.mount import SMALL_OBJECTS_BYTES, WAIT_S
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.relative import find, resolve
-from nokv.errors import ConfigError, LockHeld, NokvError, PredicateFailed, UsageError, quoted
+from nokv.errors import (
+    ConfigError,
+    LockHeld,
+    NokvError,
+    NotFound,
+    PredicateFailed,
+    UsageError,
+    quoted,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -161,6 +169,8 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
         complain(error)
         if isinstance(error, PredicateFailed) and not await _show(fs.runs.conflicts(name, path)):
             _say("what differs lies in directories that you may not read")
+        if isinstance(error, NotFound):
+            _say(f"if {output.shown(path)} was renamed, add --from and its new path")
         _say(f"copy {name} remains:")
         _say_next(name, options)
         return EXIT_FAILED
@@ -352,7 +362,6 @@ async def _serve(
     """Show the copy in the place of the original until the program ends. Return its exit code."""
     from nokv.client.cluster.options import Options
     from nokv.client.paths import components
-    from nokv.errors import NotFound
     from nokv.mount.device import Device
     from nokv.mount.requests import Requests
     from nokv.mount.run import answer

@@ -533,17 +533,20 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     mv = sync_wrapper(_mv)
 
-    async def _move(self, source: str, target: str) -> None:
-        """Move a file or directory. As in a copy, a directory is merged into an existing one."""
+    async def _move(self, source: str, target: str, top: Attr | None = None) -> None:
+        """Move a file or directory. As in a copy, a directory is merged into an existing one.
+
+        `top` is the outermost directory that is being merged. Nothing may land in it.
+        """
         try:
             await self._rename(source, target)
         except NotEmpty:
-            names, into = await self.writer.listdir(source), target.rstrip("/")
-            if any(f"{source}/".startswith(f"{into}/{name}/") for name in names):
-                message = f"{source} cannot be merged into {target}: a part would land on itself"
+            top, there = top or await self.writer.stat(source), await self.writer.stat(target)
+            if (top.view, top.inode) == (there.view, there.inode):
+                message = f"{source} cannot be merged into {target}, which is being moved itself"
                 raise InvalidArgument(message, hint="rename it first") from None
-            for name in names:
-                await self._move(f"{source}/{name}", f"{into}/{name}")
+            for name in await self.writer.listdir(source):
+                await self._move(f"{source}/{name}", f"{target.rstrip('/')}/{name}", top)
             await self.writer.rmdir(source)
 
     async def _rename(self, source: str, target: str) -> None:

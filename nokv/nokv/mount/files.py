@@ -164,6 +164,8 @@ class File:
         """When the last publish began, in event loop time."""
         self._given_up_s = -inf
         """When a read last gave up waiting for the store."""
+        self.truncations = 0
+        """Those under way. They may have no handle, but need the file's name as writers do."""
         self._is_retired = False
         self._is_due = False
         """Whether a publish was started that has not begun."""
@@ -343,10 +345,14 @@ class File:
 
     def seen(self, attr: Attr) -> None:
         """Take over the attributes that a read returned, unless newer ones are known."""
-        if not self._keeps_body(attr):
-            before = self.contents.attr
+        before = self.contents.attr
+        if not self._is_retired and not self._keeps_body(attr):
             self.contents.seen(attr)
             self._replaced(before)
+        elif attr.version >= before.version:  # it is still the same inode
+            names = ("mode", "uid", "gid", "nlink", "acls", "flags", "version")
+            changed = {name: getattr(attr, name) for name in names}
+            self.contents.attr = replace(self.contents.attr, **changed)
 
     def _keeps_body(self, attr: Attr) -> bool:
         """Retire a file that programs only read if `attr` shows that it was replaced as a whole.
@@ -359,20 +365,14 @@ class File:
         held = self._body.body.attr
         if held.body in {0, attr.body} or attr.version <= self.contents.attr.version:
             return False
-        if any(one.writes for one in self.handles):
+        if self.truncations or any(one.writes for one in self.handles):
             return False
-        self.retire()
-        return True
-
-    def retire(self) -> None:
-        """Go on with the body that was read, as a file without a name."""
-        assert self._body is not None
-        body = self._body.body
-        if not self._has_map():
-            self.contents.attr = body.attr
-        body.outlives_session = self._is_retired = True
+        self._body.body.outlives_session = self._is_retired = True
+        self.contents.attr = held
         self.lose_name()
+        self.contents.attr = replace(held, nlink=attr.nlink)  # or the kernel refuses link(2)
         self._retire()
+        return True
 
     def _replaced(self, before: Attr) -> None:
         """Make the kernel drop its pages if another machine has changed the file."""

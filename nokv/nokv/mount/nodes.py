@@ -242,9 +242,14 @@ class Nodes:
 
     def retire(self, node: Node) -> None:
         """Give an inode another node from now on, so that the kernel keeps their pages apart."""
-        if not node.is_retired:
-            node.is_retired = True
-            del self._inodes[_key(node.view, node.inode)]
+        node.is_retired, key = True, _key(node.view, node.inode)
+        if self._inodes.get(key) is node:
+            del self._inodes[key]
+
+    def revive(self, node: Node) -> None:
+        """Let a retired node show the present file again, because a bind mount holds on to it."""
+        node.is_retired = False
+        self._inodes.setdefault(_key(node.view, node.inode), node)
 
     def forget(self, number: int, count: int) -> None:
         """Take back `count` entries. The kernel does not use an id without entries again."""

@@ -450,9 +450,19 @@ class Operations:
         if handle is not None:
             self._handle(handle, writes=changes.size is not None)
         found, file = self._nodes.get(node), self._files.get(node)
-        _need_present(found)
-        if file is None:
+        if file is None or found.is_retired:
             return await self._set(who, found, changes)
+        truncates = changes.size is not None
+        file.truncations += truncates
+        try:
+            return await self._set_open(who, found, file, changes, handle)
+        finally:
+            file.truncations -= truncates
+
+    async def _set_open(
+        self, who: Who, found: Node, file: File, changes: Changes, handle: int | None
+    ) -> Entry:
+        """Set attributes of an open file."""
         if changes.size is not None:
             if handle is None:
                 await self._access(who, found, os.W_OK)
@@ -466,7 +476,7 @@ class Operations:
         if not given or file.contents.can_wait(who.uid, changes):
             if given:
                 file.set(changes)
-            return self._local(node, file)
+            return self._local(found.id, file)
         if file.contents.has_unpublished(given):
             await file.publish()  # a later publish would undo the change
         return await self._set(who, found, changes)
@@ -618,7 +628,7 @@ class Operations:
         caller, is_open = self._caller(who, found), node in self._files
         changes, until_s = found.changes, self._until_s() - OPEN_S
         writes = flags & os.O_ACCMODE != os.O_RDONLY
-        accepts_old = self._opening.is_retrying(who.pid) and not writes and not flags & os.O_TRUNC
+        is_retry = self._opening.is_retrying(who.pid)
         body, access = await self._opening.open(who, caller, found, is_open=is_open)
         if body is not None:
             try:
@@ -633,16 +643,16 @@ class Operations:
                 raise Stale
             file.lose_name()
         elif file is None:
-            if found.is_retired and not accepts_old:
+            if found.is_retired and not is_retry:
                 body.close()
                 raise self._opening.stale(who.pid)
+            self._nodes.revive(found)
             file = self._add(node, body.attr, body)
-            if found.is_retired:
-                file.retire()
         else:
             file.seen(body.attr)
             body.close()
-        if found.is_retired and not accepts_old:
+        # Threads outside of this PID namespace share the number 0, and so each other's retries.
+        if found.is_retired and (writes or flags & os.O_TRUNC or not is_retry or not who.pid):
             raise self._opening.stale(who.pid)
         is_mixed = time.monotonic_ns() < found.mixed_until_ns
         stored_bytes, size = file.stored_bytes, file.contents.attr.size
@@ -826,7 +836,6 @@ class Operations:
     def _remove(self, opened: Handle) -> None:
         """Forget a handle, and close its file if it was the last one."""
         file = opened.file
-        self._note_pages(opened)
         file.handles.remove(opened)
         if not file.handles:
             del self._files[opened.node]
@@ -927,7 +936,9 @@ class Operations:
                 raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
             return
         opened = self._handle(handle)
-        _need_present(self._nodes.get(opened.node))
+        if self._nodes.get(opened.node).is_retired:
+            message = "the file was replaced while it was open"
+            raise Stale(message)
         opened.file.was_locked = True
         if lock.kind == LockKind.RECORD:
             opened.lock_owners.add(lock.owner)
@@ -1061,7 +1072,7 @@ class Operations:
         is_written = any(one.writes for one in file.handles)
         is_cached = found.cached == generation != 0 and not is_written
         found.caching = 0 if is_written else generation
-        found.cached = generation if is_cached else 0
+        found.cached = generation if is_cached or self._snapshot else 0
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
             return Opened(number, FOPEN_DIRECT_IO)
         return Opened(number, FOPEN_KEEP_CACHE if is_cached else 0)
@@ -1070,19 +1081,12 @@ class Operations:
         """Return an open file. Raises EIO if it has lost its locks."""
         handle = self._handles[number]
         handle.check_lock()
-        self._note_pages(handle)
+        node = self._nodes.known(handle.node)
+        if node is not None and node.caching == handle.generation:
+            node.cached = handle.generation  # the kernel drops older pages before it uses a handle
         if writes and handle.file.locks.held:
             handle.file.locks.users.add(handle)
         return handle
-
-    def _note_pages(self, handle: Handle) -> None:
-        """Note that the kernel has dropped older pages, because it uses a handle.
-
-        It drops them after the reply to OPEN. Until then, another program could still read them.
-        """
-        node = self._nodes.known(handle.node)
-        if node is not None and node.caching == handle.generation:
-            node.cached = handle.generation
 
     def _new_handle(self) -> int:
         self._next_handle += 1
@@ -1260,13 +1264,6 @@ def _check_flags(attr: Attr, flags: int) -> None:
     appends = flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND
     if writes and (attr.flags & InodeFlag.IMMUTABLE or (attr.flags and not appends)):
         raise Immutable
-
-
-def _need_present(node: Node) -> None:
-    """Raise Stale for former contents of a file, where a change or lock would have no effect."""
-    if node.is_retired:
-        message = "the file was replaced while it was open"
-        raise Stale(message)
 
 
 def _refuse_label(name: bytes) -> None:

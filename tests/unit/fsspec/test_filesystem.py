@@ -432,7 +432,11 @@ def test_mv_does_not_merge_a_directory_into_itself(fs: NokvFileSystem) -> None:
     fs.pipe(files)
     with pytest.raises(errors.InvalidArgument):
         fs.mv("/a/b/", "/a", recursive=True)
-    assert fs.cat("/", recursive=True) == files
+    with nokv.connect_sync() as client:
+        client.symlink("/", "/link")
+    with pytest.raises(errors.InvalidArgument):
+        fs.mv("/a/b/", "/link/a", recursive=True)
+    assert fs.cat("/a", recursive=True) == files
 
 
 def test_a_dangling_link_exists_as_a_link(fs: NokvFileSystem) -> None:

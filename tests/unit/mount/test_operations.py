@@ -169,6 +169,7 @@ def test_the_kernel_keeps_pages_of_an_unchanged_file() -> None:
 
         async def keeps(flags: int = os.O_RDONLY) -> bool:
             opened = await fs.open(ROOT, entry.node, flags)
+            await fs.read(opened.handle, 0, 3)
             await close(fs, opened.handle)
             return opened.flags == FOPEN_KEEP_CACHE
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 
@@ -9,7 +10,7 @@ import pytest
 from tests.unit.mount.test_operations import ROOT, close, make, run, write
 
 from nokv.errors import Stale
-from nokv.mount.values import FOPEN_KEEP_CACHE, Changes, Lock
+from nokv.mount.values import FOPEN_KEEP_CACHE, Changes, Lock, Who
 from nokv.types.locks import LockKind
 
 pytestmark = pytest.mark.allow_logs("session .* has ended")
@@ -65,14 +66,19 @@ def test_old_pages_are_kept_by_no_open_until_the_kernel_has_dropped_them() -> No
         await close(fs, handle)
         await client.write_bytes("/f", NEW)
         first, second = [await fs.open(ROOT, node, os.O_RDONLY) for _ in range(2)]
-        assert (first.flags, second.flags) == (0, 0)
+        await fs.release(second.handle, 0)  # its program was killed before the reply
+        assert (first.flags, second.flags, (await fs.open(ROOT, node, os.O_RDONLY)).flags) == (
+            0,
+            0,
+            0,
+        )
         await fs.read(first.handle, 0, 1)
         assert (await fs.open(ROOT, node, os.O_RDONLY)).flags == FOPEN_KEEP_CACHE
 
     run(test)
 
 
-def test_nothing_changes_or_locks_the_old_contents() -> None:
+def test_nothing_writes_or_locks_the_old_contents() -> None:
     async def test(_, client, fs) -> None:
         node, handle = await reading(client, fs)
         await client.write_bytes("/f", NEW)
@@ -81,9 +87,51 @@ def test_nothing_changes_or_locks_the_old_contents() -> None:
             with pytest.raises(Stale):
                 await fs.open(ROOT, node, os.O_WRONLY)
         with pytest.raises(Stale):
-            await fs.setattr(ROOT, node, Changes(mode=0o600), None)
-        with pytest.raises(Stale):
             await fs.lock(handle, Lock(LockKind.FLOCK, 1), wait=False)
+
+    run(test)
+
+
+def test_attributes_are_those_of_the_present_file() -> None:
+    async def test(_, client, fs) -> None:
+        node, handle = await reading(client, fs)
+        await client.write_bytes("/f", NEW)
+        for changes in (Changes(mode=0o600), Changes(size=5)):
+            shown = (await fs.setattr(ROOT, node, changes, None)).attr
+            assert (shown.mode & 0o777, shown.nlink) == (0o600, 1)
+        assert await client.read_bytes("/f") == NEW[:5]
+        assert await fs.read(handle, 0, 99_000) == OLD
+
+    run(test)
+
+
+def test_a_truncation_is_not_lost_while_a_lookup_finds_the_new_contents() -> None:
+    async def test(_, client, fs) -> None:
+        node, _ = await reading(client, fs)
+        await client.write_bytes("/f", NEW)
+        await client.chmod("/f", 0o666)
+        truncating = fs.setattr(Who(1000, 1000, 77), node, Changes(size=5), None)
+        await asyncio.gather(fs.lookup(ROOT, 1, b"f"), truncating)
+        assert await client.read_bytes("/f") == NEW[:5]
+
+    run(test)
+
+
+def test_a_node_that_the_kernel_keeps_works_again_after_its_last_reader() -> None:
+    """As for a file that is bind-mounted into a container."""
+
+    async def test(_, client, fs) -> None:
+        node, handle = await reading(client, fs)
+        await client.write_bytes("/f", NEW)
+        await fs.lookup(ROOT, 1, b"f")
+        await close(fs, handle)
+        fs._opening._drop(ROOT.pid)
+        with pytest.raises(Stale):
+            await fs.open(ROOT, node, os.O_WRONLY)
+        writer = (await fs.open(ROOT, node, os.O_WRONLY)).handle
+        await write(fs, writer, 0, b"c")
+        await close(fs, writer)
+        assert await client.read_bytes("/f") == b"c" + NEW[1:]
 
     run(test)
 

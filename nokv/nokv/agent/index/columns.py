@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -465,6 +466,10 @@ def _check_attribute(test: Test, attribute: str) -> None:
             message = f"{test.field} is never {kind}"
             hint = f"compare it with {wanted}; modified is a text such as '2024-05-31T12:00:00Z'"
             raise InvalidArgument(message, hint=hint)
+    for value in test.values if attribute == "modified" else ():
+        if re.match(r"[\d-]+ ", str(value)):  # it would sort before every time of its day
+            message = f"{test.field} has a T before the time, and is in UTC; got {value!r}"
+            raise InvalidArgument(message, hint="write '2024-05-31T12:00:00Z'")
 
 
 def _bounds(test: Test) -> str:

@@ -119,7 +119,8 @@ def test_every_file_has_a_name_a_size_and_a_time(fs: Client) -> None:
     latest = max(fs.stat(path).mtime_ns for path in ("/d/1/a.json", "/d/2/b.txt"))
     assert verbs.aggregate("/d", "max(mtime)").rows == [[latest / 1e9]]
     assert "files have a field .name" in verbs.find("/d", "name = 'x'").note
-    for where in ("mtime > '2020-01-31'", "modified > 4", "size = '4'", "name = 4"):
+    wrong = ("mtime > '2020-01-31'", "modified > 4", "size = '4'", "name = 4")
+    for where in (*wrong, "modified > '2020-01-31 23:00'"):
         with pytest.raises(InvalidArgument) as error:
             found(where)
         assert error.value.hint
