@@ -78,7 +78,8 @@ class _Filling:
     async def stop(self) -> None:
         self._out = memoryview(bytearray())  # for a `run` that has not begun
         if self._task is not None:
-            self._task.cancel()
+            if not self._task.cancelling():
+                self._task.cancel()
             await asyncio.wait([self._task])
 
 
