@@ -392,7 +392,7 @@ def _scan(source: str, *, recursive: bool) -> _Local:
                     if stat.S_ISDIR(found.st_mode):
                         waiting.append((prefix + entry.name, entry.path, found))
                     elif stat.S_ISLNK(found.st_mode):
-                        target = str(Path(entry.path).readlink())
+                        target = os.readlink(entry.path)  # noqa: PTH115 - Path drops `./`
                         local.links.append((prefix + entry.name, target))
                     else:
                         local.files.append((prefix + entry.name, Path(entry.path), found))

@@ -69,15 +69,27 @@ class Nodes:
     def answered(self, node: Node, number: int) -> None:
         """Record the number that a node reported."""
         node.number = number
-        self._by_number.setdefault(number, node)
+        known = self._by_number.get(number)
+        if known is None or known.live is None:
+            self._by_number[number] = node
 
     def learn(self, number: int, address: str) -> None:
-        """Add a node that was named in an answer."""
+        """Add a node that was named in an answer, or follow it to a new address."""
         self._advertised[address] = number
+        known = self._by_number.get(number)
+        if known is not None and known.failures and known.address != address:
+            self._leave(known, number)
         if number not in self._by_number and len(self._by_address) < NODES_MAX:
             node = self._by_address.setdefault(address, Node(address))
             node.number = node.number or number
             self._by_number[number] = node
+
+    def _leave(self, node: Node, number: int) -> None:
+        """Give up the address of a node that does not answer, if the cluster has changed it."""
+        if node.live is None and list(self._advertised.values()).count(number) > 1:
+            del self._by_number[number]
+            if node.address in self._advertised:  # otherwise it is the user's name for the node
+                self._by_address.pop(node.address, None)
 
     def keep(self, members: Sequence[Member]) -> list[Node]:
         """Replace the known members by a leader's list, and return the removed nodes.

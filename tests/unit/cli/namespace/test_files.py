@@ -292,6 +292,19 @@ def test_a_link_that_is_the_target_is_followed(nokv: Callable[..., Done], tmp_pa
     assert nokv("cat", "/behind/real").out == "source"
 
 
+@pytest.mark.parametrize("command", ["put -r", "publish"])
+def test_links_keep_their_text(nokv: Callable[..., Done], tmp_path: Path, command: str) -> None:
+    texts = ["./a", "d/", "../", "d//x", "d/.", "//x"]
+    (tmp_path / "tree").mkdir()
+    for number, text in enumerate(texts):
+        (tmp_path / "tree" / str(number)).symlink_to(text)
+    path = f"/texts-{command.split(maxsplit=1)[0]}"
+    assert nokv(*command.split(), tmp_path / "tree", path).code == 0
+    assert nokv("cp", "-r", path, f"{path}-copy").code == 0
+    assert nokv("get", "-r", f"{path}-copy", tmp_path / "back").code == 0
+    assert [os.readlink(tmp_path / "back" / str(n)) for n in range(len(texts))] == texts  # noqa: PTH115
+
+
 def test_the_umask(nokv: Callable[..., Done], tmp_path: Path) -> None:
     """As with mkdir(1), cp(1) and cat(1). `publish` keeps all bits, like `cp -a`."""
     source = tmp_path / "source"

@@ -35,6 +35,19 @@ def test_members_are_learnt_and_removed_ones_are_forgotten() -> None:
     assert nodes.find(4).address == nodes.resolve(address(4)).address == address(4)
 
 
+@pytest.mark.parametrize("first", [address(1), "alias:7101"])
+def test_a_node_is_followed_to_its_new_address(first: str) -> None:
+    nodes = Nodes([first])
+    (old,) = nodes
+    nodes.answered(old, 1)
+    old.failures = 1
+    nodes.learn(1, address(1))
+    assert nodes.resolve(address(1)) is old, "it is only down"
+    nodes.learn(1, address(9))
+    assert nodes.resolve(address(9)).address == nodes.find(1).address == address(9)
+    assert address(1) not in known(nodes)
+
+
 def test_all_the_nodes_that_one_began_with_may_go() -> None:
     nodes = Nodes([address(1)])
     nodes.answered(next(iter(nodes)), 1)
