@@ -416,9 +416,11 @@ class Existing(str):
 def new_path(text: str) -> str:
     """Argument type: a path in the namespace that may not exist yet. Merges repeated slashes.
 
-    Shells complete arguments of this type. Text that is not a path remains as it is.
+    Shells complete arguments of this type. It accepts `nokv:///path` too; other text remains as it
+    is.
     """
-    return re.sub("//+", "/", text) if filled(text).startswith("/") else text
+    is_path = filled(text).startswith(("/", "nokv:///"))
+    return re.sub("//+", "/", text.removeprefix("nokv:")) if is_path else text
 
 
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:

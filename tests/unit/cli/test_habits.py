@@ -162,6 +162,12 @@ def test_completion(nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 # ---------------------------------------------------------------- listings and patterns
 
 
+def test_a_url_of_fsspec_and_swapped_arguments(nokv) -> None:
+    assert nokv("mkdir", "-p", "nokv:///url/d").code == 0
+    assert nokv("ls", "nokv:///url").out == "d\n"
+    assert nokv("rollback", "good", "/url").code == 2
+
+
 def test_listings(nokv, tmp_path: Path) -> None:
     (tmp_path / "big").write_bytes(bytes(3 << 20))
     nokv("mkdir", "-p", "/list/.hidden", "/list/sub/deep")

@@ -212,7 +212,14 @@ def add_rollback(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_rollback, relative=("path",)))
+    parser.set_defaults(run=_run_rollback)
+
+
+def _run_rollback(options: argparse.Namespace) -> int:
+    if "/" in options.snapshot:
+        message = f"{options.snapshot} is a path, not the name of a snapshot"
+        raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
+    return with_client(_rollback, relative=("path",))(options)
 
 
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
