@@ -145,6 +145,9 @@ def _up(options: argparse.Namespace) -> int:
             f"invalid number of shards: {options.shards}", hint=f"give 1 to {SHARDS_MAX}"
         )
     need_extra("server")
+    if ignored := sorted(name for name in os.environ if name.startswith("NOKV_NODE_")):
+        text = f"the nodes ignore {', '.join(ignored)}; edit their node.toml instead"
+        sys.stderr.write(f"nokv: warning: {text}\n")
     if options.ephemeral:
         if options.dir is not None:
             raise UsageError(

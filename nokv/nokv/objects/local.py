@@ -411,6 +411,9 @@ class LocalStore:
                 if not found.st_mode & 0o011:
                     closed = "it is closed to other users; only groups can share one for writing"
                     return f"{closed}; to let them read: chmod 755 {self.root}"
+                if found.st_mode & 0o010 and found.st_gid in {os.getegid(), *os.getgroups()}:
+                    both = f"chgrp -R {found.st_gid} {self.root}; chmod -R g+rwX {self.root}"
+                    return f"to let its group read and write all that is in it: {both}"
                 if not found.st_mode & 0o001:
                     return f"{self.root} is open to its group only: add this user to the group"
                 return "to let other users write, use a directory of a group, or a bucket"

@@ -168,6 +168,19 @@ def test_a_url_of_fsspec_and_swapped_arguments(nokv) -> None:
     assert nokv("rollback", "good", "/url").code == 2
 
 
+@pytest.mark.parametrize("top", ["/undone/7", "/undone", "/"])
+def test_the_hint_restores_a_removed_directory(nokv, top: str) -> None:
+    name = f"undone-{len(top)}"
+    nokv("mkdir", "-p", "/undone/7/d", "/undone/8")
+    nokv("snapshot", "create", top, "--name", name)
+    nokv("rm", "-r", "/undone/7")
+    hint = nokv("rollback", "/undone/7", name).err.rpartition(": nokv ")[2]
+    assert nokv(*hint.split()).code == 0
+    assert nokv("ls", "/undone/7").out == "d\n"
+    nokv("snapshot", "delete", name)
+    nokv("rm", "-r", "/undone")
+
+
 def test_listings(nokv, tmp_path: Path) -> None:
     (tmp_path / "big").write_bytes(bytes(3 << 20))
     nokv("mkdir", "-p", "/list/.hidden", "/list/sub/deep")

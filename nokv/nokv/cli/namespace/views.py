@@ -149,8 +149,8 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         if fields["rolled_back"]:
             kind = "rolled-back directory"
         elif row.origin >= 0:
-            origin = fields["origin_path"] or "a directory that was replaced or removed"
-            kind = f"copy of {output.shown(origin)}"
+            origin = fields["origin_path"]  # for a copy of an unchanged copy, that of the first one
+            kind = f"copy based on {output.shown(origin)}" if origin else "copy"
         else:
             kind = "workspace without an origin"
         if row.depth > 1:
@@ -232,7 +232,10 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
             raise
         path, snapshot = options.path, options.snapshot
         shown = await fs.at(snapshot).info()
-        restore = output.command(options, "clone", "--at", snapshot, shown.path_text, path)
+        words = ["clone", "--at", snapshot, shown.path_text, path]
+        if path.rstrip("/").startswith(shown.path_text.rstrip("/") + "/"):  # it is only a part
+            words = ["cp", "-r", "--at", snapshot, path, path]
+        restore = output.command(options, *words)
         raise NotFound(error.message, hint=f"if it was removed, restore it: {restore}") from None
     if options.json:
         fields = {"snapshot": options.snapshot, "before": undo, "keep_s": keep_s}

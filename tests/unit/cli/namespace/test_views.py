@@ -159,10 +159,14 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         assert said == ["/ws/a is a copy of /runs/8, view 4"]
         rows = await shell(fs, views._list, parsed(workspace, "list"))
         assert [row.split("  ")[:3] for row in rows] == [
-            ["/runs/8", "view 1", "copy of /runs/7"],
-            ["/runs/9", "view 2", "copy of /runs/7"],
+            ["/runs/8", "view 1", "copy based on /runs/7"],
+            ["/runs/9", "view 2", "copy based on /runs/7"],
             ["/ws", "view 3", "workspace without an origin"],
-            ["/ws/a", "view 4", "copy of /runs/7"],  # of /runs/8, which changed nothing of its own
+            [
+                "/ws/a",
+                "view 4",
+                "copy based on /runs/7",
+            ],  # /runs/8 changed nothing
         ]
         row = json.loads((await shell(fs, views._list, parsed(workspace, "list", "--json")))[0])
         assert (row["path"], row["origin"], row["origin_path"], row["entries"]) == (
@@ -173,7 +177,7 @@ def test_clones_and_workspaces(shell: Shell) -> None:
         )
         await fs.rename("/runs/7", "/seven\n")
         rows = await shell(fs, views._list, parsed(workspace, "list"))
-        assert rows[0].split("  ")[2] == "copy of /seven\\n"
+        assert rows[0].split("  ")[2] == "copy based on /seven\\n"
         await fs.rename("/seven\n", "/runs/7")
         held = parsed(snapshot.add_snapshot, "list")
         [row] = await shell(fs, snapshot._list, held)
