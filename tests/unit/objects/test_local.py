@@ -396,6 +396,11 @@ def test_a_new_store_is_closed_to_other_users() -> None:
             read_as_user(new)
         subprocess.run(refused.value.hint.partition(": ")[2].split(), check=True)
         assert read_as_user(new) == b"data"
+        subprocess.run(f"chmod -R go= {new}; chmod 770 {new}", shell=True, check=True)
+        with pytest.raises(ObjectStoreDenied) as refused:  # the user is in root's group
+            read_as_user(new)
+        subprocess.run(refused.value.hint.partition(": ")[2], shell=True, check=True)
+        assert read_as_user(new) == b"data"
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="acts as two users")
