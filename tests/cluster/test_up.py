@@ -127,6 +127,28 @@ def test_up_forgets_removed_nodes(nokv: Nokv, default: Path) -> None:
     assert not default.exists()
 
 
+def test_the_store_of_a_restored_cluster_is_not_removed(
+    nokv: Nokv, default: Path, tmp_path
+) -> None:
+    default.mkdir(parents=True)
+    (default / "join.json").write_text("mine")
+    (tmp_path / "weights").write_bytes(b"w" * 50_000)
+    peer, rpc = free_ports(2)
+    config = tmp_path / "node.toml"
+    listen = f'peer.listen = "127.0.0.1:{peer}"\nrpc.listen = "127.0.0.1:{rpc}"\n'
+    config.write_text(f'data_dir = "restored"\n{listen}')
+    assert nokv("up", "--nodes=1", "--free-ports").code == 0
+    assert nokv("put", tmp_path / "weights", "/").code == 0
+    assert nokv("backup", "create", "--to", f"file:{tmp_path}/backup").code == 0
+    assert nokv("backup", "restore", f"file:{tmp_path}/backup", "--config", config).code == 0
+    before = set((default / "store").rglob("*"))
+    assert nokv("down", "--remove").code == 0
+    assert any("blocks" in path.parts for path in before)
+    assert {path for path in before if "blocks" in path.parts} <= set(default.rglob("*"))
+    assert {path.name for path in default.iterdir()} == {"join.json", "store"}
+    assert nokv("up", "--nodes=1", "--free-ports").code == 2, "its nodes could store nothing"
+
+
 def test_a_node_under_nohup_outlives_its_terminal(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:

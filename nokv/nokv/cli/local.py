@@ -551,6 +551,15 @@ def _stopped(stopped: int, nodes: int, path: Path) -> str:
     return f"stopped {output.plural(stopped, 'node')} in {path}{rest}"
 
 
+def _is_shared(store: Path) -> bool:
+    """Return whether a cluster was restored from a local store, or has adopted it."""
+    from nokv.backup.format import MARK
+    from nokv.backup.gone import GONE
+    from nokv.backup.manage import BACKUPS
+
+    return any(store.glob(f"{BACKUPS}**/{MARK}*")) or any(store.glob(f"{GONE}*/*"))
+
+
 def remove(folder: ClusterFolder) -> None:
     """Delete a cluster's files, and its folder if nothing else is in it."""
     import shutil
@@ -558,8 +567,14 @@ def remove(folder: ClusterFolder) -> None:
     started = [lock.parent for lock in folder.path.glob("node-*/running")]  # also removed nodes
     for path in {*started, *(folder.node_path(member.node) for member in folder.members)}:
         shutil.rmtree(path, ignore_errors=True)
-    if folder.owns_store:
-        shutil.rmtree(folder.path / "store", ignore_errors=True)
+    store = folder.path / "store"
+    if folder.owns_store and _is_shared(store):
+        sys.stderr.write(
+            f"nokv: note: {output.shown(str(store))} remains, because a restored cluster keeps its"
+            " file contents there\nhint: delete it only if all restored clusters are gone\n"
+        )
+    elif folder.owns_store:
+        shutil.rmtree(store, ignore_errors=True)
     (folder.path / "cluster.json").unlink(missing_ok=True)
     if not any(folder.path.iterdir()) and not (folder.path.is_symlink() or folder.path.is_mount()):
         folder.path.rmdir()

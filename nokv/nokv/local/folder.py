@@ -20,6 +20,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -419,6 +420,10 @@ def create(
         store = store._replace(bucket=str(path / "store"))
     if store.kind == "local" and store.bucket == str(path / "store"):
         own[path / "store"] = "volume.json"
+        if (path / "store" / "volume.json").exists():
+            message = f"{path / 'store'} has the file contents of another cluster"
+            hint = "use another --dir; or delete it, if no cluster or backup needs it"
+            raise DataDirectoryError(message, hint=hint)
     for folder, mark in own.items():  # `nokv down --remove` would delete them
         # Empty directories do not count, because a disk may be mounted for a node's data.
         if not (folder / mark).exists() and not all(one.is_dir() for one in folder.rglob("*")):
@@ -428,24 +433,24 @@ def create(
     addresses = [
         MemberAddress(member.node, member.peer_address, member.rpc_address) for member in members
     ]
-    join_file = path / "join.json"
-    for member in members:
-        folder = path / f"node-{member.node}"
-        folder.mkdir(exist_ok=True)
-        config = folder / "node.toml"
-        config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
-        if member is members[0]:
-            spec = StoreSpec(**store._asdict())
-            made = init_cluster(
-                config,
-                node=member.node,
-                members=addresses,
-                store=spec,
-                join_file=join_file,
-            )
-        else:
-            join(config, join_file, node=member.node)
-    join_file.unlink(missing_ok=True)
+    with tempfile.TemporaryDirectory(dir=path) as private:
+        join_file = Path(private, "join.json")
+        for member in members:
+            folder = path / f"node-{member.node}"
+            folder.mkdir(exist_ok=True)
+            config = folder / "node.toml"
+            config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
+            if member is members[0]:
+                spec = StoreSpec(**store._asdict())
+                made = init_cluster(
+                    config,
+                    node=member.node,
+                    members=addresses,
+                    store=spec,
+                    join_file=join_file,
+                )
+            else:
+                join(config, join_file, node=member.node)
     if tls:
         _make_certificates(path / CERTS, made.cluster.cluster, members)
     _write_cluster(path, members, store)

@@ -99,8 +99,8 @@ def _compare(found: bytes, wanted: VolumeObject) -> None:
     if volume.volume != wanted.volume:
         raise ForeignVolume(
             f"the store belongs to volume {volume.volume}, not {wanted.volume}",
-            hint="use another prefix or bucket; if the other volume's cluster was removed, you can"
-            " delete its objects instead",
+            hint="use another prefix or bucket; to get a lost cluster back: nokv backup restore;"
+            " delete the objects only if no cluster or backup needs them",
         )
     if volume != wanted:
         raise ForeignVolume(f"volume {volume.volume} in the store has another format: {volume}")

@@ -440,5 +440,8 @@ async def _restored(options: argparse.Namespace) -> int:
         if config.tls.enabled:
             print("its id is new, so it needs new certificates: nokv certs init")
         print(f"it serves {output.duration(made.silence_ns / 1e9)} after its start")
+        stored = made.identity.cluster.volume
+        if stored.kind == "local":
+            print(f"its file contents are in {output.shown(stored.bucket)}: keep this directory")
         print("it deletes no objects until you run: nokv volume adopt")
     return EXIT_FAILED if made.missing else 0
