@@ -114,8 +114,9 @@ class Node(Struct, eq=False, gc=False):
     """The last one."""
     cached: int = 0
     """The generation of the pages that the kernel may have; 0: unknown."""
-    caching: int = 0
-    """What `cached` will be once the kernel has dropped its pages for the last OPEN."""
+    caching: int | None = None
+    """What `cached` will be once the kernel has dropped its pages for the last OPEN. None before
+    the first one, when it has no pages."""
 
     @property
     def names(self) -> dict[Name, int]:

@@ -1071,8 +1071,9 @@ class Operations:
         found, generation = self._nodes.get(node), file.contents.attr.generation
         is_written = any(one.writes for one in file.handles)
         is_cached = found.cached == generation != 0 and not is_written
+        has_no_others = is_cached or found.caching is None
         found.caching = 0 if is_written else generation
-        found.cached = generation if is_cached or self._snapshot else 0
+        found.cached = found.caching if has_no_others else 0
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
             return Opened(number, FOPEN_DIRECT_IO)
         return Opened(number, FOPEN_KEEP_CACHE if is_cached else 0)

@@ -78,6 +78,14 @@ def test_old_pages_are_kept_by_no_open_until_the_kernel_has_dropped_them() -> No
     run(test)
 
 
+def test_programs_that_open_a_file_for_the_first_time_share_its_pages() -> None:
+    async def test(_, client, fs) -> None:
+        node, _ = await reading(client, fs)
+        assert (await fs.open(ROOT, node, os.O_RDONLY)).flags == FOPEN_KEEP_CACHE
+
+    run(test)
+
+
 def test_nothing_writes_or_locks_the_old_contents() -> None:
     async def test(_, client, fs) -> None:
         node, handle = await reading(client, fs)
