@@ -44,7 +44,8 @@ def find(folder: Path | None = None) -> DefaultCluster | None:
     try:
         members = json.loads((folder / "cluster.json").read_bytes())["members"]
         nodes = [folder / f"node-{member['node']}" for member in members]
-        identity = json.loads((nodes[0] / "data" / "node.json").read_bytes())
+        first = next(filter(Path.exists, nodes), nodes[0])  # a lost node has no folder
+        identity = json.loads((first / "data" / "node.json").read_bytes())
         ports = [member["rpc_proxy"] or member["rpc"] for member in members]
         return DefaultCluster(
             ",".join(f"127.0.0.1:{port}" for port in ports),

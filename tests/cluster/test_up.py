@@ -149,6 +149,27 @@ def test_the_store_of_a_restored_cluster_is_not_removed(
     assert nokv("up", "--nodes=1", "--free-ports").code == 2, "its nodes could store nothing"
 
 
+def test_a_majority_runs_without_a_lost_node(nokv: Nokv, default: Path) -> None:
+    assert nokv("up", "--nodes=3", "--free-ports").code == 0
+    assert nokv("down").code == 0
+    shutil.rmtree(default / "node-1")
+    done = nokv("up")
+    assert (done.code, nokv("mkdir", "/d").code) == (0, 0)
+    assert nokv(*done.err.rpartition(": nokv ")[2].split()).code == 0
+    assert nokv("up").code == 0
+    assert [one.node for one in ClusterFolder(default).members] == [2, 3]
+
+
+def test_a_directory_is_the_same_however_it_is_written(nokv: Nokv, tmp_path: Path) -> None:
+    (tmp_path / "job").mkdir()
+    (tmp_path / "link").symlink_to(".")
+    folder = create(tmp_path / "job/../cluster", [NodePorts(1, *free_ports(3))])
+    (tmp_path / "job").rmdir()
+    Path(folder.store.bucket).mkdir(exist_ok=True)
+    assert nokv("down", "--dir", tmp_path / "link/cluster", "--remove").code == 0
+    assert not (tmp_path / "cluster").exists()
+
+
 def test_a_node_under_nohup_outlives_its_terminal(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:

@@ -168,7 +168,7 @@ def config_path(named: Path | None) -> Path:
             " after nokv up --dir DIR"
         )
         raise ConfigError(message, hint=hint) from None
-    return folder.node_path(folder.members[0].node) / "node.toml"
+    return folder.first_path / "node.toml"
 
 
 def cluster_token(options: argparse.Namespace) -> str:

@@ -58,14 +58,14 @@ def parse_store(text: str, endpoint: str = "", region: str = "") -> Store:
     Raises:
         ConfigError: the text has neither form.
     """
-    from nokv.local.folder import Store
+    from nokv.local.folder import Store, lasting_path
     from nokv.server.config import full_path
 
     if not text:
         return Store()
     if text.startswith("local:"):
         directory = full_path(text.removeprefix("local:"), "--store local:")
-        return Store("local", str(Path(directory).absolute()))
+        return Store("local", str(lasting_path(Path(directory))))
     bucket, _, prefix = text.removeprefix("s3://").partition("/")
     if text.startswith("s3://") and bucket:
         from nokv.objects.aws import AwsSettings
@@ -185,7 +185,13 @@ def _start(
                 if folder.node_path(node).exists():  # that of a removed node may be deleted
                     _started[folder.path, node] = folder.spawn(node)
         _wait_ready(folder, check_interrupt)
-        _wait_upgraded(folder, check_interrupt)
+        lost = [one.node for one in folder.members if not folder.node_path(one.node).exists()]
+        for node in lost:
+            text = f"{folder.node_path(node)} is missing, so node {node} does not run"
+            hint = f"if it is lost for good: nokv member remove {node}"
+            sys.stderr.write(f"nokv: warning: {text}\nhint: {hint}\n")
+        if not lost:
+            _wait_upgraded(folder, check_interrupt)
         if options.shards > 1:
             asyncio.run(_add_shards(folder, options.shards))
     except (DeadlineExceeded, NotReady):
@@ -360,7 +366,8 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
     from nokv.local.cluster import POLL_S, READY_S, ROUND_PROBE_S, members_if_ready, probe
 
     start_s = running_s = time.monotonic()
-    left = list(folder.members)
+    present = [one for one in folder.members if folder.node_path(one.node).exists()]
+    left = present = present or list(folder.members)
     while True:
         check_interrupt()
         for member in list(left):
@@ -374,7 +381,7 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
         if not exited:
             running_s = time.monotonic()
         elif (
-            len(left) < len(folder.members)  # a ready node counts it as a member
+            len(left) < len(present)  # a ready node counts it as a member
             or len(exited) == len(left)
             or time.monotonic() > running_s + EXITED_S
         ):
@@ -428,7 +435,8 @@ def _announce(folder: ClusterFolder, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(describe(folder)), flush=True)
         return
-    nodes = output.plural(len(folder.members), "node runs", "nodes run")
+    running = [one for one in folder.members if folder.node_path(one.node).exists()]
+    nodes = output.plural(len(running), "node runs", "nodes run")
     print(f"{nodes}; the files are in {folder.path}")
     print(f"export NOKV_CLUSTER={folder.addresses}")
     sys.stdout.flush()

@@ -83,6 +83,11 @@ class Store(NamedTuple):
     region: str = ""
 
 
+def lasting_path(path: Path) -> Path:
+    """Return an absolute path without `..`, which would depend on the directory before it."""
+    return path.resolve() if ".." in path.parts else path.absolute()
+
+
 class ClusterFolder:
     """A folder created by `create`. All methods may be called from any process.
 
@@ -91,7 +96,7 @@ class ClusterFolder:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path: Final = path.absolute()
+        self.path: Final = lasting_path(path)
         try:
             value = json.loads((self.path / "cluster.json").read_text(encoding="utf-8"))
             if value["format"] != FORMAT:
@@ -130,10 +135,10 @@ class ClusterFolder:
         """The cluster's token, for administration."""
         from nokv.server.datadir import read_identity
 
-        return read_identity(self._first_path / "data").cluster.worker_token
+        return read_identity(self.first_path / "data").cluster.worker_token
 
     @property
-    def _first_path(self) -> Path:
+    def first_path(self) -> Path:
         """The folder of the first node that has one: that of a removed node may be deleted."""
         paths = [self.node_path(member.node) for member in self.members]
         return next(filter(Path.exists, paths), paths[0])
@@ -141,7 +146,9 @@ class ClusterFolder:
     @property
     def owns_store(self) -> bool:
         """Whether the cluster's objects are in this folder."""
-        return self.store.kind == "local" and self.store.bucket == str(self.path / "store")
+        store = Path(self.store.bucket)
+        is_here = store.name == "store" and store.parent.resolve() == self.path.resolve()
+        return self.store.kind == "local" and is_here
 
     def check_place(self) -> None:
         """Raise ConfigError if the folder was moved or copied together with its own store.
@@ -153,7 +160,7 @@ class ClusterFolder:
         own, first = self.path / "store", Path(self.store.bucket)
         if self.store.kind != "local" or first.name != own.name or first.resolve() == own.resolve():
             return
-        volume = read_identity(self._first_path / "data").cluster.volume.volume
+        volume = read_identity(self.first_path / "data").cluster.volume.volume
         mark = own / "volume.json"
         if mark.is_file() and volume.encode() in mark.read_bytes():
             message = f"{self.path} was moved or copied from {first.parent}"
@@ -170,7 +177,7 @@ class ClusterFolder:
             from nokv.admin.store import claim
             from nokv.server.datadir import read_identity
 
-            claim(read_identity(self._first_path / "data").cluster.volume)
+            claim(read_identity(self.first_path / "data").cluster.volume)
 
     def add(self, member: NodePorts, settings: Mapping[str, str | int | bool] | None = None) -> int:
         """Create the files of another node and return its incarnation.
@@ -188,7 +195,7 @@ class ClusterFolder:
         tls = (self.path / CERTS).is_dir()
         config, join_file = folder / "node.toml", folder / "join.json"
         config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
-        export_join_file(self._first_path / "node.toml", join_file)
+        export_join_file(self.first_path / "node.toml", join_file)
         made = join(config, join_file, node=member.node)
         join_file.unlink()
         if tls:
@@ -410,7 +417,7 @@ def create(
     from nokv.admin.init import StoreSpec, init_cluster, join
     from nokv.server.datadir import MemberAddress
 
-    path = path.absolute()
+    path = lasting_path(path)
     if (path / "cluster.json").exists():
         message = f"{path} already contains a cluster"
         raise DataDirectoryError(message, hint="start it with: nokv up")
