@@ -7,8 +7,7 @@ be a hold without a backup, but never a backup without its hold.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final
 
 import msgspec
@@ -75,16 +74,24 @@ async def complete(store: ObjectStore, volume: str = "") -> list[str]:
     return [name.removesuffix(MANIFEST) for name in names if name.endswith(f"/{MANIFEST}")]
 
 
-async def manifests(store: ObjectStore, volume: str = "") -> list[Manifest]:
+async def manifests(
+    store: ObjectStore, volume: str = "", on_damaged: Callable[[BackupDamaged], None] | None = None
+) -> list[Manifest]:
     """Return all complete backups in a bucket, oldest first.
 
     Omits backups that are deleted meanwhile. Raises BackupDamaged if a manifest cannot be read,
-    because its data is then unknown.
+    because its data is then unknown; `on_damaged` receives that error instead.
     """
     found = []
     for where in await complete(store, volume):
-        with contextlib.suppress(BackupGone):
+        try:
             found.append(await read_manifest(store, where))
+        except BackupGone:
+            continue
+        except BackupDamaged as error:
+            if on_damaged is None:
+                raise
+            on_damaged(error)
     return sorted(found, key=lambda one: one.head.created_ns)
 
 

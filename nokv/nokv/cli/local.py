@@ -145,7 +145,9 @@ def _up(options: argparse.Namespace) -> int:
             f"invalid number of shards: {options.shards}", hint=f"give 1 to {SHARDS_MAX}"
         )
     need_extra("server")
-    if ignored := sorted(name for name in os.environ if name.startswith("NOKV_NODE_")):
+    from nokv.server.config import ENV_PREFIX
+
+    if ignored := sorted(name for name in os.environ if name.startswith(ENV_PREFIX)):
         text = f"the nodes ignore {', '.join(ignored)}; edit their node.toml instead"
         sys.stderr.write(f"nokv: warning: {text}\n")
     if options.ephemeral:
@@ -185,7 +187,7 @@ def _start(
                 if folder.node_path(node).exists():  # that of a removed node may be deleted
                     _started[folder.path, node] = folder.spawn(node)
         _wait_ready(folder, check_interrupt)
-        lost = [one.node for one in folder.members if not folder.node_path(one.node).exists()]
+        lost = [one.node for one in folder.members if one not in folder.present]
         for node in lost:
             text = f"{folder.node_path(node)} is missing, so node {node} does not run"
             hint = f"if it is lost for good: nokv member remove {node}"
@@ -366,8 +368,7 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
     from nokv.local.cluster import POLL_S, READY_S, ROUND_PROBE_S, members_if_ready, probe
 
     start_s = running_s = time.monotonic()
-    present = [one for one in folder.members if folder.node_path(one.node).exists()]
-    left = present = present or list(folder.members)
+    left = present = folder.present or list(folder.members)
     while True:
         check_interrupt()
         for member in list(left):
@@ -435,8 +436,7 @@ def _announce(folder: ClusterFolder, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(describe(folder)), flush=True)
         return
-    running = [one for one in folder.members if folder.node_path(one.node).exists()]
-    nodes = output.plural(len(running), "node runs", "nodes run")
+    nodes = output.plural(len(folder.present), "node runs", "nodes run")
     print(f"{nodes}; the files are in {folder.path}")
     print(f"export NOKV_CLUSTER={folder.addresses}")
     sys.stdout.flush()

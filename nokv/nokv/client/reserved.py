@@ -22,6 +22,9 @@ from nokv.types.values import At
 
 NAME: Final = b".nokv"
 
+RUN: Final = b"run"
+"""The use of the directories that have private copies."""
+
 
 def own(
     core: Core, use: bytes, *below: bytes, shard: int | None = None, uid: int | None = None

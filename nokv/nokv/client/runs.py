@@ -47,7 +47,7 @@ from nokv.types.views import (
     SnapshotReply,
 )
 
-USE: Final = b"run"
+USE: Final = reserved.RUN
 """The use of the directory in `/.nokv` that has the copies."""
 
 RUNS_FORMAT: Final = 6

@@ -160,26 +160,14 @@ class ReaderFile(io.RawIOBase):
             raise Stale(message, hint="open it again in this process")
 
 
-class WriterFile(io.BufferedIOBase):
-    """A file open for writing. `close` publishes it; `abort` or an exception in its block does not.
+class PublishingFile(io.BufferedIOBase):
+    """A file that only `close` publishes, also at the end of a block without an exception."""
 
-    If the file is garbage-collected while open, its contents are discarded with a ResourceWarning.
-    """
-
-    def __init__(self, owner: Runner, file: AsyncWriter) -> None:
+    def __init__(self, name: str) -> None:
         super().__init__()
-        self.name = file.name
+        self.name = name
         self.mode = "wb"
-        self._owner = owner
-        self._epoch = owner.epoch
-        self._file = file
-        self._buffer = bytearray()
         self._written = 0
-
-    @property
-    def info(self) -> FileInfo | None:
-        """The result of the publish; None until the file is closed."""
-        return self._file.info
 
     def writable(self) -> bool:
         """Return True."""
@@ -188,6 +176,49 @@ class WriterFile(io.BufferedIOBase):
     def tell(self) -> int:
         """Return the number of bytes written."""
         return self._written
+
+    def abort(self) -> None:
+        """Discard the written bytes; the file is unchanged."""
+        raise NotImplementedError
+
+    def lose(self) -> None:
+        """Discard the written bytes with a warning, unless the file is closed."""
+        raise NotImplementedError
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Publish the file, or discard it if the block raised an exception."""
+        if kind is None:
+            self.close()
+        else:
+            self.abort()
+
+    def __del__(self) -> None:
+        """Discard a file that was never closed."""
+        self.lose()
+
+
+class WriterFile(PublishingFile):
+    """A file open for writing. `close` publishes it; `abort` or an exception in its block does not.
+
+    If the file is garbage-collected while open, its contents are discarded with a ResourceWarning.
+    """
+
+    def __init__(self, owner: Runner, file: AsyncWriter) -> None:
+        super().__init__(file.name)
+        self._owner = owner
+        self._epoch = owner.epoch
+        self._file = file
+        self._buffer = bytearray()
+
+    @property
+    def info(self) -> FileInfo | None:
+        """The result of the publish; None until the file is closed."""
+        return self._file.info
 
     def write(self, data: Any, /) -> int:  # noqa: ANN401  any bytes-like object
         """Append bytes and return their number. Raises the errors of `AsyncWriter.write`."""
@@ -228,22 +259,6 @@ class WriterFile(io.BufferedIOBase):
         if self._owner.epoch == self._epoch:
             self._owner.clean_up(self._file.abort())
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        """Publish the file, or discard it if the block raised an exception."""
-        if kind is None:
-            self.close()
-        else:
-            self.abort()
-
-    def __del__(self) -> None:
-        """Discard a file that was never closed."""
-        self.lose()
-
     def lose(self) -> None:
         """Discard the written data, unless the file is closed, and say so.
 
@@ -271,11 +286,11 @@ class WriterFile(io.BufferedIOBase):
 
 
 class TextWriterFile(io.TextIOWrapper):
-    """A text file open for writing. It publishes through the `WriterFile` that it wraps."""
+    """A text file open for writing. It publishes through the file that it wraps."""
 
     def __init__(
         self,
-        file: WriterFile,
+        file: PublishingFile,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,

@@ -212,7 +212,8 @@ class Snapshots(Part):
         if parts is None or not await self._core.speaks(CONFINED_FORMAT):
             return ""
         shard = shard_of((await self.get(name)).version)
-        copy = reserved.own(self._core, b"run", parts[2].encode(), shard=shard, uid=int(parts[1]))
+        uid, last = int(parts[1]), parts[2].encode()
+        copy = reserved.own(self._core, reserved.RUN, last, shard=shard, uid=uid)
         try:
             await ask(self._core, self._options, GetAttr(copy))
         except (NotFound, NotADirectory, PermissionDenied):

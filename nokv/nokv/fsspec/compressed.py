@@ -2,32 +2,21 @@
 
 from __future__ import annotations
 
-import io
 from contextlib import suppress
 from typing import Any
 
 from fsspec.compression import compr
 
-from nokv.client.syncfiles import WriterFile
+from nokv.client.syncfiles import PublishingFile, WriterFile
 
 
-class CompressedFile(io.BufferedIOBase):
-    """Compresses into a `WriterFile`, and like that one publishes nothing after an exception."""
+class CompressedFile(PublishingFile):
+    """Compresses into a `WriterFile`. `tell` counts the bytes before their compression."""
 
     def __init__(self, file: WriterFile, compression: str) -> None:
-        super().__init__()
-        self.name, self.mode = file.name, file.mode
+        super().__init__(file.name)
         self._file = file
-        self._written = 0
         self._packed = compr[compression](file, mode="w")
-
-    def writable(self) -> bool:
-        """Return True."""
-        return True
-
-    def tell(self) -> int:
-        """Return the number of bytes written, before their compression."""
-        return self._written
 
     def write(self, data: Any, /) -> int:
         """Append bytes and return their number."""
@@ -54,14 +43,3 @@ class CompressedFile(io.BufferedIOBase):
         with suppress(AttributeError, ValueError):  # it has not begun, or writes its last bytes
             self._packed.close()
         super().close()
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Publish the file, or discard it if the block raised an exception."""
-        if kind is None:
-            self.close()
-        else:
-            self.abort()
-
-    def __del__(self) -> None:
-        """Discard a file that was never closed."""
-        self.lose()

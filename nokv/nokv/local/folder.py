@@ -138,10 +138,14 @@ class ClusterFolder:
         return read_identity(self.first_path / "data").cluster.worker_token
 
     @property
+    def present(self) -> list[NodePorts]:
+        """The members that have a folder: that of a removed or lost node may be deleted."""
+        return [member for member in self.members if self.node_path(member.node).exists()]
+
+    @property
     def first_path(self) -> Path:
-        """The folder of the first node that has one: that of a removed node may be deleted."""
-        paths = [self.node_path(member.node) for member in self.members]
-        return next(filter(Path.exists, paths), paths[0])
+        """The folder of the first node that has one."""
+        return self.node_path((self.present or self.members)[0].node)
 
     @property
     def owns_store(self) -> bool:
@@ -394,7 +398,9 @@ def _terminate(pid: int) -> bool:
 
 def _node_environment() -> dict[str, str]:
     """Return the environment for a node, without variables that would override its `node.toml`."""
-    return {key: value for key, value in os.environ.items() if not key.startswith("NOKV_NODE_")}
+    from nokv.server.config import ENV_PREFIX
+
+    return {key: value for key, value in os.environ.items() if not key.startswith(ENV_PREFIX)}
 
 
 def create(

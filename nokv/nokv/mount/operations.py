@@ -643,10 +643,11 @@ class Operations:
                 raise Stale
             file.lose_name()
         elif file is None:
-            if found.is_retired and not is_retry:
-                body.close()
-                raise self._opening.stale(who.pid)
-            self._nodes.revive(found)
+            if found.is_retired:
+                if not is_retry:
+                    body.close()
+                    raise self._opening.stale(who.pid)
+                self._nodes.revive(found)
             file = self._add(node, body.attr, body)
         else:
             file.seen(body.attr)

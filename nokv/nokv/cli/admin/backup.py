@@ -181,21 +181,17 @@ def _run_list(options: argparse.Namespace) -> int:
 
 async def _list_stored(options: argparse.Namespace) -> int:
     """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
-    from nokv.backup.manage import complete, read_manifest
+    from nokv.backup.manage import manifests
 
-    store, found, code = await _store_of(options), [], 0
+    store = await _store_of(options)
+    damaged: list[BackupDamaged] = []
     try:
-        for where in await complete(store):
-            try:
-                found.append(await read_manifest(store, where))
-            except BackupGone:
-                continue
-            except BackupDamaged as error:
-                complain(error)
-                code = EXIT_FAILED
+        found = await manifests(store, on_damaged=damaged.append)
     finally:
         await store.close()
-    for one in sorted(found, key=lambda one: one.head.created_ns):
+    for error in damaged:
+        complain(error)
+    for one in found:
         if options.json:
             output.line(_fields(one))
             continue
@@ -203,7 +199,7 @@ async def _list_stored(options: argparse.Namespace) -> int:
         age = output.duration(max(0, time.time_ns() - head.created_ns) / 1e9)
         what = f"{head.name}/{head.cluster}  version {head.version}"
         print(f"{what}  {output.size(one.size_bytes)}  {age} old  {output.shown(one.where)}")
-    return code
+    return EXIT_FAILED if damaged else 0
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:

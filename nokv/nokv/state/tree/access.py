@@ -6,9 +6,8 @@ inode flags.
 
 from __future__ import annotations
 
-import stat
-
 from nokv.errors import Immutable, NotPermitted, PermissionDenied
+from nokv.state.context import is_directory
 from nokv.state.store.records import Inode
 from nokv.state.tree.acl import allows
 from nokv.types.values import Caller, FileType, InodeFlag
@@ -66,7 +65,7 @@ def need(inode: Inode, caller: Caller, mask: int, what: str = "") -> None:
     if caller.uid and not may(inode, caller, mask):
         wanted = "".join(letter for letter, bit in zip("rwx", (R, W, X), strict=True) if mask & bit)
         message = "permission denied: uid {0} lacks '{1}' for {3} (mode {2:04o}, owner {4}:{5})"
-        what = what or ("the directory" if stat.S_ISDIR(inode.mode) else "the file")
+        what = what or ("the directory" if is_directory(inode) else "the file")
         mode = inode.mode & PERMISSIONS
         raise PermissionDenied(message, caller.uid, wanted, mode, what, inode.uid, inode.gid)
 
