@@ -207,6 +207,19 @@ def test_commands_take_relative_paths_inside_a_mount(mount: Namespace) -> None:
     assert "is in a snapshot" in out[4]
 
 
+def test_a_relative_path_keeps_its_last_name(mount: Namespace) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/last/d; cd $M/last; echo kept > d/f; ln -s d link
+        {nokv} rm -r . d/.. link/ 2>/dev/null || echo refused
+        {nokv} rm -r link
+        {nokv} rm --trash d/f
+        {nokv} trash restore d/f --to g >&2
+        {nokv} mv g d/
+        {nokv} ls . ../last/d"""
+    assert mount.shell(script).split() == ["refused", "/last/.:", "d", "/last/d:", "g"]
+
+
 def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:
     mount.shell("mkdir -p $M/team/data")
     mount.unmount()

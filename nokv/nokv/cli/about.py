@@ -69,7 +69,7 @@ def complete(line: str) -> None:
     """Print the possible completions of a command line for the shell, and exit."""
     import argcomplete
 
-    from nokv.cli.client import Existing, new_path
+    from nokv.cli.client import Existing, Named, new_path
 
     parser = parser_of(command_of(line.split()[1:]))
     waiting: list[argparse.ArgumentParser] = [parser]
@@ -77,7 +77,7 @@ def complete(line: str) -> None:
         for action in waiting.pop()._actions:  # noqa: SLF001 - as argcomplete itself does
             if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
                 waiting += action.choices.values()
-            elif action.type in {Existing, new_path}:
+            elif action.type in {Existing, Named, new_path}:
                 action.completer = _remote_paths  # type: ignore[attr-defined]
             elif action.metavar == "SNAPSHOT":
                 action.completer = _snapshots  # type: ignore[attr-defined]

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
-from nokv.cli.relative import mounted_as, present_cluster, resolve
+from nokv.cli.relative import mounted_as, present_cluster, resolve, resolve_names
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -205,11 +205,12 @@ def with_client(
     """Return a command function that runs `work` with a connected client.
 
     `operator`: authenticate with the cluster's token, for administration (see `add_config`).
-    `relative`: options whose paths may be relative inside a mount.
+    `relative`: options whose relative paths the mount resolves, with links. See `Named` too.
     """
 
     def run(options: argparse.Namespace) -> int:
         resolve(options, relative)
+        _resolve_named(options)
         token = cluster_token(options) if operator else ""
         return asyncio.run(_connected(work, options, token))
 
@@ -400,17 +401,23 @@ def connect_to(
 # ---------------------------------------------------------------- paths
 
 
-class Existing(str):
-    """Argument type: an existing path in the namespace.
-
-    `with_client` replaces a pattern such as `/models/*` with the matching paths.
-    """
+class Named(str):
+    """Argument type: a path in the namespace, which may be relative inside a mount."""
 
     __slots__ = ()
 
     def __new__(cls, text: str) -> Self:
         """Merge repeated slashes, so that commands can compare paths as text."""
         return super().__new__(cls, new_path(text))
+
+
+class Existing(Named):
+    """Argument type: the same for a path that must exist.
+
+    `with_client` replaces a pattern such as `/models/*` with the matching paths.
+    """
+
+    __slots__ = ()
 
 
 def new_path(text: str) -> str:
@@ -421,6 +428,16 @@ def new_path(text: str) -> str:
     """
     is_path = filled(text).startswith(("/", "nokv:///"))
     return re.sub("//+", "/", text.removeprefix("nokv:")) if is_path else text
+
+
+def _resolve_named(options: argparse.Namespace) -> None:
+    """Replace the relative paths among the options with paths of the namespace."""
+    for name, value in list(vars(options).items()):
+        values = value if isinstance(value, list) else [value]
+        at = [index for index, one in enumerate(values) if isinstance(one, Named)]
+        for index, path in zip(at, resolve_names(options, [values[i] for i in at]), strict=True):
+            values[index] = type(values[index])(path)
+        setattr(options, name, values if isinstance(value, list) else values[0])
 
 
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:

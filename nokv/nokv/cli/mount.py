@@ -207,14 +207,14 @@ def _mount(options: argparse.Namespace) -> int:
 def _read_environment(path: Path) -> None:
     """Set the variables in a file, in the format of systemd's EnvironmentFile.
 
-    Like systemd, ignore other lines with a warning. It does not show them, because they may contain
-    a secret.
+    A line may begin with `export`, as in a shell. Other lines are ignored with a warning, which
+    does not show them because they may contain a secret.
     """
     for number, line in enumerate(path.read_text(encoding="utf-8-sig").splitlines(), 1):
         text = line.strip()
         if not text or text[0] in "#;":
             continue
-        name, equals, value = text.partition("=")
+        name, equals, value = text.removeprefix("export ").partition("=")
         if not equals or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
             where = one_line(f"{path}, line {number}")
             sys.stderr.write(f"nokv: warning: {where} is ignored: write NAME=VALUE\n")

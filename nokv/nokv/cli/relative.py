@@ -8,6 +8,7 @@ import errno
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -45,14 +46,40 @@ def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
             with suppress(OSError):
                 find(".")
             continue
-        place = find(text)
+        if (place := find(text)) is not None:
+            _use_cluster(options, text, place)
+            setattr(options, name, type(text)(place.path))
+
+
+def resolve_names(options: argparse.Namespace, texts: list[str]) -> list[str]:
+    """Return the paths of the namespace for relative paths, and all others as they are.
+
+    Unlike `resolve`, it keeps the last name as it was typed, so that `rm` removes a link itself and
+    refuses `.`. Raises the errors of `resolve`.
+    """
+    found = cache(find)
+
+    def one(text: str) -> str:
+        if text.startswith("/"):
+            return text
+        above, name = os.path.split(text.rstrip("/"))
+        place = None if name in {".", ".."} else found(above or ".")
+        last = name + "/" * text.endswith("/")
+        if place is None:  # it may be the mount itself, or a link into it
+            place, last = found(text), "."
         if place is None:
-            continue
-        if getattr(options, "cluster_id", place.cluster_id) != place.cluster_id:
-            raise UsageError(f"{text} is in another cluster", hint="name paths of one cluster")
-        options.cluster_id = place.cluster_id
-        options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or place.cluster
-        setattr(options, name, type(text)(place.path))
+            return text
+        _use_cluster(options, text, place)
+        return f"{place.path.rstrip('/')}/{last}"
+
+    return [one(text) for text in texts]
+
+
+def _use_cluster(options: argparse.Namespace, text: str, place: Place) -> None:
+    if getattr(options, "cluster_id", place.cluster_id) != place.cluster_id:
+        raise UsageError(f"{text} is in another cluster", hint="name paths of one cluster")
+    options.cluster_id = place.cluster_id
+    options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or place.cluster
 
 
 def find(text: str) -> Place | None:
@@ -102,10 +129,7 @@ def mounted_as(local: str) -> tuple[str, str]:
 
     Unlike `find`, it does not touch the mount.
     """
-    try:
-        top, _, subdir = _mount_of(Path(local))
-    except OSError:  # not Linux
-        return "", ""
+    top, _, subdir = _mount_of(Path(local))
     return top, top and str(Path("/", subdir, Path(local).relative_to(top)))
 
 
@@ -113,7 +137,10 @@ def _mount_of(local: Path) -> tuple[str, str, str]:
     """Return the directory, addresses and --subdir of our mount that has a path; or empty."""
     from nokv.mount.mounts import FILESYSTEM, mount_table
 
-    table = mount_table()
+    try:
+        table = mount_table()
+    except OSError:  # not Linux
+        return "", "", ""
     for top in map(str, (local, *local.parents)):
         if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:

@@ -168,6 +168,28 @@ def test_a_url_of_fsspec_and_swapped_arguments(nokv) -> None:
     assert nokv("rollback", "good", "/url").code == 2
 
 
+def test_every_command_takes_a_url_of_fsspec(nokv, tmp_path: Path) -> None:
+    (tmp_path / "f").touch()
+    assert nokv("publish", tmp_path, "nokv:///urls").code == 0
+    for line in (
+        "clone @ @-2",
+        "ln @/f @/g",
+        "diff @ @-2",
+        "rm --trash @/f @/g",
+        "trash restore @/f --to @/h",
+        "trash empty @/g",
+    ):
+        assert nokv(*line.replace("@", "nokv:///urls").split()).code == 0, line
+    assert nokv("ls", "/urls").out == "h\n"
+
+
+def test_a_workspace_in_the_trash_is_listed_by_its_old_path(nokv) -> None:
+    nokv("mkdir", "/binned")
+    nokv("workspace", "create", "/binned/w")
+    nokv("rm", "--trash", "/binned")
+    assert "/binned/w (in the trash)" in nokv("workspace", "list").out
+
+
 @pytest.mark.parametrize("top", ["/undone/7", "/undone", "/"])
 def test_the_hint_restores_a_removed_directory(nokv, top: str) -> None:
     name = f"undone-{len(top)}"

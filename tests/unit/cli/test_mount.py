@@ -37,7 +37,7 @@ def test_lines_without_a_variable_are_reported(
     monkeypatch.setattr(os, "environ", dict(os.environ))
     before = dict(os.environ)
     file = tmp_path / "environment"
-    file.write_text("export KEY=secret\nKEY: secret\n=secret\nKEY = secret\nGOOD=1\n")
+    file.write_text("set KEY=secret\nKEY: secret\n=secret\nKEY = secret\nexport GOOD=1\n")
     done = nokv("mount", "--environment", str(file), str(tmp_path / "absent"))
     assert [f"line {number} " in done.err for number in range(1, 6)] == [True] * 4 + [False]
     assert "secret" not in done.err

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nokv.cli.client import (
     Existing,
+    Named,
     Skipped,
     add_at,
     basename,
     is_directory,
     join,
-    new_path,
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
@@ -34,7 +34,7 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
         "sources", nargs="+", type=Existing, metavar="SOURCE", help="a file or directory to copy"
     )
     parser.add_argument(
-        "target", type=new_path, metavar="TARGET", help="a new path, or a directory to copy into"
+        "target", type=Named, metavar="TARGET", help="a new path, or a directory to copy into"
     )
     parser.add_argument(
         "-r", "-R", "--recursive", action="store_true",

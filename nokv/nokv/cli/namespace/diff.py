@@ -7,9 +7,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
-from nokv.cli.client import Existing, count, with_client
+from nokv.cli.client import Existing, count, new_path, with_client
 from nokv.cli.main import add_cluster
-from nokv.errors import UsageError
+from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.diff import Difference, Generation
@@ -32,11 +32,13 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "left",
+        type=_side,
         metavar="OLD",
         help="a snapshot's name, or the path of a directory, which means its present state",
     )
     parser.add_argument(
         "right",
+        type=_side,
         metavar="NEW",
         nargs="?",
         default=None,
@@ -55,6 +57,11 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
     _json(parser)
     add_cluster(parser)
     parser.set_defaults(run=_run_diff)
+
+
+def _side(text: str) -> str:
+    """Argument type: the name of a snapshot, or a path."""
+    return new_path(text) if "/" in text else text
 
 
 def _run_diff(options: argparse.Namespace) -> int:
@@ -181,7 +188,12 @@ def add_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
-    for one in await fs.history(options.path):
+    try:
+        generations = await fs.history(options.path)
+    except NotFound as error:
+        hint = "a removed file may be in the trash (nokv trash list) or a snapshot (nokv cp --at)"
+        raise NotFound(error.message, hint=error.own_hint or hint) from None
+    for one in generations:
         if options.json:
             output.line(_generation_fields(one))
         else:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from nokv.cli.client import (
     Existing,
+    Named,
     add_config,
     basename,
     each,
     is_directory,
     join,
-    new_path,
     own_umask,
     refuse_same_names,
     stat_or_none,
@@ -59,7 +59,7 @@ def new_mode(text: str) -> GivenMode:
 
 def add_mkdir(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv mkdir`."""
-    parser.add_argument("paths", nargs="+", type=new_path, metavar="PATH", help="the new directory")
+    parser.add_argument("paths", nargs="+", type=Named, metavar="PATH", help="the new directory")
     parser.add_argument(
         "-p", "--parents", action="store_true",
         help="also create missing parents; accept existing directories",
@@ -210,7 +210,7 @@ def add_mv(parser: argparse.ArgumentParser) -> None:
         "sources", nargs="+", type=Existing, metavar="SOURCE", help="a file or directory to move"
     )
     parser.add_argument(
-        "target", type=new_path, metavar="TARGET", help="a new path, or a directory to move into"
+        "target", type=Named, metavar="TARGET", help="a new path, or a directory to move into"
     )
     parser.add_argument(
         "-f", "--force", action="store_true",
@@ -332,7 +332,7 @@ def add_ln(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "path",
         metavar="PATH",
-        type=new_path,
+        type=Named,
         help="the new path, or an existing directory",
     )
     parser.add_argument("-s", "--symbolic", action="store_true", help="create a symbolic link")
@@ -345,7 +345,13 @@ def add_ln(parser: argparse.ArgumentParser) -> None:
         help="accepted as in ln(1): a link at PATH is never followed",
     )  # fmt: skip
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_ln))
+    parser.set_defaults(run=_run_ln)
+
+
+def _run_ln(options: argparse.Namespace) -> int:
+    if options.target and not options.symbolic:
+        options.target = Named(options.target)
+    return with_client(_ln)(options)
 
 
 async def _ln(fs: AsyncClient, options: argparse.Namespace) -> int:

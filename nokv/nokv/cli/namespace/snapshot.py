@@ -108,8 +108,9 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = await fs.snapshots.list(options.path)
     if options.path and not rows:
         sys.stderr.write(
-            f"nokv: no snapshot was made at or below {output.shown(options.path)}\n"
-            "hint: snapshots of a moved directory have its old path; to list all, omit PATH\n"
+            f"nokv: no snapshot has a path at or below {output.shown(options.path)}\n"
+            "hint: a snapshot keeps the path that it was made with, also that of a link or of a"
+            " moved directory; to list all, omit PATH\n"
         )
     for row in rows:
         if options.json:

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.client import duration_ns, each, warning_if_partial, with_client
+from nokv.cli.client import Named, duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import is_same
 from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError
@@ -35,10 +35,12 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     add_cluster(listing)
     listing.set_defaults(run=with_client(warning_if_partial(_list)))
     restore = add_action(actions, "restore", "restore entries of the trash")
-    restore.add_argument("entries", nargs="+", metavar="ENTRY", help="an id, or the original "
-                         "path: restores its newest entry")  # fmt: skip
     restore.add_argument(
-        "--to", default=None, metavar="PATH", help="restore one entry to this path"
+        "entries", nargs="+", type=_entry, metavar="ENTRY",
+        help="an id, or the original path: restores its newest entry",
+    )  # fmt: skip
+    restore.add_argument(
+        "--to", type=Named, default=None, metavar="PATH", help="restore one entry to this path"
     )
     restore.add_argument(
         "--exchange", action="store_true",
@@ -50,6 +52,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     empty.add_argument(
         "entries",
         nargs="*",
+        type=_entry,
         metavar="ENTRY",
         help="an id, or a path: its newest entry (default: all)",
     )
@@ -63,6 +66,11 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     keep.add_argument("time", type=duration_ns, metavar="TIME", help="30d, 12h; 0s deletes at once")
     add_cluster(keep)
     keep.set_defaults(run=with_client(_keep))
+
+
+def _entry(text: str) -> str:
+    """Argument type: the id of an entry, or its original path."""
+    return text if _ID.fullmatch(text) else Named(text)
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -121,7 +129,8 @@ async def _find(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> Trash
         ]
     if not found:
         message = f"{name} is not in the trash"
-        raise NotFound(message, hint="list the entries: nokv trash list")
+        hint = "give an id or a whole path, without wildcards; list the entries: nokv trash list"
+        raise NotFound(message, hint=hint)
     return max(found, key=lambda row: row.trash)
 
 

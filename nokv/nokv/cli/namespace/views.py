@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output, relative
-from nokv.cli.client import Existing, duration_ns, each, new_path, warning_if_partial, with_client
+from nokv.cli.client import Existing, Named, duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
 from nokv.errors import NotFound, UsageError
@@ -29,7 +30,7 @@ def add_clone(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("source", type=Existing, metavar="SOURCE", help="the directory to copy")
     parser.add_argument(
-        "target", type=new_path, metavar="TARGET", help="the path of the copy, which must not exist"
+        "target", type=Named, metavar="TARGET", help="the path of the copy, which must not exist"
     )
     _add_snapshot(parser, "--at")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
@@ -82,7 +83,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
         "create a workspace: a directory whose snapshots keep no data outside it",
     )
     create.add_argument(
-        "path", type=new_path, metavar="PATH", help="the new directory, which must not exist"
+        "path", type=Named, metavar="PATH", help="the new directory, which must not exist"
     )
     create.add_argument(
         "--from", dest="source", type=Existing, default=None, metavar="SOURCE",
@@ -135,10 +136,12 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    rows = await fs.workspaces.list()
+    rows = [row for row in await fs.workspaces.list() if not row.dead]
+    is_detached = any(not row.path.startswith(b"/") for row in rows)
+    trash = (
+        {b".../%016x" % one.trash: one.path for one in await fs.trash.list()} if is_detached else {}
+    )
     for row in rows:
-        if row.dead:
-            continue
         fields = _fields(row)
         if options.own:
             fields["own_bytes"] = await fs.workspaces.own_bytes(row.view)
@@ -158,7 +161,11 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         size = f"{output.plural(row.entries, 'entry', 'entries')}, {output.size(row.size_bytes)}"
         if options.own:
             size += f", {output.size(fields['own_bytes'])} its own"
-        print(f"{output.shown(_path(row))}  view {row.view}  {kind}  {age}  {size}")
+        path = _path(row)
+        top = b"/".join(row.path.split(b"/")[:2])
+        if top in trash:
+            path = f"{os.fsdecode(trash[top] + row.path.removeprefix(top))} (in the trash)"
+        print(f"{output.shown(path)}  view {row.view}  {kind}  {age}  {size}")
     return 0
 
 
