@@ -306,9 +306,10 @@ class VersionNotPinned(NokvError):
     default_hint = "pin a version before you read it, or read the current state"
 
 
-class SnapshotGone(VersionNotPinned, FileNotFoundError):
+class SnapshotGone(VersionNotPinned):
     """The snapshot was deleted or has expired."""
 
+    # Not a FileNotFoundError: zarr would take each chunk for unwritten, and return zeros.
     code = 34
     default_hint = "list the snapshots: nokv snapshot list"
 

@@ -343,7 +343,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     contents[name] = data
                 elif recursive and isinstance(data, IsADirectory):
                     pass
-                elif on_error == "raise":
+                elif on_error == "raise" or isinstance(data, SnapshotGone):
                     raise data
                 elif on_error == "return":
                     contents[name] = data

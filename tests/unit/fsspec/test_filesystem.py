@@ -188,7 +188,11 @@ def test_a_snapshot_that_does_not_exist_is_an_error_everywhere(fs: NokvFileSyste
     for work in (missing.exists, missing.ls, missing.find, missing.cat, missing.open):
         with pytest.raises(errors.SnapshotGone, match="missing") as caught:
             work("/d")
-        assert isinstance(caught.value, FileNotFoundError)
+        assert not isinstance(caught.value, FileNotFoundError)
+    chunks = missing.get_mapper("/d")  # to zarr, a missing key means zeros
+    for work in (lambda: chunks.get("a"), lambda: chunks.getitems(["a"], on_error="omit")):
+        with pytest.raises(errors.SnapshotGone):
+            work()
     missing.owner.close()
 
 
