@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Final
 
 import msgspec
@@ -27,6 +27,7 @@ from nokv.client.paths import components, decode_name, join, split
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
+    DeadlineExceeded,
     FileTooLarge,
     GenerationMismatch,
     InvalidArgument,
@@ -34,7 +35,9 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     NotSupported,
+    OutcomeUnknown,
     Stale,
+    Unavailable,
 )
 from nokv.types.commands import (
     Atomic,
@@ -81,9 +84,8 @@ async def write(context: Context, wanted: arguments.Write) -> Changed:
         message = f"{wanted.path} ends with a slash, which names a directory"
         raise InvalidArgument(message, hint="add the name of the file")
     data = texts.encoded(wanted.text)
-    if not generation:
-        await _make_parents(client, path)
-    return await _write(await _at_home(client, path), path, generation, data)
+    async with nullcontext() if generation else _new_parents(client, path):
+        return await _write(await _at_home(client, path), path, generation, data)
 
 
 async def edit(context: Context, wanted: arguments.Edit) -> Changed:
@@ -105,8 +107,9 @@ async def move(context: Context, wanted: arguments.Move) -> Changed:
         message = f"{wanted.to} ends with a slash, but must be the new path of the file"
         raise InvalidArgument(message, hint=f"move it to {wanted.to}{path.rpartition('/')[2]}")
     await _need_one_shard(client, path, to)
-    await _make_parents(client, to)
-    return await _move(await _at_home(client, path), path, generation, to)
+    assert there is not None
+    async with _new_parents(client, to):
+        return await _move(await _at_home(client, path), path, there, to)
 
 
 async def remove(context: Context, wanted: arguments.Remove) -> Changed:
@@ -126,11 +129,16 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
     path = decode_name(record.path)
     parent, name = _split(path)
     if record.kind == Kind.REMOVE:
-        there = (await _trashed(client, record.view, number + 1)).generation
-        made = Record(Kind.CREATE, record.path, await records.origin(client, there))
+        attr = await _trashed(client, record.view, number + 1)
+        origin = await records.origin(client, attr.generation)
+        made = Record(Kind.CREATE, record.path, origin, directory=_directory(attr))
         restore = RestoreTrash(record.view, number + 1, parent, name)
-        return await _change(client, path, there, (*records.note(client, made), restore))
-    generation = (await client.lstat(path)).generation
+        return await _change(client, path, attr.generation, (*records.note(client, made), restore))
+    attr = await client.lstat(path)
+    if record.directory and record.directory != _directory(attr):
+        message = f"{path} is no longer the directory of change {number}"
+        raise GenerationMismatch(message, hint="look for that directory, and move or remove it")
+    generation = attr.generation
     origin = await records.origin(client, generation)
     if origin != (number + 1 if record.generation < 0 else record.generation):
         message = f"{path} has changed since change {number}"
@@ -139,7 +147,7 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
     if record.kind == Kind.CREATE:
         return await _remove(client, path, generation)
     if record.kind == Kind.MOVE:
-        return await _move(client, path, generation, decode_name(record.was))
+        return await _move(client, path, attr, decode_name(record.was))
     restored = Record(Kind.WRITE, record.path, record.before, before=origin)
     old, place = records.new_name(), records.place(client)
     ops = (
@@ -203,9 +211,11 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
         await upload.release()
 
 
-async def _move(client: AsyncClient, path: str, generation: int, to: str) -> Changed:
+async def _move(client: AsyncClient, path: str, attr: Attr, to: str) -> Changed:
     await _need_one_shard(client, path, to)
-    record = Record(Kind.MOVE, _plain(to), await records.origin(client, generation), _plain(path))
+    generation = attr.generation
+    origin = await records.origin(client, generation)
+    record = Record(Kind.MOVE, _plain(to), origin, _plain(path), directory=_directory(attr))
     rename = Rename(*_split(path), *_split(to), RenameFlag.NOREPLACE)
     ops = (*records.note(client, record), rename)
     return await _change(client, path, generation, ops, based_on=generation, now=to)
@@ -290,11 +300,30 @@ def _need_whole(text: str) -> None:
         raise InvalidArgument(message, hint=f"change lines with edit; or name the file: {whole}")
 
 
-async def _make_parents(client: AsyncClient, path: str) -> None:
-    """Create missing directories above a path. No tool creates one by itself."""
-    above = decode_name(join(split(path)[0]))
-    if await _attr(client, above) is None:
-        await client.mkdir(above, parents=True, exist_ok=True)
+@asynccontextmanager
+async def _new_parents(client: AsyncClient, path: str) -> AsyncIterator[None]:
+    """Create missing directories above a path, and remove them if the block is refused."""
+    above, missing = split(path)[0], []
+    top = len(client.core.router.root)
+    while len(above) > top and await _attr(client, directory := decode_name(join(above))) is None:
+        missing.append(directory)
+        above = above[:-1]
+    try:
+        if missing:
+            await client.mkdir(missing[0], parents=True, exist_ok=True)
+        yield
+    except (DeadlineExceeded, OutcomeUnknown, Unavailable):  # the change may still be applied
+        raise
+    except NokvError:
+        for directory in missing:
+            with suppress(NokvError):  # another client may use it by now
+                await client.rmdir(directory)
+        raise
+
+
+def _directory(attr: Attr) -> int:
+    """Return the inode of a directory; 0 for other files."""
+    return attr.inode if file_type(attr) == FileType.DIRECTORY else 0
 
 
 async def _look(

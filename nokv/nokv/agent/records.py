@@ -58,6 +58,8 @@ class Record(Strict, frozen=True):
     """The view in whose trash a removed file lies."""
     before: int = 0
     """The `origin` of the contents that a write replaced."""
+    directory: int = 0
+    """The inode of a directory that was moved or restored, because it has no generation."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

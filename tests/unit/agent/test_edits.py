@@ -25,6 +25,7 @@ from nokv.errors import (
     NotFound,
     NotSupported,
     OutsideRoot,
+    QuotaExceeded,
 )
 from nokv.types.trash import ExpireTrash
 from nokv.types.values import Caller
@@ -200,6 +201,38 @@ def test_new_files_get_the_directories_above_them() -> None:
         for change in (edits.remove(""), edits.write("", "x"), edits.move(made.uri, "")):
             with pytest.raises(InvalidArgument):
                 await change
+
+    run(test)
+
+
+def test_a_refused_change_leaves_no_new_directories() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        await edits.write("/a/d/f", "one")
+        await fs.set_quota("/a", size_bytes=10)
+        with pytest.raises(QuotaExceeded):
+            await edits.write("/a/d/q/w/f", "x" * 500)
+        with pytest.raises(InvalidArgument):
+            await edits.move("/a/d", "/a/d/old/v1/d")
+        assert await fs.listdir("/a/d") == ["f"]
+
+    run(test)
+
+
+def test_an_undo_spares_another_directory_of_the_same_name() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        await edits.write("/a/draft/f", "mine")
+        moved = await edits.move("/a/draft", "/a/final")
+        restored = await edits.undo((await edits.remove("/a/final")).undo)
+        await fs.rename("/a/final", "/a/archive")
+        for make in (fs.mkdir, fs.create):
+            await make("/a/final")
+            for change in (moved, restored):
+                with pytest.raises(GenerationMismatch):
+                    await edits.undo(change.undo)
+            await fs.trash.put("/a/final")
+        await fs.rename("/a/archive", "/a/final")
+        await edits.undo(moved.undo)
+        assert await fs.listdir("/a") == ["draft"]
 
     run(test)
 
