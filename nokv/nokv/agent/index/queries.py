@@ -177,10 +177,11 @@ def aggregate(
     needs = [[*groups, *_needed(condition), name] for name in measured or groups[:1]]
     needs = needs or [_needed(condition)]
     joined = ""
-    if rows is None and not any(_together(columns, names) for names in needs):
+    apart = [] if rows else [names for names in needs if not _together(columns, names)]
+    if apart:
         directories = Columns(tree, "directories")
         with suppress(UnknownField):
-            if any(_together(directories, names) for names in needs):
+            if any(_together(directories, names) for names in apart):
                 columns, joined = directories, "rows are directories: no file has all these fields"
     fields = [columns.find(name) for name in (*groups, *measured)]
     values, args = _values(columns, fields)

@@ -144,6 +144,8 @@ def test_aggregate_takes_directories_if_the_fields_are_in_different_files(
     found = verbs.aggregate("/runs", "count, max(loss.max)", by="status")
     assert found.rows == [["done", 2, 9], ["failed", 1, 7], ["running", 1, 6]]
     assert found.note
+    both = verbs.aggregate("/runs", "count, max(loss.max), max(lr)", by="status")
+    assert [row[:3] for row in both.rows] == found.rows
     assert verbs.aggregate("/runs", "min(loss.max)", where="status = 'done'").rows == [[8]]
     assert verbs.aggregate("/runs", where="status = 'done' and loss.max > 8").rows == [[1]]
     assert verbs.aggregate("/runs", "count, max(loss.max), max(lr)").rows == [[16, 9, 0.1]]
