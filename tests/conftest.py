@@ -324,6 +324,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         # So a shell starts what runs in the background, and the programs under test inherit it.
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        # The same under nohup. Programs do not inherit a handler.
+        signal.signal(signal.SIGHUP, lambda *_: None)
     if hypothesis.settings.get_current_profile_name() == "ci":
         # It draws constants of the modules imported so far too: the tests that a worker happened
         # to run before would choose the examples.

@@ -1,11 +1,12 @@
-"""Import obstore, also in a process that was forked after its parent used it.
+"""Import obstore, and keep its threads from harming a fork or the end of the process.
 
-obstore runs threads, which a fork does not copy, so in the child every request would wait for ever.
-The child loads the library once more, from a copy: the system loads the same file only once.
+A fork does not copy them, so in the child every request would wait for ever. The child loads the
+library once more, from a copy: the system loads the same file only once.
 """
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import importlib.machinery
 import importlib.util
@@ -13,6 +14,7 @@ import os
 import shutil
 import sys
 import threading
+import time
 from types import ModuleType
 from typing import Final
 
@@ -20,6 +22,8 @@ from nokv.errors import NotSupported
 
 LIBRARY: Final = "obstore._obstore"
 MFD_CLOEXEC: Final = 1
+EXIT_POLL_S: Final = 0.001
+EXIT_POLLS: Final = 1000
 
 _lock = threading.Lock()
 _process = os.getpid()
@@ -65,6 +69,19 @@ def _load_again() -> None:
     module = importlib.util.module_from_spec(spec)
     loader.exec_module(module)
     sys.modules[LIBRARY] = module
+
+
+@atexit.register
+def _await_threads() -> None:
+    """Wait until no thread of obstore is handing a result to an event loop.
+
+    Python ends threads that need the interpreter later, and Rust then aborts the process.
+    """
+    for _ in range(EXIT_POLLS if LIBRARY in sys.modules else 0):
+        own = {thread.ident for thread in threading.enumerate()}
+        if sys._current_frames().keys() <= own:  # noqa: SLF001 - it is documented
+            return
+        time.sleep(EXIT_POLL_S)
 
 
 def _forked() -> None:
