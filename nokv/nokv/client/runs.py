@@ -109,21 +109,29 @@ class Runs(Part):
         sharded = self._core.router.sharded
         shard = (await self._core.shards.find(At(path=original)))[0] if sharded else 0
         directory = await reserved.prepare(self._core, USE, shard)
+        chosen = name or await self._free(directory)
         while True:
-            chosen = name or await self._free(directory)
             last = chosen.encode()
-            try:
-                await clone_to(self._core, self._options, join(original), directory, last, at)
-                break
-            except AlreadyExists:
-                if name:
-                    message = f"you have a copy named {name}"
-                    hint = f"choose another name, or discard it: nokv run --discard {name}"
-                    raise AlreadyExists(message, hint=hint) from None
+            if not await self._has_snapshot(chosen):
+                with suppress(AlreadyExists):
+                    await clone_to(self._core, self._options, join(original), directory, last, at)
+                    break
+            if name:
+                message = f"you have a copy named {name}"
+                hint = f"choose another name, or discard it: nokv run --discard {name}"
+                raise AlreadyExists(message, hint=hint)
+            chosen = str(int(chosen) + 1)
         lease = lease_ns(LEASE_S, hold=False)
         there = reserved.own(self._core, USE, last, shard=shard)
         await self._do(SnapshotCreate(there, self._snapshot(chosen), join(original), lease))
         return await self.get(chosen)
+
+    async def _has_snapshot(self, name: str) -> bool:
+        """Return whether a copy on any shard has this name, or one that was removed by hand."""
+        with suppress(NotFound, Unavailable):
+            await self.get(name)
+            return True
+        return False
 
     async def _plain(self, path: Components) -> Attr:
         """Return the attributes of a directory. Links on the way could lead elsewhere later."""

@@ -57,6 +57,19 @@ def test_the_snapshot_of_a_copy_cannot_be_deleted() -> None:
     run(test)
 
 
+def test_a_copy_that_was_removed_by_hand_keeps_its_name() -> None:
+    async def test(alice: AsyncClient, _: AsyncClient) -> None:
+        await alice.remove_tree((await alice.runs.start("/home/a")).copy)
+        with pytest.raises(AlreadyExists):
+            await alice.runs.start("/home/a", "1")
+        await alice.runs.start("/home/a/d")
+        assert [(one.name, one.path) for one in await alice.runs.list()] == [("2", "/home/a/d")]
+        await alice.runs.discard("1")
+        await alice.runs.start("/home/a", "1")
+
+    run(test)
+
+
 def test_a_copy_is_accepted_and_that_is_undone() -> None:
     async def test(alice: AsyncClient, root: AsyncClient) -> None:
         started = await alice.runs.start("/home/a")
