@@ -277,10 +277,26 @@ def test_snapshots_and_trash(run: Run, cluster: LocalCluster) -> None:
     run(work)
 
 
-def test_a_snapshot_above_lacks_it(run: Run, cluster: LocalCluster, monkeypatch, capsys) -> None:
+def test_a_snapshot_above_lacks_it(run: Run, cluster, monkeypatch, capsys, tmp_path) -> None:
     monkeypatch.setenv("NOKV_CLUSTER", cluster.addresses)
+
+    async def prepare(fs: AsyncClient) -> None:
+        await fs.publish("/data/z", {"f": b"needle"})
+
+    run(prepare)
     assert main(["snapshot", "create", "/data", "--name", "lacking"]) == 0
     assert "/data/v" in capsys.readouterr().err
+    for line in (
+        "grep needle /data",
+        "cat /data/**/f",
+        f"get -r /data {tmp_path}",
+        "cp -r /data /2",
+    ):
+        assert main([*line.split(), "--at", "lacking"]) == 1
+        out, err = capsys.readouterr()
+        assert ("needle" in out) == line.startswith(("grep", "cat"))
+        assert "/data/v" in err
+    assert (tmp_path / "data/z/f").read_bytes() == b"needle"
 
     async def work(fs: AsyncClient) -> None:
         past = fs.at("lacking")
@@ -288,7 +304,13 @@ def test_a_snapshot_above_lacks_it(run: Run, cluster: LocalCluster, monkeypatch,
             with pytest.raises(CrossesShard, match="/data/v "):
                 await read("/data/v")
         assert not [one async for one in fs.diff("lacking")]
+        for walking in past.walk("/data"), past.glob("/data/*/f"):
+            with pytest.raises(CrossesShard):
+                _ = [one async for one in walking]
+        assert await fs.read("/2/z/f") == b"needle"
         await fs.snapshots.delete("lacking")
+        await fs.remove_tree("/data/z")
+        await fs.remove_tree("/2")
 
     run(work)
 
@@ -313,6 +335,9 @@ def test_a_confined_client(run: Run, cluster) -> None:
         await fs.shards.mkdir("/database", 1)
         async with connect(cluster.addresses, root="/data") as confined:
             assert (await confined.shards.list())[1].placed == ("/data/v",)
+            entries = [one async for one in confined.scandir("/data")]
+            assert entries == [one async for one in fs.scandir("/data")]
+            assert await confined.lstat("/data/v") == await fs.lstat("/data/v")
         await fs.shards.rmdir("/database")
 
     run(work)
@@ -611,7 +636,10 @@ def test_private_copies(run: Run) -> None:
         await fs.mkdir("/data/v/repo")
         await fs.write_bytes("/data/v/repo/f", b"old")
         await fs.mkdir("/plain")
-        copy, other = await fs.runs.start("/data/v/repo"), await fs.runs.start("/plain", "other")
+        copy, other = await fs.runs.start("/data/v/repo"), await fs.runs.start("/plain")
+        assert (other.path, other.name != copy.name) == ("/plain", True)
+        with pytest.raises(AlreadyExists):
+            await fs.runs.start("/plain", copy.name)
         assert shard_of((await fs.stat(f"{copy.copy}/f")).inode) == 1
         assert [one.name for one in await fs.runs.list()] == [copy.name, other.name]
         await fs.write_bytes(f"{copy.copy}/f", b"new")
@@ -620,7 +648,7 @@ def test_private_copies(run: Run) -> None:
         assert await fs.read("/data/v/repo/f") == b"new"
         await fs.rollback("/data/v/repo", undo)
         assert await fs.read("/data/v/repo/f") == b"old"
-        await fs.runs.discard("other")
+        await fs.runs.discard(other.name)
         whole = await fs.runs.start("/data/v")
         await fs.write_bytes(f"{whole.copy}/repo/f", b"newer")
         undo = await fs.runs.accept(whole.name)

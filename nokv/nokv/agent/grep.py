@@ -26,7 +26,9 @@ from nokv.client.entries import file_type
 from nokv.client.files.many import Group, plan, read_group
 from nokv.client.paths import AnyPath, components
 from nokv.errors import (
+    CrossesShard,
     IsADirectory,
+    NokvError,
     NotADirectory,
     NotFound,
     ObjectCorrupt,
@@ -120,8 +122,13 @@ async def _files(
         yield tops
         return
 
-    def closed(error: PermissionDenied) -> None:
-        skipped.add("closed directories", os.fsdecode(error.filename or tops[0]))
+    def closed(error: NokvError) -> None:
+        why = (
+            "directories on other shards"
+            if isinstance(error, CrossesShard)
+            else "closed directories"
+        )
+        skipped.add(why, os.fsdecode(error.filename or tops[0]))
 
     is_wanted = names_of(wanted.files or "*")
     batch = [after.path] if after.first else []

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Callable
 from nokv.client.entries import Entry, entry_of
 from nokv.client.paths import components
 from nokv.client.reads import PAGE, ReadHandle
-from nokv.errors import NotADirectory, NotFound, PermissionDenied
+from nokv.errors import CrossesShard, NokvError, NotADirectory, NotFound, PermissionDenied
 
 
 async def files_below(
     fs: ReadHandle,
     top: str,
     after: str,
-    skipped: Callable[[PermissionDenied], object],
+    skipped: Callable[[NokvError], object],
     *,
     strict: bool = True,
 ) -> AsyncIterator[Entry]:
@@ -24,7 +24,8 @@ async def files_below(
         fs: the namespace to read.
         top: the directory.
         after: start after this path; empty: at the beginning.
-        skipped: called with the error for each directory that the caller may not read.
+        skipped: called with the error for each directory that the caller may not read, or that
+            a snapshot lacks because it is on another shard.
         strict: raise what keeps `top` from being read.
     """
     open_: list[AsyncIterator[Entry]] = []
@@ -44,17 +45,18 @@ async def files_below(
 
 
 async def _entries(
-    fs: ReadHandle, path: str, after: bytes, skipped: Callable[[PermissionDenied], object] | None
+    fs: ReadHandle, path: str, after: bytes, skipped: Callable[[NokvError], object] | None
 ) -> AsyncIterator[Entry]:
     """Yield the entries of a directory after a name. Without `skipped`, all errors are raised."""
     more = True
     while more:
         try:
             page = await fs.read_page(path, after, PAGE, attrs=False)
-        except (NotFound, NotADirectory, PermissionDenied) as error:
+        except (NotFound, NotADirectory, PermissionDenied, CrossesShard) as error:
             if skipped is None:
                 raise
-            if isinstance(error, PermissionDenied):
+            if isinstance(error, PermissionDenied | CrossesShard):
+                error.filename = path
                 skipped(error)
             return
         for found in page.entries:

@@ -38,6 +38,7 @@ from nokv.client.files.file_objects import (
 from nokv.client.paths import AnyPath, at, components, decode_name, encode_name
 from nokv.client.watch import WINDOW_BYTES, Watch
 from nokv.errors import (
+    CrossesShard,
     InvalidArgument,
     NokvError,
     NotADirectory,
@@ -378,7 +379,9 @@ class ReadHandle:
         Args:
             path: the top of the tree.
             onerror: called with the PermissionDenied of each directory below that the caller may
-                not read. `filename` is its path. The walk continues with the next directory.
+                not read. `filename` is its path. The walk continues with the next directory. In a
+                snapshot it also gets the CrossesShard of a placed directory, which is raised
+                without `onerror`.
         """
         components(path)
         waiting = [shown_path(path)]
@@ -390,10 +393,11 @@ class ReadHandle:
             try:
                 async for entry in self.scandir(directory):
                     (directories if entry.is_dir() else others).append(entry)
-            except (NotFound, NotADirectory, PermissionDenied) as error:
-                if first:
+            except (NotFound, NotADirectory, PermissionDenied, CrossesShard) as error:
+                if first or (onerror is None and isinstance(error, CrossesShard)):
                     raise
-                if onerror is not None and isinstance(error, PermissionDenied):
+                if onerror is not None and isinstance(error, PermissionDenied | CrossesShard):
+                    error.filename = directory
                     onerror(error)
                 continue
             first = False
@@ -418,7 +422,9 @@ class ReadHandle:
         seen: set[str] = set()
         closed: set[str] = set()
 
-        def skip(error: PermissionDenied, directory: str) -> None:
+        def skip(error: NokvError, directory: str) -> None:
+            if onerror is None and isinstance(error, CrossesShard):
+                raise error
             if onerror is not None and directory not in closed:
                 closed.add(directory)
                 error.filename = directory
@@ -436,7 +442,7 @@ class ReadHandle:
                 yield found[0].removesuffix(".") if has_slash else found[0] or "/"
 
     async def _matches(
-        self, base: str, parts: tuple[str, ...], skip: Callable[[PermissionDenied, str], None]
+        self, base: str, parts: tuple[str, ...], skip: Callable[[NokvError, str], None]
     ) -> AsyncIterator[tuple[str, tuple[str, ...]]]:
         """Match the first part of a pattern below `base`. Yield paths with the remaining parts."""
         if not parts:
@@ -444,7 +450,7 @@ class ReadHandle:
             return
         part, rest = parts[0], parts[1:]
         if part == "**":
-            with suppress(PermissionDenied):  # the listing reports it
+            with suppress(PermissionDenied, CrossesShard):  # the listing reports it
                 if rest or await self.is_dir(base or "/"):
                     yield base, rest
             async for entry in self._children(base, skip):
@@ -464,7 +470,7 @@ class ReadHandle:
             path = f"{base}/{part}"
             try:
                 found = any(has_magic(one) for one in rest) or await self._named(path)
-            except PermissionDenied as error:
+            except (PermissionDenied, CrossesShard) as error:
                 skip(error, base or "/")
             else:
                 if found:
@@ -478,14 +484,14 @@ class ReadHandle:
         return True
 
     async def _children(
-        self, base: str, skip: Callable[[PermissionDenied, str], None]
+        self, base: str, skip: Callable[[NokvError, str], None]
     ) -> AsyncIterator[Entry]:
         try:
             async for entry in self.scandir(base or "/", attrs=False):
                 yield entry
         except _MISSING:
             pass
-        except PermissionDenied as error:
+        except (PermissionDenied, CrossesShard) as error:
             skip(error, base or "/")
 
     # ------------------------------------------------------------ bodies

@@ -387,6 +387,8 @@ class Shards:
                 return shard, at
             way = self._ways[start]
             asked_ns = min(asked_ns, way.asked_ns)
+            if root and at.top < 0:  # an inode without a path, which `confined` accepts as it is
+                at = replace(at, top=0)
             shard, at = way.shard, _continued(at, len(start.path), way)
         raise _lost()
 
