@@ -415,7 +415,7 @@ async def _text(client: AsyncClient, at: At) -> tuple[Attr, bytes]:
     attr, data = await read_at(client.core, options, at, 0, TEXT_BYTES_MAX + 1)
     if len(data) > TEXT_BYTES_MAX:
         message = f"the file has {attr.size} bytes; the limit is {TEXT_BYTES_MAX}"
-        raise FileTooLarge(message, hint="write the whole file instead")
+        raise FileTooLarge(message, hint="change or compare it with a program, in a mount")
     return attr, data
 
 

@@ -64,6 +64,9 @@ T = TypeVar("T")
 PATIENCE_S: Final = 20.0
 """How long a question waits for the index."""
 
+LEADER_S: Final = 5.0
+"""How long it then waits for a leader, before it blames the cluster."""
+
 DEADLINE_S: Final = 5.0
 """How long a question may take once the index is up to date."""
 
@@ -138,6 +141,7 @@ class Index:
 
         Raises:
             IndexBuilding: the index needs more time. The work goes on in the background.
+            Unavailable: the cluster has no leader.
             InvalidArgument: the question takes too long.
         """
         await self._choose_shard()
@@ -150,6 +154,7 @@ class Index:
         if done:
             return await work
         self._core.spawn(work)
+        await self._core.router.find_leader(LEADER_S)  # it may be waiting for the cluster instead
         left = await in_thread(read_progress, self.path)
         message = (
             f"the index of {os.fsdecode(self._root)} has {left.names} names so far;"

@@ -471,7 +471,7 @@ def _some_values(tree: Tree, column: Column) -> list[Value]:
     found: list[Value] = []
     value: Value = float("-inf")
     while len(found) <= VALUES_SHOWN:
-        value = _value(tree, column, ">? ORDER BY f.value", value)
+        value = _value(tree, column, f"{'>' if found else '>='}? ORDER BY f.value", value)
         if value is None:
             break
         found.append(value)
@@ -504,9 +504,7 @@ def _in_file(tree: Tree, column: Column) -> tuple[str, str, list[object]]:
 
 def _rounded(value: Value, digits: int = 6) -> object:
     """Return a value with so many digits, or as a whole number. Six are enough for averages."""
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            return None
+    if isinstance(value, float) and math.isfinite(value):
         value = float(round(value)) if abs(value) >= 10**digits else value
         return (
             int(value)

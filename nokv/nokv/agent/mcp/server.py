@@ -68,6 +68,12 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
         context: ServerRequestContext[Any, Any], called: types.CallToolRequestParams
     ) -> types.CallToolResult:
         found, given = offered(context), called.arguments or {}
+
+        def log(outcome: str) -> None:
+            if context.request is not None and called.name in TOOLS and TOOLS[called.name].writes:
+                token, about = context.request.user.username, given.get("path", given.get("undo"))
+                logger.info("token %r: %s %r: %r", token, called.name, about, outcome)
+
         try:
             verb = found.get(called.name)
             if verb is None and called.name in TOOLS:
@@ -77,13 +83,15 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
             if verb is None:
                 message = f"there is no tool {called.name!r}"
                 raise InvalidArgument(message, hint=f"the tools are {', '.join(found)}")
-            if verb.writes and context.request is not None:
-                about = given.get("path", given.get("undo"))
-                logger.info("token %r: %s %r", context.request.user.username, called.name, about)
             text = await _answer(verbs, verb, given)
         except NokvError as error:
+            log(f"failed: {error.message}")
             hint = error.hint or HINTS.get(type(error), "")
             return _result(to_json({"error": error.message, "hint": hint}), failed=True)
+        except asyncio.CancelledError:
+            log("cancelled; it may still take effect")
+            raise
+        log(text)
         return _result(text, failed=False)
 
     root = root_of(verbs.fs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import time
 
 import pytest
@@ -39,16 +40,16 @@ def test_documents_have_scalars_by_dotted_names() -> None:
     assert fields("toml", toml_text) == wanted
 
 
-def test_numbers_beyond_sqlite_become_floats_or_nothing() -> None:
+def test_numbers_beyond_sqlite_become_floats() -> None:
     text = b'{"a": NaN, "b": 1e400, "c": 1%s, "d": 12345678901234567890, "e": -Infinity}' % (
         b"0" * 400
     )
     assert fields("json", text) == {
         "a": None,
-        "b": None,
-        "c": None,
+        "b": math.inf,
+        "c": math.inf,
         "d": 12345678901234567890.0,
-        "e": None,
+        "e": -math.inf,
     }
 
 
@@ -87,6 +88,8 @@ TABLE = "n,loss,tag\n1,2.5,a\n2,0.125,b\n"
     "text",
     [
         f"Report\n\n{TABLE}",
+        f"Results, run 7\n{TABLE}",
+        f"Results, 2024\n\n{TABLE}",
         f"Report,,\n,,\n{TABLE},,\n  \n# done\n",
         f"\ufeff# Exported: today, at noon, by me\n#\n{TABLE}",
         f"sep=;\n{TABLE}".replace(",", ";"),
@@ -164,6 +167,12 @@ def test_a_series_that_grows_is_read_from_where_the_last_look_ended(kind: str) -
         assert wanted is None or wanted[0] > cut - 20
         grown = extract(kind, data[wanted[0] :] if wanted else b"", first.state)
         assert grown.fields == read(kind, data).fields
+
+
+def test_infinity_remains_the_maximum_of_a_series_that_grows() -> None:
+    first = read("csv", b"loss\ninf\n" + b"0.5\n" * 20_000)
+    assert first.state
+    assert extract("csv", b"0.7\n", first.state).fields["loss.max"] == math.inf
 
 
 def test_headers_of_tensors() -> None:

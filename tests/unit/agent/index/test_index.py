@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.unit.client.loopback import served
 
 import nokv
 from nokv.agent import Verbs
@@ -23,6 +24,7 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     PermissionDenied,
+    Unavailable,
     UnknownField,
 )
 from nokv.types.values import Caller
@@ -385,6 +387,26 @@ def test_a_long_build_goes_on(fs: Client, monkeypatch: pytest.MonkeyPatch) -> No
         with pytest.raises(IndexBuilding, match="names so far"):
             found(fs)
     assert len(found(fs)) == 100
+
+
+def test_infinity_is_a_number(fs: Client) -> None:
+    fs.publish("/d", {"a.csv": b"loss\n0.5\ninf\n-inf\n", "b.csv": b"loss\n0.5\n"})
+    verbs = Verbs(fs)
+    assert verbs.find("/d", "loss.max > 1").rows == [["/d/a.csv", "inf"]]
+    assert verbs.aggregate("/d", "max(loss.max), avg(loss.min)").rows == [["inf", "-inf"]]
+    assert "-inf..inf" in str(verbs.catalog("/d").rows)
+
+
+@pytest.mark.usefixtures("cache")
+def test_a_cluster_that_is_down_is_no_slow_build(tmp_path: Path, monkeypatch) -> None:
+    with served(tmp_path) as address:
+        fs = nokv.connect_sync(address, config=nokv.ClientConfig(deadline_s=2.0))
+        fs.publish("/d", {"a.json": b'{"n": 1}'})
+        assert found(fs) == {"a.json": 1}
+    monkeypatch.setattr(following, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(following, "LEADER_S", 0.0)
+    with fs, pytest.raises(Unavailable):
+        found(fs)
 
 
 def test_a_million_names_do_not_fill_the_index(fs: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -419,7 +419,7 @@ def test_extreme_values_and_questions(fs: Client) -> None:
     fs.publish("/d", {f"{n}.json": b'{"n": 1e308, "day": "2024-0%d"}' % n for n in (1, 2)})
     verbs = Verbs(fs)
     assert verbs.aggregate("/d", "SUM(n), min(day), max(day)").rows == [
-        [None, "2024-01", "2024-02"]
+        ["inf", "2024-01", "2024-02"]
     ]
     for huge in ("1e400", "1" + "0" * 400):
         assert verbs.find("/d", f"n < {huge}").total == 2

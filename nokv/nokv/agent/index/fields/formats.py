@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import fnmatch
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -113,7 +114,7 @@ def span(kind: str, size: int, known: bytes, state: bytes = b"") -> tuple[int, i
 
 def load_state(state: bytes) -> State:
     """Return the state of a series; a new one for an empty text."""
-    return msgspec.json.decode(state, type=State) if state else State()
+    return msgspec.convert(json.loads(state), State) if state else State()
 
 
 def extract(kind: str, data: bytes, state: bytes = b"") -> Extracted:
@@ -141,4 +142,6 @@ def _extract(kind: str, data: bytes, state: bytes) -> Extracted:
     last = SERIES[kind](data, begun)
     # Offsets in converted text are not those of the file.
     can_resume = begun.end >= RESUMED_BYTES_MIN and not is_utf16
-    return Extracted(last.fields(), last.problem, msgspec.json.encode(begun) if can_resume else b"")
+    # msgspec would write infinities as null.
+    resume = json.dumps(msgspec.to_builtins(begun)).encode() if can_resume else b""
+    return Extracted(last.fields(), last.problem, resume)

@@ -75,7 +75,7 @@ class State(msgspec.Struct, array_like=True):
                 known = (None, None, None)
             number = stored(value)
             assert number is None or isinstance(number, int | float)
-            if number is None or not math.isfinite(number):
+            if number is None:
                 self.columns[name] = (known[0], known[1], None)
             else:
                 low = number if known[0] is None or number < known[0] else known[0]
@@ -188,7 +188,11 @@ def _layout(data: bytes) -> tuple[str, int]:
 
     delimiter = max(heads, key=regular)
     widest = max((_width(row) for _, row in heads[delimiter]), default=0)
-    offset, row = next((one for one in heads[delimiter] if 2 * _width(one[1]) > widest), (0, []))
+    wide = [one for one in heads[delimiter] if 2 * _width(one[1]) > widest]
+    if len(wide) > 1 and _width(wide[0][1]) < _width(wide[1][1]) == widest:
+        # A title with a delimiter in it, unless the next row is data.
+        wide = wide if any(map(_is_number, wide[1][1])) else wide[1:]
+    offset, row = wide[0] if wide else (0, [])
     if any(map(_is_number, row)):
         # This is data. NumPy writes the header as the last comment.
         return delimiter, data.rfind(b"\n", 0, max(start - 1, 0)) + 1

@@ -33,10 +33,10 @@ LIST_MAX: Final = 100
 
 
 def stored(value: object) -> Value:
-    """Return a scalar as it is stored. NaN, infinities and numbers beyond them become None."""
+    """Return a scalar as it is stored. NaN becomes None."""
     kind = type(value)
     if kind is float:
-        return value if math.isfinite(value) else None  # type: ignore[arg-type, return-value]
+        return None if math.isnan(value) else value  # type: ignore[arg-type, return-value]
     if kind is bool:
         return TRUE if value else FALSE
     if isinstance(value, str):
@@ -48,12 +48,14 @@ def stored(value: object) -> Value:
         try:
             return float(value)
         except OverflowError:
-            return None
+            return math.inf if value > 0 else -math.inf
     return stored(str(value))
 
 
 def shown(value: Value) -> object:
-    """Return a stored value as people write it."""
+    """Return a stored value as people write it. Infinities are texts, because JSON has none."""
+    if isinstance(value, float) and math.isinf(value):
+        return str(value)
     return value == TRUE if isinstance(value, bytes) else value
 
 
