@@ -84,8 +84,8 @@ async def write(context: Context, wanted: arguments.Write) -> Changed:
         message = f"{wanted.path} ends with a slash, which names a directory"
         raise InvalidArgument(message, hint="add the name of the file")
     data = texts.encoded(wanted.text)
-    async with nullcontext() if generation else _new_parents(client, path):
-        return await _write(await _at_home(client, path), path, generation, data)
+    async with nullcontext(0) if generation else _new_parents(client, path) as made:
+        return await _write(await _at_home(client, path), path, generation, data, made)
 
 
 async def edit(context: Context, wanted: arguments.Edit) -> Changed:
@@ -106,10 +106,8 @@ async def move(context: Context, wanted: arguments.Move) -> Changed:
     if wanted.to.endswith("/") and there and file_type(there) != FileType.DIRECTORY:
         message = f"{wanted.to} ends with a slash, but must be the new path of the file"
         raise InvalidArgument(message, hint=f"move it to {wanted.to}{path.rpartition('/')[2]}")
-    await _need_one_shard(client, path, to)
     assert there is not None
-    async with _new_parents(client, to):
-        return await _move(await _at_home(client, path), path, there, to)
+    return await _move(await _at_home(client, path), path, there, to)
 
 
 async def remove(context: Context, wanted: arguments.Remove) -> Changed:
@@ -131,9 +129,12 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
     if record.kind == Kind.REMOVE:
         attr = await _trashed(client, record.view, number + 1)
         origin = await records.origin(client, attr.generation)
-        made = Record(Kind.CREATE, record.path, origin, directory=_directory(attr))
         restore = RestoreTrash(record.view, number + 1, parent, name)
-        return await _change(client, path, attr.generation, (*records.note(client, made), restore))
+        async with _new_parents(client, path) as made:
+            new = Record(Kind.CREATE, record.path, origin, directory=_directory(attr), made=made)
+            return await _change(
+                client, path, attr.generation, (*records.note(client, new), restore)
+            )
     attr = await client.lstat(path)
     if record.directory and record.directory != _directory(attr):
         message = f"{path} is no longer the directory of change {number}"
@@ -144,10 +145,13 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
         message = f"{path} has changed since change {number}"
         hint = "undo your later changes first, newest first; or read the file and edit it"
         raise GenerationMismatch(message, hint=hint)
-    if record.kind == Kind.CREATE:
-        return await _remove(client, path, generation)
-    if record.kind == Kind.MOVE:
-        return await _move(client, path, attr, decode_name(record.was))
+    if record.kind != Kind.WRITE:
+        if record.kind == Kind.CREATE:
+            changed = await _remove(client, path, generation)
+        else:
+            changed = await _move(client, path, attr, decode_name(record.was))
+        await _remove_parents(client, path, record.made)
+        return changed
     restored = Record(Kind.WRITE, record.path, record.before, before=origin)
     old, place = records.new_name(), records.place(client)
     ops = (
@@ -181,7 +185,9 @@ async def diff(context: Context, wanted: arguments.Diff) -> Difference:
 # ---------------------------------------------------------------- changes
 
 
-async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -> Changed:
+async def _write(
+    client: AsyncClient, path: str, generation: int, data: bytes, made: int = 0
+) -> Changed:
     there = await _look(client, path, generation, link_ok=False)
     if there is not None and file_type(there) != FileType.REGULAR:
         message = f"{path} is not a regular file"
@@ -191,7 +197,7 @@ async def _write(client: AsyncClient, path: str, generation: int, data: bytes) -
     try:
         await upload.upload(data)
         if there is None:
-            note = records.note(client, Record(Kind.CREATE, _plain(path)))
+            note = records.note(client, Record(Kind.CREATE, _plain(path), made=made))
             mode, umask = PublishMode.CREATE, client.core.config.umask
             publish = upload.op(parent, name, mode, file_mode=FILE_MODE, umask=umask)
         else:
@@ -215,10 +221,13 @@ async def _move(client: AsyncClient, path: str, attr: Attr, to: str) -> Changed:
     await _need_one_shard(client, path, to)
     generation = attr.generation
     origin = await records.origin(client, generation)
-    record = Record(Kind.MOVE, _plain(to), origin, _plain(path), directory=_directory(attr))
     rename = Rename(*_split(path), *_split(to), RenameFlag.NOREPLACE)
-    ops = (*records.note(client, record), rename)
-    return await _change(client, path, generation, ops, based_on=generation, now=to)
+    async with _new_parents(client, to) as made:
+        record = Record(
+            Kind.MOVE, _plain(to), origin, _plain(path), directory=_directory(attr), made=made
+        )
+        ops = (*records.note(client, record), rename)
+        return await _change(client, path, generation, ops, based_on=generation, now=to)
 
 
 async def _remove(client: AsyncClient, path: str, generation: int) -> Changed:
@@ -301,24 +310,34 @@ def _need_whole(text: str) -> None:
 
 
 @asynccontextmanager
-async def _new_parents(client: AsyncClient, path: str) -> AsyncIterator[None]:
-    """Create missing directories above a path, and remove them if the block is refused."""
-    above, missing = split(path)[0], []
-    top = len(client.core.router.root)
-    while len(above) > top and await _attr(client, directory := decode_name(join(above))) is None:
-        missing.append(directory)
-        above = above[:-1]
+async def _new_parents(client: AsyncClient, path: str) -> AsyncIterator[int]:
+    """Create missing directories above a path and yield their number. A refusal removes them."""
+    missing = 0
+    above = _parents(client, path)
+    while missing < len(above) and await _attr(client, above[missing]) is None:
+        missing += 1
     try:
         if missing:
-            await client.mkdir(missing[0], parents=True, exist_ok=True)
-        yield
+            await client.mkdir(above[0], parents=True, exist_ok=True)
+        yield missing
     except (DeadlineExceeded, OutcomeUnknown, Unavailable):  # the change may still be applied
         raise
     except NokvError:
-        for directory in missing:
-            with suppress(NokvError):  # another client may use it by now
-                await client.rmdir(directory)
+        await _remove_parents(client, path, missing)
         raise
+
+
+async def _remove_parents(client: AsyncClient, path: str, count: int) -> None:
+    """Remove so many directories above a path, as far as they are empty."""
+    for directory in _parents(client, path)[:count]:
+        with suppress(NokvError):
+            await client.rmdir(directory)
+
+
+def _parents(client: AsyncClient, path: str) -> list[str]:
+    """Return the directories between a path and the client's root, the nearest first."""
+    above, top = split(path)[0], len(client.core.router.root)
+    return [decode_name(join(above[:end])) for end in range(len(above), top, -1)]
 
 
 def _directory(attr: Attr) -> int:

@@ -60,6 +60,8 @@ class Record(Strict, frozen=True):
     """The `origin` of the contents that a write replaced."""
     directory: int = 0
     """The inode of a directory that was moved or restored, because it has no generation."""
+    made: int = 0
+    """How many directories above `path` the change created."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import difflib
+import io
+import os
 from typing import Final
 
 from nokv.errors import FileTooLarge, InvalidArgument
 
 DIFF_LINES_MAX: Final = 20_000
 """Most lines that are compared, because the time grows faster than their number."""
+
+_NO_NEWLINE: Final = b"\n\\ No newline at end of file\n"
 
 _NAMED: Final = 5
 """How many occurrences of a text an error names."""
@@ -57,9 +61,10 @@ def unified(path: str, before: bytes, after: bytes) -> str:
     """
     if b"\0" in before or b"\0" in after:
         return f"binary: {len(before)} bytes before, {len(after)} now\n"
-    old, new = (text.decode(errors="replace").splitlines(keepends=True) for text in (before, after))
+    old, new = (io.BytesIO(text).readlines() for text in (before, after))
     if max(len(old), len(new)) > DIFF_LINES_MAX:
         message = f"{path} has {max(len(old), len(new))} lines; the limit is {DIFF_LINES_MAX}"
         raise FileTooLarge(message, hint="read the parts that matter")
-    rows = difflib.unified_diff(old, new, "before", path)
-    return "".join(row if row.endswith("\n") else f"{row}\n" for row in rows)
+    rows = difflib.diff_bytes(difflib.unified_diff, old, new, b"before", os.fsencode(path))
+    ended = (row if row.endswith(b"\n") else row + _NO_NEWLINE for row in rows)
+    return b"".join(ended).decode(errors="backslashreplace")

@@ -13,6 +13,7 @@ from tests.unit.client.loopback import Cluster
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.edits import Changed
+from nokv.agent.texts import unified
 from nokv.cli.main import main
 from nokv.client import AsyncClient
 from nokv.errors import (
@@ -218,6 +219,20 @@ def test_a_refused_change_leaves_no_new_directories() -> None:
     run(test)
 
 
+def test_undoing_all_changes_restores_the_tree_and_redoing_works() -> None:
+    async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
+        changes = [await edits.write("/a/out/old", "old"), await edits.remove("/a/out")]
+        changes.append(await edits.write("/a/out/x/new", "new"))
+        changes.append(await edits.move(changes[-1].uri, "/a/kept/y/new"))
+        undone = [await edits.undo(one.undo) for one in changes[:0:-1]]
+        assert [one async for one in fs.glob("/a/**")] == ["/a", "/a/out", "/a/out/old"]
+        for one in reversed(undone):
+            await edits.undo(one.undo)
+        assert await fs.read("/a/kept/y/new") == b"new"
+
+    run(test)
+
+
 def test_an_undo_spares_another_directory_of_the_same_name() -> None:
     async def test(_: Cluster, fs: AsyncClient, edits: Verbs[AsyncClient]) -> None:
         await edits.write("/a/draft/f", "mine")
@@ -235,6 +250,14 @@ def test_an_undo_spares_another_directory_of_the_same_name() -> None:
         assert await fs.listdir("/a") == ["draft"]
 
     run(test)
+
+
+def test_a_diff_counts_lines_and_shows_bytes_as_diff_does() -> None:
+    found = unified("/f", b"1%\r2%\x0c\ncaf\xe9\n", "1%\r2%\x0c\ncaf\ufffd".encode())
+    assert found.split("\n")[2:] == [
+        *("@@ -1,2 +1,2 @@", " 1%\r2%\x0c", "-caf\\xe9", "+caf\ufffd"),
+        *("\\ No newline at end of file", ""),
+    ]
 
 
 def test_an_edit_needs_exactly_one_match() -> None:
