@@ -171,6 +171,13 @@ def config_path(named: Path | None) -> Path:
     return folder.first_path / "node.toml"
 
 
+def _note_own_config() -> None:
+    """Print a note if other commands would use another cluster than that of ./node.toml."""
+    with contextlib.suppress(ConfigError):
+        if default_cluster.find() is not None:
+            sys.stderr.write("nokv: note: using the cluster of ./node.toml\n")
+
+
 def cluster_token(options: argparse.Namespace) -> str:
     """Return the cluster's token, from the data directory of a node.
 
@@ -185,6 +192,8 @@ def cluster_token(options: argparse.Namespace) -> str:
     path = config_path(options.config)
     options.has_token = True  # it is not that of the present mount's cluster
     if path == OWN_CONFIG:
+        if not (options.config or options.cluster or os.environ.get("NOKV_CLUSTER")):
+            _note_own_config()
         options.config = path
     try:
         return read_identity(Path(load(path).data_dir)).cluster.worker_token

@@ -67,7 +67,6 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
 
 
 async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.agent.mcp.stdio import serve
     from nokv.agent.verbs import Verbs
 
     if options.write and (options.root == "/" or options.at):
@@ -75,6 +74,8 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise UsageError(message, hint="nokv mcp --write --root /agents/a1")
     verbs = Verbs(fs, at=options.at or None)
     if options.listen is None:
+        from nokv.agent.mcp.stdio import serve
+
         await serve(verbs, write=options.write)
     else:
         await _listen(verbs, options)
@@ -84,7 +85,7 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
 async def _listen(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> None:
     import logging
 
-    from nokv.agent.mcp import http, tokens
+    from nokv.agent.mcp import tokens
     from nokv.wire.address import format_address, is_loopback, parse_address
 
     host, port = parse_address(options.listen)
@@ -97,6 +98,8 @@ async def _listen(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> Non
         raise UsageError(message, hint="add --tls-cert and --tls-key, or listen on 127.0.0.1")
     if not tokens.load(tokens.tokens_path()):
         raise ConfigError("there are no tokens yet", hint="nokv mcp token create NAME")
+    from nokv.agent.mcp import http  # it takes a second
+
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family) as listening:
         name = options.name or format_address(host, 0).rpartition(":")[0]
