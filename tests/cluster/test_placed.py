@@ -631,6 +631,20 @@ def test_an_interrupted_command_is_repeated(run: Run, monkeypatch, step: str) ->
     run(work)
 
 
+def test_a_move_between_views_of_one_shard(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.publish("/data/v/views", {"f": BIG})
+        await fs.symlink("f", "/data/v/views/link")
+        await fs.workspaces.create("/data/v/views/w")
+        for name in ("f", "link"):
+            await fs.move(f"/data/v/views/{name}", f"/data/v/views/w/{name}")
+        assert await fs.listdir("/data/v/views") == ["w"]
+        assert await fs.read("/data/v/views/w/link") == BIG
+        await fs.remove_tree("/data/v/views")
+
+    run(work)
+
+
 def test_private_copies(run: Run) -> None:
     async def work(fs: AsyncClient) -> None:
         await fs.mkdir("/data/v/repo")

@@ -9,6 +9,7 @@ import asyncio
 import os
 import stat
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
@@ -178,10 +179,12 @@ class CopyHandle(ViewHandle):
         Raises:
             CrossesView: the source is a directory.
         """
+        parents = tuple([At(0, 1, split(path)[0]) for path in (source, target)])
         for attempt in range(1, TRIES + 1):
             move = _Move(self, source, target, predicates)
             try:
-                await move.run(self._core, self._options, replace=replace)
+                work = partial(move.run, options=self._options, replace=replace)
+                await routed(self._core, self._options, parents, work, ask=True)
             except (PredicateFailed, AlreadyExists, NotFound):
                 if attempt == TRIES or not await move.outdated():
                     raise
