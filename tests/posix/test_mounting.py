@@ -216,8 +216,9 @@ def test_a_relative_path_keeps_its_last_name(mount: Namespace) -> None:
         {nokv} rm --trash d/f
         {nokv} trash restore d/f --to g >&2
         {nokv} mv g d/
+        {nokv} cat nokv-native:///last/d/g@generation:$({nokv} history d/g | awk '{{print $1}}')
         {nokv} ls . ../last/d"""
-    assert mount.shell(script).split() == ["refused", "/last/.:", "d", "/last/d:", "g"]
+    assert mount.shell(script).split() == ["refused", "kept", "/last/.:", "d", "/last/d:", "g"]
 
 
 def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:

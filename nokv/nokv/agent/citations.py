@@ -13,7 +13,7 @@ SCHEME: Final = "nokv-native://"
 
 _FORM: Final = re.compile(
     r"nokv-native://(?P<path>/.*?)(@generation:(?P<generation>\d{1,19}))?"
-    r"(#L(?P<first>\d{1,18})(-L?(?P<last>\d{1,18}))?)?",
+    r"(#L(?P<first>\d{1,18})(-L?(?P<last>\d{1,18}))?:?)?",  # grep prints a colon
     re.DOTALL,
 )
 

@@ -27,6 +27,7 @@ from nokv.client.paths import components, decode_name, join, split
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
+    CrossesView,
     DeadlineExceeded,
     FileTooLarge,
     GenerationMismatch,
@@ -275,6 +276,8 @@ def _for_agents() -> Iterator[None]:
         error.message = re.sub(r"^predicate \d+: ", "the file changed meanwhile: ", error.message)
         if isinstance(error, AlreadyExists):
             error.hint = "look at what is there; move or remove it if the change still fits"
+        if isinstance(error, CrossesView):
+            error.hint = "read it, write it at the new path, then remove it"
         raise
 
 

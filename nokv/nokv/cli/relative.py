@@ -60,7 +60,7 @@ def resolve_names(options: argparse.Namespace, texts: list[str]) -> list[str]:
     found = cache(find)
 
     def one(text: str) -> str:
-        if text.startswith("/"):
+        if text.startswith("/") or "://" in text:  # such as a citation
             return text
         above, name = os.path.split(text.rstrip("/"))
         place = None if name in {".", ".."} else found(above or ".")

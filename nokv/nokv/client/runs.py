@@ -257,7 +257,7 @@ class Runs(Part):
                     message = f"{shown_path(target)} differs from the state that was copied"
                     word = quoted(shown_path(target))
                     back = f"nokv rollback {word} {run.snapshot}"
-                    some = f"nokv cp -r {run.copy}/FILE {word}"
+                    some = f"nokv cp {run.copy}/FILE {word.rstrip('/')}/FILE"
                     hint = f"bring that state back: {back}; or copy what you need: {some}"
                     raise PredicateFailed(message, hint=hint)
                 try:

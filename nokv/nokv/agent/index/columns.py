@@ -470,6 +470,9 @@ def _check_attribute(test: Test, attribute: str) -> None:
         if re.match(r"[\d-]+ ", str(value)):  # it would sort before every time of its day
             message = f"{test.field} has a T before the time, and is in UTC; got {value!r}"
             raise InvalidArgument(message, hint="write '2024-05-31T12:00:00Z'")
+        if not re.match(r"\d{4}(-|$)|.*[%_]", str(value)):  # the second: a pattern of `like`
+            message = f"{test.field} is compared with a date, got {value!r}"
+            raise InvalidArgument(message, hint="write '2024-05-31' or '2024-05-31T12:00:00Z'")
 
 
 def _bounds(test: Test) -> str:

@@ -72,6 +72,7 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.write and (options.root == "/" or options.at):
         message = "--write needs the directory that agents may change, and no --at"
         raise UsageError(message, hint="nokv mcp --write --root /agents/a1")
+    await (fs.at(options.at).info() if options.at else fs.stat(options.root))
     verbs = Verbs(fs, at=options.at or None)
     if options.listen is None:
         from nokv.agent.mcp.stdio import serve

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli.client import add_at, with_client
 from nokv.cli.main import EXIT_FAILED, add_cluster
+from nokv.errors import InvalidArgument, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -39,7 +41,12 @@ def with_verb(name: str, show: Callable[[Any], None]) -> Callable[[argparse.Name
             if getattr(options, field, None) is not None
         }
         verbs = Verbs(fs, at=options.at or None)
-        answer = await verbs.perform(verb, check(verb.takes, given))
+        try:
+            wanted = check(verb.takes, given)
+        except InvalidArgument as error:
+            message = re.sub(r"Expected (.*) - at `\$\.(\w+)`", r"\2 must be \1", error.message)
+            raise UsageError(message.replace("`int`", "a number")) from None
+        answer = await verbs.perform(verb, wanted)
         if options.json:
             sys.stdout.write(to_json(answer) + "\n")
         else:

@@ -181,6 +181,10 @@ class Totals:
 
 def add_history(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv history`."""
+    parser.epilog = (
+        "The columns are the generation, its time and size, the file's owner, the session that"
+        " wrote it, and what keeps it."
+    )
     parser.add_argument("path", type=Existing, metavar="PATH", help="a regular file")
     _json(parser)
     add_cluster(parser)

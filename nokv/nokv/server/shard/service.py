@@ -439,7 +439,8 @@ class Service:
         if space.low and not isinstance(op, SHRINKING_OPS):
             self.no_space_total += 1
             message = "the disks of the metadata nodes are nearly full"
-            raise NoSpace(message, hint="remove files, or free disk space on the metadata nodes")
+            hint = "free disk space on the metadata nodes; removed files free theirs after a delay"
+            raise NoSpace(message, hint=hint)
 
     # ------------------------------------------------------------ reads
 

@@ -291,7 +291,7 @@ def _plan(ctx: Context, view: int, version: int) -> int:
     origin, at = origin_at(ctx.txn, view, version)
     if depth_of(ctx.txn, origin) >= VIEW_DEPTH_MAX:
         message = f"a copy of a copy, {VIEW_DEPTH_MAX} times"
-        raise ResultTooLarge(message, hint="it can be copied when it is flattened")
+        raise ResultTooLarge(message, hint="try again shortly: the cluster flattens such copies")
     number = ctx.new_view()
     add_pin(ctx, origin, at, CLONE_PIN | number, Pin(0, clone=number))
     return number
