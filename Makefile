@@ -29,8 +29,9 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet
 UV_COMPILE = $(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url \
 	--no-header --python-version 3.11 $(if $(UPGRADE),--upgrade)
 
-# Worker processes of pytest, and seeds a campaign tries for each simulation.
-JOBS ?= 2
+# Worker processes of pytest: many tests wait for timers, so three keep two cores busy.
+JOBS ?= 3
+# Seeds that a campaign tries for each simulation.
 SEEDS ?= 200
 FIRST_SEED ?= 0
 # Steps of groups in one seed of `make simulate`, before it heals.
