@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import os
 import stat
+import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from concurrent.futures import Executor
 from typing import BinaryIO, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -406,6 +408,8 @@ async def open_source(
         return file
     if isinstance(source, AsyncIterable):
         return IteratorSource(source)
+    if isinstance(source, io.BytesIO) and 0 < source.tell() == source.getbuffer().nbytes:
+        warnings.warn("a BytesIO is at its end, so nothing is stored: call seek(0)", stacklevel=1)
     if callable(getattr(source, "read", None)):
         return FileObjectSource(source, threads)
     message = f"cannot upload a {type(source).__name__}"

@@ -146,6 +146,13 @@ def test_the_package_exports() -> None:
         nokv.nothing  # noqa: B018
 
 
+def test_a_buffer_that_was_not_rewound_gets_a_warning(fs: Client) -> None:
+    buffer = io.BytesIO()
+    buffer.write(b"weights")
+    with pytest.warns(UserWarning, match="seek"):
+        fs.publish("/unwound", {"f": buffer})
+
+
 def test_everyday_work(fs: Client, tmp_path: Path) -> None:
     fs.mkdir("/d/e", parents=True)
     info = fs.put("/d/f", noise(9_000_000))
