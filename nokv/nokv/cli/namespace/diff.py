@@ -34,7 +34,8 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
         "left",
         type=_side,
         metavar="OLD",
-        help="a snapshot's name, or the path of a directory, which means its present state",
+        help="a snapshot's name, or the path of a directory (in a mount also ./NAME), which means"
+        " its present state",
     )
     parser.add_argument(
         "right",
@@ -85,7 +86,7 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
         else:
             print(line_of(change, sizes=options.stat))
     if options.stat and not options.json:
-        print(totals.text())
+        print(totals.text(sizes=not options.shallow))
     return 0
 
 
@@ -169,11 +170,12 @@ class Totals:
             if seen is not None and seen.file_type != 0o4:
                 self._bytes += sign * seen.size
 
-    def text(self) -> str:
-        """Return the summary."""
+    def text(self, *, sizes: bool = True) -> str:
+        """Return the summary. `sizes` needs a change for each file."""
         parts = [f"{self._counts[k]} {word}" for k, word in self._WORDS if k in self._counts]
         sign = "-" if self._bytes < 0 else "+"
-        return f"{', '.join(parts) or 'no change'}; files: {sign}{output.size(abs(self._bytes))}"
+        counts = ", ".join(parts) or "no change"
+        return f"{counts}; files: {sign}{output.size(abs(self._bytes))}" if sizes else counts
 
 
 # ---------------------------------------------------------------- history, revert

@@ -45,6 +45,8 @@ def test_lines(capsys: pytest.CaptureFixture[str]) -> None:
         assert capsys.readouterr().out.splitlines() == wanted
         await diff._diff(fs, parsed(diff.add_diff, "one", "--shallow"))
         assert capsys.readouterr().out.splitlines() == wanted[:-1]
+        await diff._diff(fs, parsed(diff.add_diff, "one", "--shallow", "--stat"))
+        assert " B" not in capsys.readouterr().out.splitlines()[-1]  # it has not seen all files
         await diff._diff(fs, parsed(diff.add_diff, "one", "--stat"))
         assert capsys.readouterr().out.splitlines() == [
             "M  f  4 B -> 6 B",
