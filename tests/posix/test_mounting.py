@@ -217,8 +217,38 @@ def test_a_relative_path_keeps_its_last_name(mount: Namespace) -> None:
         {nokv} trash restore d/f --to g >&2
         {nokv} mv g d/
         {nokv} cat nokv-native:///last/d/g@generation:$({nokv} history d/g | awk '{{print $1}}')
+        {nokv} ls -d '**' './**/'
         {nokv} ls . ../last/d"""
-    assert mount.shell(script).split() == ["refused", "kept", "/last/.:", "d", "/last/d:", "g"]
+    out = mount.shell(script).split()
+    assert out[:2] + out[5:] == ["refused", "kept", "/last/.:", "d", "/last/d:", "g"]
+    assert sorted(out[2:5]) == ["/last/d", "/last/d/", "/last/d/g"]
+
+
+def test_relative_paths_stay_within_what_the_mount_allows(namespace: Namespace) -> None:
+    namespace.nokv("mkdir", "-p", "/within/d")
+    namespace.mount("--subdir", "/within", "--read-only")
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        cd $M
+        {nokv} rm -r d 2>&1 | grep -c read-only
+        {nokv} clone d ../copy 2>&1 | grep -c "out of the mount"
+        {nokv} clone d /within/copy >&2
+        {nokv} ls ."""
+    assert namespace.shell(script).split() == ["1", "1", "copy", "d"]
+
+
+def test_links_with_paths_of_this_machine(mount: Namespace) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/local/d; cd $M/local; touch f g; ln -s $PWD/d best; ln -s best latest
+        {nokv} mv f latest
+        {nokv} cp g best
+        {nokv} ls best/
+        {nokv} rm best 2>&1 | grep -c note
+        {nokv} put --parents g $PWD/made/g 2>&1 | grep -c note
+        {nokv} rm -r /mnt
+        {nokv} ls ./"""
+    assert mount.shell(script).split() == ["f", "g", "1", "1", "d", "g", "latest"]
 
 
 def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:

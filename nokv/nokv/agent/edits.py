@@ -277,7 +277,7 @@ def _for_agents() -> Iterator[None]:
         if isinstance(error, AlreadyExists):
             error.hint = "look at what is there; move or remove it if the change still fits"
         if isinstance(error, CrossesView):
-            error.hint = "read it, write it at the new path, then remove it"
+            error.hint = "use nokv mv; or read it, write it at the new path, then remove it"
         raise
 
 

@@ -444,7 +444,9 @@ def _resolve_named(options: argparse.Namespace) -> None:
     for name, value in list(vars(options).items()):
         values = value if isinstance(value, list) else [value]
         at = [index for index, one in enumerate(values) if isinstance(one, Named)]
-        for index, path in zip(at, resolve_names(options, [values[i] for i in at]), strict=True):
+        for index, path in zip(
+            at, resolve_names(options, name, [values[i] for i in at]), strict=True
+        ):
             values[index] = type(values[index])(path)
         setattr(options, name, values if isinstance(value, list) else values[0])
 
@@ -453,7 +455,7 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
     """Replace the patterns among the options with the matching paths."""
     for name, value in vars(options).items():
         first = value[0] if isinstance(value, list) and value else value
-        if isinstance(first, Existing):
+        if isinstance(first, Named) or (name in {"path", "target"} and isinstance(first, str)):
             await _note_mounted(fs, first)
         if isinstance(value, Existing):
             found = await _matches(fs, value, skipped)
@@ -468,7 +470,7 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
 
 async def _note_mounted(fs: ReadHandle, path: str) -> None:
     """Print a note if a path is that of a local mount, as in `nokv rm -f $PWD/file`."""
-    top, there = mounted_as(path)
+    top, there = mounted_as(path) if path.startswith("/") else ("", "")
     with contextlib.suppress(NokvError):
         if top and not await _names_something(fs, top):
             text = f"{top} is a mount on this machine; the path in the namespace is {there}"

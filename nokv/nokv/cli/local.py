@@ -21,6 +21,7 @@ from nokv._guard import need_extra
 from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.main import complain, one_line
+from nokv.cli.relative import mounts_of
 from nokv.default_cluster import default_folder
 from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError
 
@@ -530,6 +531,9 @@ def _down(options: argparse.Namespace) -> int:
     for member in folder.members:
         _reap(folder, member.node)
     print(_stopped(len(stopped), len(folder.members), folder.path))
+    for directory in mounts_of(folder.addresses):
+        text = f"{output.shown(directory)} is still mounted, and programs there wait for the nodes"
+        sys.stderr.write(f"nokv: note: {text}\n")
     if options.remove:
         remove(folder)
         rest = "; other files remain in it" if folder.path.exists() else ""

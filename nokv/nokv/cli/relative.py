@@ -6,16 +6,27 @@ import argparse
 import asyncio
 import errno
 import os
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv.errors import UsageError
+from nokv.cli.output import shown
+from nokv.errors import ReadOnly, UsageError
 
 POLL_S: Final = 0.05
 POLLS: Final = 40
+
+READING: Final = (
+    *("cat", "diff", "du", "get", "history", "ls"),
+    *("quota", "snapshot", "stat", "tree", "watch"),
+)
+"""Commands that change no files."""
+
+LINKS_MAX: Final = 40
+"""Links in a row that Linux follows."""
 
 
 class Place(NamedTuple):
@@ -27,16 +38,19 @@ class Place(NamedTuple):
     cluster: str
     """The addresses that the mount was started with."""
     cluster_id: str
+    is_read_only: bool = False
 
 
 def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
     """Replace relative paths among the named options with paths of the namespace.
 
-    The command then uses the mount's cluster. A path outside of all mounts stays as it is. For an
+    The command then uses the mount's cluster. Outside of mounts, a path stays as it is. For an
     absolute path too, the present mount publishes what programs have written (see `find`).
 
     Raises:
-        UsageError: a path is in a snapshot, or two paths are in different clusters.
+        UsageError: a path is in a snapshot or leaves the present mount, or two paths are in
+            different clusters.
+        ReadOnly: the command would change a path of a read-only mount.
     """
     for name in names:
         text = getattr(options, name)
@@ -47,11 +61,13 @@ def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
                 find(".")
             continue
         if (place := find(text)) is not None:
-            _use_cluster(options, text, place)
+            _use(options, name, text, place)
             setattr(options, name, type(text)(place.path))
+        else:
+            _refuse_leaving(text)
 
 
-def resolve_names(options: argparse.Namespace, texts: list[str]) -> list[str]:
+def resolve_names(options: argparse.Namespace, option: str, texts: list[str]) -> list[str]:
     """Return the paths of the namespace for relative paths, and all others as they are.
 
     Unlike `resolve`, it keeps the last name as it was typed, so that `rm` removes a link itself and
@@ -63,19 +79,53 @@ def resolve_names(options: argparse.Namespace, texts: list[str]) -> list[str]:
         if text.startswith("/") or "://" in text:  # such as a citation
             return text
         above, name = os.path.split(text.rstrip("/"))
-        place = None if name in {".", ".."} else found(above or ".")
+        if name == "**" and set(above.split("/")) <= {"", ".", "..", "**"}:
+            name = "**/*"  # as in bash, it does not match the directory itself
+        is_local = has_local_target(text.rstrip("/"))
+        is_inside = name in {".", ".."} or (is_local and text.endswith("/"))
+        place = None if is_inside else found(above or ".")
         last = name + "/" * text.endswith("/")
+        if place is not None and is_local:
+            note = f"commands cannot follow the link {text}: its target is a path of this machine"
+            sys.stderr.write(f"nokv: note: {shown(note)}\n")
         if place is None:  # it may be the mount itself, or a link into it
             place, last = found(text), "."
         if place is None:
+            _refuse_leaving(text)
             return text
-        _use_cluster(options, text, place)
+        _use(options, option, text, place)
         return f"{place.path.rstrip('/')}/{last}"
 
     return [one(text) for text in texts]
 
 
-def _use_cluster(options: argparse.Namespace, text: str, place: Place) -> None:
+def has_local_target(text: str) -> bool:
+    """Return whether a path is a link that leads into a mount by this machine's absolute path."""
+    for _ in range(LINKS_MAX):
+        try:
+            target = Path(text).readlink()
+        except OSError:
+            break
+        if target.is_absolute():
+            return bool(_mount_of(Path(os.path.realpath(target)))[0])
+        text = str(Path(text).parent / target)
+    return False
+
+
+def _refuse_leaving(text: str) -> None:
+    """Raise UsageError if this process works in a mount, which a relative path has left."""
+    if present_cluster():
+        hint = "give the absolute path in the namespace; copy local files with nokv put and get"
+        raise UsageError(f"{text} leads out of the mount", hint=hint)
+
+
+def _use(options: argparse.Namespace, option: str, text: str, place: Place) -> None:
+    """Let the command use the cluster of a place, unless it would change a read-only mount."""
+    command = getattr(options, "command", "")
+    is_read = command in READING or (option.startswith("source") and command != "mv")
+    if place.is_read_only and not is_read:
+        hint = "to change it nevertheless, give the absolute path in the namespace"
+        raise ReadOnly(f"{text} is in a read-only mount", hint=hint)
     if getattr(options, "cluster_id", place.cluster_id) != place.cluster_id:
         raise UsageError(f"{text} is in another cluster", hint="name paths of one cluster")
     options.cluster_id = place.cluster_id
@@ -108,11 +158,11 @@ def find(text: str) -> Place | None:
         if error.errno != errno.ENODATA:
             raise
         message = f"{text} is in a snapshot, which has no path in the namespace"
-        hint = "give the path of the live file or directory; `nokv diff` takes the snapshot's name"
+        hint = "give the absolute path that it had, and the snapshot's name: --at, or `nokv diff`"
         raise UsageError(message, hint=hint) from None
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
-    return Place(path, top, cluster, cluster_id)
+    return Place(path, top, cluster, cluster_id, bool(os.statvfs(top).f_flag & os.ST_RDONLY))
 
 
 def present_cluster() -> str:
@@ -131,6 +181,14 @@ def mounted_as(local: str) -> tuple[str, str]:
     """
     top, _, subdir = _mount_of(Path(local))
     return top, top and str(Path("/", subdir, Path(local).relative_to(top)))
+
+
+def mounts_of(addresses: str) -> list[str]:
+    """Return the directories that were mounted with these addresses, without touching them."""
+    from nokv.mount.mounts import mount_table
+
+    source = f"nokv:{addresses}"
+    return [top for top, one in mount_table().items() if one.source.partition("/")[0] == source]
 
 
 def _mount_of(local: Path) -> tuple[str, str, str]:
@@ -156,11 +214,11 @@ async def awaiting_change(path: str) -> AsyncIterator[bool]:
 
     The kernel remembers names for a second. Yield whether there is a mount that shows it.
     """
-    shown = _shown_at(path)
-    before = _inode(shown)
+    local = _shown_at(path)
+    before = _inode(local)
     yield bool(before)
     for _ in range(POLLS):
-        if not before or _inode(shown) != before:
+        if not before or _inode(local) != before:
             return
         await asyncio.sleep(POLL_S)
 
@@ -175,8 +233,8 @@ def _shown_at(path: str) -> Path | None:
         return None
 
 
-def _inode(shown: Path | None) -> int:
+def _inode(local: Path | None) -> int:
     try:
-        return 0 if shown is None else shown.stat().st_ino
+        return 0 if local is None else local.stat().st_ino
     except OSError:
         return 0

@@ -18,7 +18,7 @@ from nokv.cli.client import (
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
 from nokv.cli.namespace.files import in_parallel, put_directory, put_link
-from nokv.cli.namespace.names import into_directory, is_same
+from nokv.cli.namespace.names import follow_target, into_directory, is_same
 from nokv.errors import IsADirectory, NokvError, NotSupported
 
 if TYPE_CHECKING:
@@ -47,7 +47,12 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--no-replace", action="store_true", help="fail for files that exist")
     add_at(parser)
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_cp))
+    parser.set_defaults(run=_run_cp)
+
+
+def _run_cp(options: argparse.Namespace) -> int:
+    follow_target(options)
+    return with_client(_cp)(options)
 
 
 class _File(NamedTuple):

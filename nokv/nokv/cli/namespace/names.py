@@ -8,6 +8,7 @@ import posixpath
 import shlex
 import stat
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli.client import (
@@ -24,6 +25,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_cluster
+from nokv.cli.relative import has_local_target
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -225,7 +227,20 @@ def add_mv(parser: argparse.ArgumentParser) -> None:
         help="use TARGET as the new path even if it is a directory",
     )  # fmt: skip
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_mv))
+    parser.set_defaults(run=_run_mv)
+
+
+def _run_mv(options: argparse.Namespace) -> int:
+    if not (options.exchange or options.no_target_directory):
+        follow_target(options)
+    return with_client(_mv)(options)
+
+
+def follow_target(options: argparse.Namespace) -> None:
+    """Let a relative target mean the directory behind a link that only a mount can follow."""
+    target = options.target
+    if not target.startswith("/") and has_local_target(target) and Path(target).is_dir():
+        options.target = Named(f"{target}/")
 
 
 async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
