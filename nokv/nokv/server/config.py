@@ -288,7 +288,7 @@ def _with_absolute_paths(config: NodeConfig, folder: Path, where: str) -> NodeCo
     """Return the configuration with absolute paths."""
     tls, data_dir = config.tls, config.data_dir
     files = {name: getattr(tls, name) for name in ("ca", "cert", "key")}
-    if not (folder / data_dir / "node.json").exists():
+    if not os.path.exists(folder / data_dir / "node.json"):  # noqa: PTH110 - it never raises
         # Earlier versions took `~` and an empty text literally, so keep the path of an existing
         # node.
         data_dir = full_path(data_dir, f"{where}: data_dir")

@@ -113,6 +113,18 @@ def further_shards(data_dir: Path) -> tuple[int, ...]:
     return tuple(sorted(int(path.parent.name.removeprefix("shard-")) for path in found))
 
 
+def need_access(data_dir: Path) -> None:
+    """Raise DataDirectoryError if this user cannot use the folder of a shard."""
+    for folder in data_dir.glob("shard-*"):
+        if folder.is_dir() and not os.access(folder, os.R_OK | os.W_OK | os.X_OK):
+            raise DataDirectoryError(f"{folder} is not writable", hint=giving_hint(data_dir))
+
+
+def giving_hint(data_dir: Path) -> str:
+    """Return the hint for a data directory with files of another user."""
+    return f"give it to the user who runs the node: sudo chown -R USER {data_dir}"
+
+
 def refusal(data_dir: Path, shard: int) -> str:
     """Return why the process of a further shard did not start, or an empty string."""
     try:
@@ -293,5 +305,5 @@ def sync_directory(path: Path) -> None:
 def _failed(path: Path, error: OSError) -> NoReturn:
     hint = ""
     if isinstance(error, PermissionError) and path.name in {IDENTITY_FILE, LOCK_FILE}:
-        hint = f"give it to the user who runs the node: sudo chown -R USER {path.parent}"
+        hint = giving_hint(path.parent)
     raise DataDirectoryError(f"{path}: {error.strerror}", hint=hint) from error

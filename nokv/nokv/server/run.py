@@ -10,7 +10,7 @@ from pathlib import Path
 from nokv._guard import refuse_optimised
 from nokv.server import logs
 from nokv.server.config import load
-from nokv.server.datadir import read_identity
+from nokv.server.datadir import need_access, read_identity
 from nokv.server.process import die_with_parent
 from nokv.server.supervisor import Supervisor
 
@@ -35,6 +35,7 @@ def serve(
         die_with_parent(os.getppid(), signal.SIGKILL)
     config = load(config_path, overrides)
     identity = read_identity(Path(config.data_dir))
+    need_access(Path(config.data_dir))
     logs.configure(
         config.logging.level, config.logging.format, node=identity.node, process="supervisor"
     )

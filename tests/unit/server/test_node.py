@@ -34,6 +34,7 @@ from nokv.errors import (
     UnknownSession,
     WrongCluster,
 )
+from nokv.server.config import load
 from nokv.server.datadir import read_identity
 from nokv.types.commands import (
     COMMAND_FORMAT,
@@ -332,6 +333,22 @@ def test_a_silent_session_ends_and_a_renewed_one_lives(make_nodes: Callable[...,
 
     asyncio.run(main())
     assert nodes.stop() == {1: 0}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="giving files to another user needs root")
+def test_files_of_another_user_are_refused(make_nodes: Callable[..., Nodes]) -> None:
+    config = make_nodes(1).config(1)
+    data_dir = Path(load(config).data_dir)
+    (data_dir / "shard-0/state").mkdir(parents=True, exist_ok=True)
+    (data_dir / "shard-1").mkdir()
+    plain = ["setpriv", "--bounding-set=-dac_override,-dac_read_search", sys.executable]
+    for name in (".", "shard-0/state", "shard-1"):
+        os.chown(data_dir / name, 4100, 4100)
+        (data_dir / name).chmod(0o700)
+        command = [*plain, "-m", "nokv", "serve", "--config", str(config)]
+        done = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
+        assert (done.returncode, b"chown" in done.stderr) == (2, True), name
+        os.chown(data_dir / name, 0, 0)
 
 
 @pytest.mark.allow_logs("does not start")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import logging
 import os
@@ -18,11 +19,11 @@ import msgspec
 import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
-from nokv.errors import ConfigError, NokvError
+from nokv.errors import ConfigError, DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
 from nokv.server import logs
-from nokv.server.datadir import REFUSAL_FILE, home, read_identity
+from nokv.server.datadir import REFUSAL_FILE, giving_hint, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
@@ -53,7 +54,7 @@ async def _serve(spec: ProcessSpec) -> int:
             shard=spec.shard,
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
         )
-    except (NokvError, StoreFailed, Incompatible, Fatal) as error:
+    except (NokvError, StoreFailed, Incompatible, Fatal, PermissionError) as error:
         return _not_started(spec, error)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -104,6 +105,8 @@ def _refusal_path(spec: ProcessSpec) -> Path:
 def _not_started(spec: ProcessSpec, error: Exception) -> int:
     """Report why the process does not start, and return its exit code."""
     what = f"shard {spec.shard}" if spec.shard else "the node"
+    if not isinstance(error, NokvError) and os.strerror(errno.EACCES) in str(error):  # also LMDB's
+        error = DataDirectoryError(str(error), hint=giving_hint(Path(spec.config.data_dir)))
     log.critical("%s does not start: %s", what, error)
     is_refused = isinstance(error, NokvError | Incompatible)
     if spec.shard:
