@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import random
 import shlex
 from collections.abc import Callable, Iterator
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cluster.conftest import FAST, Done
+from tests.cluster.conftest import FAST, WITHOUT_WORKER, Done
 
 from nokv.cli.main import main as nokv_main
 from nokv.client import connect
@@ -274,3 +275,10 @@ def test_a_removed_node_disturbs_nobody() -> None:
 
     with LocalCluster.start(settings=FAST | CALM) as one:
         asyncio.run(main(one))
+
+
+def test_the_list_shows_the_peer_address_of_the_settings(capsys) -> None:
+    settings = WITHOUT_WORKER | {"peer.advertise": "127.0.0.1:9"}  # nobody dials a lone node
+    with LocalCluster.start(1, settings=settings) as cluster:
+        assert nokv_main(["member", "list", "--json", "--cluster", cluster.addresses]) == 0
+    assert json.loads(capsys.readouterr().out)["peer"] == "127.0.0.1:9"

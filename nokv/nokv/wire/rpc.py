@@ -339,7 +339,10 @@ class Member(Lenient, frozen=True):
     voter: bool
     """False for a learner, which receives the log but has no vote."""
     peer: str
+    """The replicated address, which new shards get too."""
     rpc: str
+    configured_peer: str = ""
+    """The address that the answering node uses instead, from its settings; empty: none."""
 
 
 class StatusReply(Lenient, frozen=True, tag=5):

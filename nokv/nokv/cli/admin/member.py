@@ -207,7 +207,7 @@ def _fields(status: StatusReply) -> list[dict[str, Any]]:
                 "format_max": status.format_max
                 if leads
                 else (peer.format_max if peer is not None else 0),
-                "peer": member.peer,
+                "peer": member.configured_peer or member.peer,
                 "rpc": member.rpc,
                 "incarnation": member.incarnation,
             }

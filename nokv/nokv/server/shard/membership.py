@@ -122,7 +122,16 @@ class Membership:
     def members(self) -> tuple[WireMember, ...]:
         """Return the replicated configuration; empty before one is known."""
         return tuple(
-            WireMember(node_of(m.node), m.incarnation, m.voter, m.address, self._rpc_address(m))
+            WireMember(
+                node_of(m.node),
+                m.incarnation,
+                m.voter,
+                m.address,
+                self._rpc_address(m),
+                self._configured[node_of(m.node)].peer
+                if node_of(m.node) in self._overriding
+                else "",
+            )
             for m in sorted(self._group.members, key=lambda member: node_of(member.node))
         )
 
