@@ -234,7 +234,7 @@ def flat(document: Any, above: str = "") -> Fields:
         if isinstance(value, dict):
             found |= flat(value, f"{above}{name}.")
         elif value is not None:
-            found[f"{above}{name}"] = None if value == float("inf") else value
+            found[f"{above}{name}"] = "inf" if value == math.inf else value
     return found
 
 
@@ -254,10 +254,10 @@ def rows(data: bytes) -> Fields:
                 if number(value):
                     columns.setdefault(name, []).append(value)
     for name, numbers in columns.items():
-        finite = [value for value in numbers if math.isfinite(value)]
-        found[f"{name}.min"] = min(finite, default=None)
-        found[f"{name}.max"] = max(finite, default=None)
-        found[f"{name}.last"] = numbers[-1] if math.isfinite(numbers[-1]) else None
+        known = [value for value in numbers if not math.isnan(value)]
+        found[f"{name}.min"] = min(known, default=None)
+        found[f"{name}.max"] = max(known, default=None)
+        found[f"{name}.last"] = None if math.isnan(numbers[-1]) else numbers[-1]
     return found
 
 

@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import pytest
+from tests.cluster.conftest import WITHOUT_WORKER
 
+from nokv import connect_sync
 from nokv.agent import Verbs
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect, placing
@@ -607,9 +609,18 @@ def test_shards_are_named_and_directories_made(run: Run, cluster, monkeypatch) -
     run(work)
 
 
+@pytest.fixture(scope="module")
+def unattended() -> Iterator[LocalCluster]:
+    """One node with two shards, and no worker that would finish interrupted commands."""
+    with LocalCluster.start(1, settings=WITHOUT_WORKER) as found:
+        with connect_sync(found.addresses, token=found.folder.token) as fs:
+            fs.shards.add()
+        yield found
+
+
 @pytest.mark.parametrize("step", ["MakeTree", "EndTree", "Displace"])
 @pytest.mark.allow_logs("shard 1 did not answer for 'half'")
-def test_an_interrupted_command_is_repeated(run: Run, monkeypatch, step: str) -> None:
+def test_an_interrupted_command_is_repeated(unattended, monkeypatch, step: str) -> None:
     """Meanwhile others list the directory above."""
 
     async def work(fs: AsyncClient) -> None:
@@ -628,7 +639,11 @@ def test_an_interrupted_command_is_repeated(run: Run, monkeypatch, step: str) ->
         await fs.shards.rmdir("/half/")
         assert not await fs.exists("/half")
 
-    run(work)
+    async def connected() -> None:
+        async with connect(unattended.addresses, token=unattended.folder.token) as fs:
+            await work(fs)
+
+    asyncio.run(connected())
 
 
 def test_a_move_between_views_of_one_shard(run: Run) -> None:
