@@ -69,6 +69,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     verify = add_action(actions, "verify", "read a whole backup and verify its checksums")
     _add_source(verify)
     add_cluster(verify)
+    add_node(verify)
     verify.add_argument("--json", action="store_true", help="print one JSON object")
     verify.set_defaults(run=_verify)
     delete = add_action(
@@ -226,7 +227,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         age_h = max(0, time.time_ns() - row.created_wall_ns) / 3.6e12
         size = output.size(row.size_bytes)
         what = f"{row.name}  {state}  version {row.version}"
-        print(f"{what}  {size}  {age_h:.1f} h  {output.shown(row.where)}")
+        print(f"{what}  {size}  {age_h:.1f} h old  {output.shown(row.where)}")
     return 0
 
 

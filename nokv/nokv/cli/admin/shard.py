@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.client import add_config, with_client
+from nokv.cli.client import add_config, add_node, with_client
 from nokv.cli.main import EXIT_FAILED, add_action, add_cluster, complain
 from nokv.errors import Unavailable
 
@@ -27,6 +27,7 @@ def add_shard(parser: argparse.ArgumentParser) -> None:
     listed = add_action(actions, "list", "show the shards and what is placed on them")
     listed.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listed)
+    add_node(listed)
     listed.set_defaults(run=with_client(_list))
 
     add = add_action(actions, "add", "add a shard, or finish an interrupted add")

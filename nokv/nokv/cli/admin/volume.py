@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.client import add_config, add_gone, own_cluster, with_client
+from nokv.cli.client import add_config, add_gone, add_node, own_cluster, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.errors import UsageError
 
@@ -22,6 +22,7 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     show = add_action(actions, "show", "show the volume, and which backup it was restored from")
     show.add_argument("--json", action="store_true", help="accepted: it always prints JSON")
     add_cluster(show)
+    add_node(show)
     show.set_defaults(run=with_client(_show))
     adopt = add_action(
         actions,

@@ -438,8 +438,10 @@ class Service:
             raise NoSpace("the disks of the metadata nodes are full: removals are refused too")
         if space.low and not isinstance(op, SHRINKING_OPS):
             self.no_space_total += 1
-            message = "the disks of the metadata nodes are nearly full"
-            hint = "free disk space on the metadata nodes; removed files free theirs after a delay"
+            message = "the disk of the leader, or of most metadata nodes, is nearly full"
+            hint = (
+                "see nokv status; free space (removed files do after a delay), or member transfer"
+            )
             raise NoSpace(message, hint=hint)
 
     # ------------------------------------------------------------ reads
