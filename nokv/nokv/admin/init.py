@@ -21,12 +21,14 @@ import msgspec
 from nokv.errors import ConfigError, DataDirectoryError
 from nokv.server.config import NodeConfig, check_address, load
 from nokv.server.datadir import (
+    CLAIMED_FILE,
     FORMAT,
     IDENTITY_FILE,
     ClusterFile,
     MemberAddress,
     NodeFile,
     create,
+    give_to_owner,
     log_path,
     read_identity,
     write_durably,
@@ -124,12 +126,13 @@ def join(
     if cluster.format != FORMAT:
         raise ConfigError(f"{join_file} has format {cluster.format}, not {FORMAT}")
     _members(cluster.members, tls=config.tls.enabled)
-    if node > max(member.node for member in cluster.members):
-        identity = _new_member(cluster, node, config)
-    else:
-        identity = _identity(cluster, node, config)
+    is_later = node > max(member.node for member in cluster.members)
+    identity = (_new_member if is_later else _identity)(cluster, node, config)
     _refuse_initialised(Path(config.data_dir))
     create(Path(config.data_dir), identity, config.log.segment_bytes, _SEEDED)
+    if is_later and cluster.volume.kind != "memory":
+        write_durably(Path(config.data_dir, CLAIMED_FILE), b"")
+        give_to_owner(Path(config.data_dir))
     return identity
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final, TypeVar
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.open import Location, open_store
 from nokv.objects.port import ObjectStore
 from nokv.objects.s3 import S3Store
-from nokv.objects.volume import claim_volume
+from nokv.objects.volume import take_store
 from nokv.types.values import Volume
 
 T = TypeVar("T")
@@ -38,8 +39,8 @@ def find_region(location: Location) -> str:
     return _ask(location, ask) or ""
 
 
-def claim(volume: Volume) -> None:
-    """Mark the store as this volume's, as its nodes do when they start.
+def claim(volume: Volume, claimed: Path) -> None:
+    """Mark the store as this volume's, as its nodes do when they start (see `take_store`).
 
     Does nothing if the store does not answer, because it may do so later.
 
@@ -48,8 +49,7 @@ def claim(volume: Volume) -> None:
     """
 
     async def ask(store: ObjectStore) -> None:
-        await store.ensure_bucket()
-        await claim_volume(store, volume.volume)
+        await take_store(store, volume.volume, claimed)
 
     _ask(volume, ask)
 

@@ -179,9 +179,10 @@ class ClusterFolder:
         """
         if not self.owns_store:
             from nokv.admin.store import claim
-            from nokv.server.datadir import read_identity
+            from nokv.server.datadir import CLAIMED_FILE, read_identity
 
-            claim(read_identity(self.first_path / "data").cluster.volume)
+            data_dir = self.first_path / "data"
+            claim(read_identity(data_dir).cluster.volume, data_dir / CLAIMED_FILE)
 
     def add(self, member: NodePorts, settings: Mapping[str, str | int | bool] | None = None) -> int:
         """Create the files of another node and return its incarnation.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from pathlib import Path
 
 import msgspec
 
@@ -48,6 +50,28 @@ async def claim_volume(store: ObjectStore, volume: str) -> bool:
     return created
 
 
+async def take_store(store: ObjectStore, volume: str, claimed: Path) -> bool:
+    """Create and claim a node's store, unless the file `claimed` exists. Then only check it.
+
+    Return whether the store was unmarked. Raises the errors of `claim_volume` and `check_volume`.
+    """
+    if not os.path.lexists(claimed):  # noqa: ASYNC240 - quick
+        await store.ensure_bucket()
+        return await claim_volume(store, volume)
+    try:
+        await check_volume(store, volume)
+    except ObjectStoreError as error:
+        if _is_unmarked(error):
+            error.hint = f"mount or reach the store; if it was emptied for good, delete {claimed}"
+        raise
+    return False
+
+
+def _is_unmarked(error: ObjectStoreError) -> bool:
+    """Return whether `check_volume` may have failed because the bucket or its mark is missing."""
+    return type(error) is ObjectStoreError or isinstance(error.__cause__, ObjectMissing)
+
+
 async def check_volume(store: ObjectStore, volume: str) -> None:
     """Check that the store belongs to this volume. Clients call this before they write.
 
@@ -81,8 +105,7 @@ async def await_volume(store: ObjectStore, volume: str, patience_s: float) -> No
         try:
             await check_volume(store, volume)
         except ObjectStoreError as error:
-            missing = type(error) is ObjectStoreError or isinstance(error.__cause__, ObjectMissing)
-            if not missing or loop.time() >= end_s:
+            if not _is_unmarked(error) or loop.time() >= end_s:
                 raise
         else:
             return

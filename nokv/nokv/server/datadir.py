@@ -31,6 +31,9 @@ FORMAT: Final = 1
 
 IDENTITY_FILE: Final = "node.json"
 LOCK_FILE: Final = "lock"
+CLAIMED_FILE: Final = "claimed"
+"""Empty. The volume has had its store, so the node must not claim an unmarked one, which may be an
+empty mount point."""
 REFUSAL_FILE: Final = "refusal"
 """In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05

@@ -16,6 +16,7 @@ import ssl
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -35,10 +36,10 @@ from nokv.errors import (
 )
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.volume import take_store
 from nokv.server import logs
 from nokv.server.config import NodeConfig
-from nokv.server.datadir import NodeFile, further_shards, read_identity, state_path
+from nokv.server.datadir import CLAIMED_FILE, NodeFile, further_shards, read_identity, state_path
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.tls import NodeTls, load_tls
 from nokv.server.worker.backup_duties import BackupKeeper, make_scheduled, release_unneeded
@@ -233,15 +234,18 @@ class Worker:
     async def _claim(self) -> None:
         """Create the bucket if necessary and mark it as this volume's.
 
-        Every node's worker does this at its start and writes the same mark, so clients need not
-        wait for a leader.
+        Every node's worker does this at its first start and writes the same mark, so clients need
+        not wait for a leader.
         """
+        volume, claimed = self.identity.cluster.volume, Path(self.config.data_dir, CLAIMED_FILE)
         warn_due_s, warn_pause_s = 0.0, WARN_PAUSE_S
         while True:
             try:
-                await self.store.ensure_bucket()
-                if await claim_volume(self.store, self.identity.cluster.volume.volume):
+                if await take_store(self.store, volume.volume, claimed):
                     log.info("claimed the object store for this volume")
+                if volume.kind != "memory":  # each process has its own
+                    with suppress(OSError):
+                        claimed.touch()  # noqa: ASYNC240 - quick
                 await self._look_gone()
             except ForeignVolume as error:
                 self._unclaimed = str(error)

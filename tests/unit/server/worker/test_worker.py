@@ -24,7 +24,9 @@ from nokv.errors import (
 from nokv.objects.faults import FaultyStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.port import ObjectStore
+from nokv.objects.volume import take_store
 from nokv.server.config import load
+from nokv.server.datadir import CLAIMED_FILE
 from nokv.server.worker.main import Worker
 from nokv.types.reads import GetOrigin, OriginReply, Read
 from nokv.wire.rpc import GcOrders, Pong, ReportGc, ReportStore, RequestBody, ResponseBody
@@ -64,6 +66,23 @@ def test_a_store_that_is_down_is_warned_of_once_and_tried_on(
     assert [record.getMessage()[:35] for record in warnings] == [
         "the object store cannot be used: it"
     ]
+
+
+def test_only_the_first_start_claims_an_empty_store(tmp_path: Path) -> None:
+    """Later, it may be the mount point of a share that is not there yet."""
+    worker = make_worker(tmp_path, MemoryStore())
+    asyncio.run(worker._claim())
+    volume, claimed = (
+        worker.identity.cluster.volume.volume,
+        Path(worker.config.data_dir, CLAIMED_FILE),
+    )
+    empty = MemoryStore()
+    with pytest.raises(ForeignVolume):
+        asyncio.run(take_store(empty, volume, claimed))
+    assert not empty.names
+    assert not asyncio.run(take_store(worker.store, volume, claimed))
+    claimed.unlink()
+    assert asyncio.run(take_store(empty, volume, claimed))
 
 
 @pytest.mark.allow_logs("the object store cannot be used")
