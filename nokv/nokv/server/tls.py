@@ -14,6 +14,7 @@ from nokv.wire.identity import Identity, identity_of
 from nokv.wire.tls import (
     EXPIRY_WARN_S,
     TlsFiles,
+    chain_expires_s,
     client_context,
     reason_of,
     server_context,
@@ -102,6 +103,4 @@ def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:
         message = f"{config.cert} is the certificate of {identity.uri}"
         wanted = Identity(cluster, "node", str(node)).uri
         raise ConfigError(message, hint=f"this is {wanted}: run nokv certs node for it")
-    ends = [certificate, *client.get_ca_certs()]
-    expires_s = min(ssl.cert_time_to_seconds(str(one["notAfter"])) for one in ends)
-    return NodeTls(server, client, cluster, float(expires_s))
+    return NodeTls(server, client, cluster, chain_expires_s(certificate, config.cert, config.ca))

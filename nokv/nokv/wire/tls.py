@@ -82,12 +82,21 @@ def client_expires_s(files: TlsFiles) -> float:
     server, trusting = server_context(files), client_context(files)
     trusting.verify_mode = ssl.CERT_NONE
     try:
-        return ssl.cert_time_to_seconds(shake_hands(server, trusting, of_client=True)["notAfter"])
+        return chain_expires_s(shake_hands(server, trusting, of_client=True), files.cert)
     except ssl.SSLError as error:  # the nodes decide about everything else
         if getattr(error, "verify_code", 0) in _NOT_NOW:
             message = f"{files.cert}: {reason_of(error)}"
             raise ConfigError(message, hint="make another: nokv certs client") from None
         return math.inf
+
+
+def chain_expires_s(certificate: Mapping[str, Any], *paths: str) -> float:
+    """Return when a certificate or any authority in these PEM files expires, whichever is first."""
+    authorities = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for path in paths:
+        authorities.load_verify_locations(path)
+    ends = [certificate, *authorities.get_ca_certs()]
+    return float(min(ssl.cert_time_to_seconds(str(one["notAfter"])) for one in ends))
 
 
 def check_files(files: TlsFiles, what: str) -> TlsFiles | None:

@@ -70,6 +70,15 @@ def node_tls(folder: Path, node: int = 1) -> NodeTls:
 # ---------------------------------------------------------------- a node's own certificate
 
 
+def test_the_earliest_end_in_the_chain_counts(folder: Path, tmp_path: Path) -> None:
+    certs.make_authority(tmp_path / "short", CLUSTER, days=5)
+    own = files(folder, "node-1")
+    chain = tmp_path / "chain.crt"
+    chain.write_text(Path(own.cert).read_text() + (tmp_path / "short/ca.crt").read_text())
+    tls = load_tls(TlsConfig(ca=own.ca, cert=str(chain), key=own.key), CLUSTER, 1)
+    assert tls.left_s < 6 * 86_400 < node_tls(folder).left_s
+
+
 def test_a_nodes_own_certificate_is_tried_out(folder: Path) -> None:
     assert load_tls(TlsConfig(), CLUSTER, 1) is None
     tls = node_tls(folder)
