@@ -33,8 +33,8 @@ class Node:
         """Failed attempts since the last success. They determine the backoff."""
         self.rest_until_s = 0.0
         """Event loop time until which reads avoid this node if there are others."""
-        self.full = ""
-        """Why the last connection was refused, if the node has too many."""
+        self.refusal = ""
+        """Why the last connection was refused, if the node is full or of another cluster."""
         self.opening: asyncio.Task[RpcConnection] | None = None
 
     @property

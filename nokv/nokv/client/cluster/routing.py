@@ -279,11 +279,14 @@ class Router:
                 node.address, hello, timeout_s=CONNECT_TIMEOUT_S, shard=self.shard, tls=self._tls
             )
         except NokvError as error:
-            node.full = error.message if isinstance(error, Overloaded) else ""
+            if isinstance(error, WrongCluster) and self.volume is not None and not node.refusal:
+                advice = "connect or mount again to use that one"
+                log.warning("another cluster answers at %s: %s", node.address, advice)
+            node.refusal = error.message if isinstance(error, Overloaded | WrongCluster) else ""
             self._rest(node)
             await self._read_certificate()
             raise
-        node.full = ""
+        node.refusal = ""
         reply = connection.hello
         if self.cluster and reply.cluster != self.cluster:
             await connection.close()
@@ -422,8 +425,8 @@ class Router:
         """Forget the leader, so that the next call searches for it."""
         self._leader = None
 
-    async def find_leader(self, timeout_s: float) -> RpcConnection:
-        """Return a connection to the leader.
+    async def find_leader(self, timeout_s: float, of_s: float = 0.0) -> RpcConnection:
+        """Return a connection to the leader. `of_s`: the whole limit, if `timeout_s` is its rest.
 
         Raises:
             Unavailable: no leader was found in time.
@@ -443,9 +446,11 @@ class Router:
             pass
         live = self.leader
         if live is None:
-            message = f"found no leader among {self._nodes.addresses} within {timeout_s:g} s"
-            full = [f"{node.address}: {node.full}" for node in self._nodes if node.full]
-            raise in_shard(self.shard, Unavailable("; ".join((message, *full))))
+            message = (
+                f"found no leader among {self._nodes.addresses} within {of_s or timeout_s:g} s"
+            )
+            refusals = [f"{node.address}: {node.refusal}" for node in self._nodes if node.refusal]
+            raise in_shard(self.shard, Unavailable("; ".join((message, *refusals))))
         return live
 
     def _found(self, task: asyncio.Task[None]) -> None:
@@ -517,8 +522,12 @@ class Router:
         self.sharded = self.sharded or reply.sharded
         return reply
 
-    async def call_leader(self, body: RequestBody, timeout_s: float) -> ResponseBody:
+    async def call_leader(
+        self, body: RequestBody, timeout_s: float, of_s: float = 0.0
+    ) -> ResponseBody:
         """Send a request to the leader, and repeat it until it is answered. It must be idempotent.
+
+        `of_s` is as for `find_leader`.
 
         Raises:
             Unavailable, DeadlineExceeded: no leader answered in time.
@@ -528,7 +537,7 @@ class Router:
         end = loop.time() + timeout_s
         attempt = 0
         while True:
-            connection = await self.find_leader(max(0.001, end - loop.time()))
+            connection = await self.find_leader(max(0.001, end - loop.time()), of_s or timeout_s)
             left_s = max(0.001, end - loop.time())
             try:
                 return await connection.call(body, timeout_s=min(left_s, READ_ATTEMPT_S))
@@ -536,7 +545,7 @@ class Router:
                 self.doubt(connection, error)
                 pause = backoff_s(attempt, self._rng)
                 if loop.time() + pause >= end:
-                    lost = Unavailable(f"found no leader within {timeout_s:g} s")
+                    lost = Unavailable(f"found no leader within {of_s or timeout_s:g} s")
                     last = lost if isinstance(error, NotLeader) else error
                     raise in_shard(self.shard, last) from None
                 attempt += 1
@@ -551,7 +560,7 @@ class Router:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         while True:
-            reply = await self.call_leader(Status(), max(0.001, end - loop.time()))
+            reply = await self.call_leader(Status(), max(0.001, end - loop.time()), timeout_s)
             assert isinstance(reply, StatusReply), "a wrong answer to Status"
             if reply.role == "leader":
                 return reply
