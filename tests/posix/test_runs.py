@@ -13,6 +13,8 @@ import pytest
 from tests.posix.conftest import NOKV, Namespace
 from tests.unit.client.loopback import served
 
+from nokv.local.cluster import LocalCluster
+
 pytestmark = pytest.mark.fuse
 
 UID = "43210"
@@ -87,6 +89,12 @@ def test_commands_use_the_cluster_of_the_mount(repo: Namespace) -> None:
     repo.shell(f"""
         unset NOKV_CLUSTER; cd $M/repo; {RUN} --accept-if-ok -- touch new
         {" ".join(NOKV)} stat /repo/new""")
+
+
+def test_no_other_cluster_takes_the_place_of_the_mount(repo: Namespace) -> None:
+    with LocalCluster.start(1) as other:
+        done = repo.run("sh", "-c", f"cd $M/repo; NOKV_CLUSTER={other.addresses} {RUN} -- echo ran")
+    assert (done.returncode, done.stdout, "NOKV_CLUSTER" in done.stderr) == (1, "", True)
 
 
 def test_programs_work_in_a_copy(repo: Namespace) -> None:

@@ -237,11 +237,13 @@ def _run(arguments: list[str]) -> int:
 
 def _perform(options: argparse.Namespace) -> int:
     """Run a command and report its errors. Return the exit code."""
-    from nokv.errors import NokvError
+    from nokv.errors import NokvError, WrongCluster
 
     try:
         code: int = options.run(options)
     except NokvError as error:
+        if isinstance(error, WrongCluster) and "cluster_id" in options:
+            error.hint = "--cluster or NOKV_CLUSTER names another cluster than that of the mount"
         complain(error, about=_concerned(options, error))
         return EXIT_USAGE if error.code in USAGE_CODES else EXIT_FAILED
     except (BrokenPipeError, KeyboardInterrupt):

@@ -140,7 +140,8 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             fields = {"name": run.name, **output.named("path", run.path), "copy": run.copy}
             output.line({**fields, "created_ns": run.created_ns, "left_s": run.left_s})
             continue
-        print(f"{run.name}  {output.shown(run.path)}  {output.duration(run.left_s)} left")
+        left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
+        print(f"{run.name}  {output.shown(run.path)}  {left}")
     return 0
 
 
@@ -168,7 +169,8 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
     except NokvError as error:
         complain(error)
         if isinstance(error, PredicateFailed) and not await _show(fs.runs.conflicts(name, path)):
-            _say("what differs lies in directories that you may not read")
+            _say("no name or contents that you can read differ: a directory was made anew, or")
+            _say("something changed in one that is closed to you")
         if isinstance(error, NotFound):
             _say(f"if {output.shown(path)} was renamed, add --from and its new path")
         _say(f"copy {name} remains:")
@@ -256,6 +258,9 @@ def _begin(options: argparse.Namespace) -> int:
             hint = "name a directory: nokv run --from /repo --on /mnt -- COMMAND"
             raise UsageError(message, hint=hint)
         options.original = here.path
+        options.cluster_id = here.cluster_id
+    if here is not None and not options.on:
+        options.cluster_id = here.cluster_id
     resolve(options, ("original",))
     place = _place(options.on or "", here)
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"

@@ -74,8 +74,8 @@ class Run(NamedTuple):
     """The snapshot with the state that the copy began with."""
     created_ns: int
     """When it was made, in ns since 1970."""
-    left_s: float
-    """Seconds until the cluster removes it."""
+    left_s: float | None
+    """Seconds until the cluster removes it; None: its snapshot is held."""
 
 
 @checked_methods
@@ -191,9 +191,8 @@ class Runs(Part):
     def _run(self, name: str, found: SnapshotReply) -> Run:
         there = reserved.own(self._core, USE, name.encode(), shard=shard_of(found.version))
         copy = decode_name(join(there.path))
-        left_s = found.left_s or 0.0
         path = decode_name(found.path)
-        return Run(name, path, copy, found.name, found.created_wall_ns, left_s)
+        return Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
 
     async def diff(self, name: str) -> AsyncIterator[Difference]:
         """Yield what was changed in a copy, as `fs.diff` does."""
@@ -283,9 +282,10 @@ class Runs(Part):
         return reply.changed
 
     async def renew(self, name: str) -> None:
-        """Keep a copy for another week."""
+        """Keep a copy for another week, unless its snapshot is held."""
         run = await self.get(name)
-        await Snapshots(self._core, self._options).renew(run.snapshot, ttl_s=LEASE_S)
+        if run.left_s is not None:
+            await Snapshots(self._core, self._options).renew(run.snapshot, ttl_s=LEASE_S)
 
     async def discard(self, name: str) -> None:
         """Remove a copy. The original remains as it is.

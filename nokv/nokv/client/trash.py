@@ -177,6 +177,9 @@ class TrashCan(Part):
             if not paths or not paths[0].startswith(b"/"):
                 raise
             parent, name = split(paths[0])
+            if parent[:1] == (b".nokv",):  # another copy may have this path by now
+                message = f"{decode_name(paths[0])} was in a private copy that has ended"
+                raise NotFound(message, hint="say where to restore it to") from None
             return await self._restore(replace(op, parent=At(0, 1, parent), name=name))
         except CrossesView as error:
             if isinstance(error, CrossesShard) or not await core.speaks(CloneFirst.SINCE):

@@ -70,6 +70,22 @@ def test_a_copy_that_was_removed_by_hand_keeps_its_name() -> None:
     run(test)
 
 
+def test_the_trash_of_a_copy_does_not_return_to_the_next_one() -> None:
+    async def test(alice: AsyncClient, _: AsyncClient) -> None:
+        entry = await alice.trash.put(f"{(await alice.runs.start('/home/a')).copy}/f")
+        await alice.runs.accept("1")
+        other = await alice.runs.start("/home/a/d")
+        with pytest.raises(NotFound):
+            await alice.trash.restore(entry)
+        assert await alice.listdir(other.copy) == ["g"]
+        await alice.trash.restore(entry, "/home/a/f")
+        await alice.snapshots.renew(other.snapshot, hold=True)
+        await alice.runs.renew(other.name)
+        assert (await alice.runs.get(other.name)).left_s is None
+
+    run(test)
+
+
 def test_a_copy_is_accepted_and_that_is_undone() -> None:
     async def test(alice: AsyncClient, root: AsyncClient) -> None:
         started = await alice.runs.start("/home/a")
