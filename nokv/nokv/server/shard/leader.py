@@ -326,14 +326,25 @@ class LeaderDuties:
         if search.over:
             self._search = Search()
         if view:
-            self._propose("flatten", Flatten(view, self._config.reap_limit), self._flattened)
+            self._flatten_step(view, self._config.reap_limit)
         elif search.over:
             self._flatten_due_ns = now_ns + FLATTEN_PERIOD_NS
 
-    def _flattened(self, result: Result) -> None:
-        assert isinstance(result.value, Reaped)
-        self.flatten_steps_total += 1
-        self._reap_room = max(self._reap_room - result.value.removed, -self._config.reap_limit)
+    def _flatten_step(self, view: int, left: int) -> None:
+        """Flatten up to `left` records in several commands, because each origin costs a read."""
+        cost = self._machine.flatten_cost(view)
+        limit = max(1, min(left, self._config.reap_limit // cost))
+
+        def done(result: Result) -> None:
+            assert isinstance(result.value, Reaped)
+            self.flatten_steps_total += 1
+            used = result.value.removed * cost
+            self._reap_room = max(self._reap_room - used, -self._config.reap_limit)
+            has_room = (self._reap_room > 0 or not self._shares) and not self._disks_low()
+            if result.value.more and left > limit and self.active and has_room:
+                self._flatten_step(view, left - limit)
+
+        self._propose("flatten", Flatten(view, limit), done)
 
     def _end_leases(self, now_ns: int) -> None:
         """Delete the snapshots whose lease has expired. Reads already reject them."""

@@ -455,6 +455,8 @@ def test_deep_views_are_flattened(leader: Leader) -> None:
     assert isinstance(after[1], DirPage)
     assert after[1].entries == shown[1].entries
     steps = len(leader.ops(Flatten))
+    first = leader.ops(Flatten)[0]
+    assert first.limit * 5 <= leader.duties._config.reap_limit + 4, "nine origins: short steps"
     leader.tick(10)
     assert len(leader.ops(Flatten)) == steps
     assert leader.duties.flatten_steps_total == steps
