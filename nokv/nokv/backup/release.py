@@ -117,12 +117,15 @@ async def end_backup(
     return await clear(store, where, own=own, gone=gone)
 
 
-async def reclaim(store: ObjectStore, volume: str, own: str, said: Collection[str]) -> str:
+async def reclaim(
+    store: ObjectStore, volume: str, own: str, said: Collection[str], *, abandon: bool = False
+) -> str:
     """Take the volume back from a cluster that adopted it by mistake. Return that cluster.
 
     Raises:
         NotPermitted: no cluster adopted the volume from `own`; or `said` lacks the adopting
-            cluster, or one that was restored from it or adopted from it and needs its objects.
+            cluster, or one that was restored from it or adopted from it and needs its objects;
+            or, without `abandon`, these clusters have backups, which nobody would keep.
         UsageError: `said` contains another cluster.
     """
     before = await statements(store, volume)
@@ -138,8 +141,10 @@ async def reclaim(store: ObjectStore, volume: str, own: str, said: Collection[st
     while more := {to for of, to in passed if of in heirs} - {own, UNKNOWN, *heirs}:
         heirs |= more
     _ask(said, heirs, {*before}, f"may share what cluster {by} stored")
+    await _theirs(store, volume, heirs, abandon=abandon)
     # First, because the two clusters must never delete at the same time.
     await state_gone(store, volume, said, own)
+    await _drop(store, await _theirs(store, volume, heirs, abandon=abandon))
     await take_back(store, volume, own)
     return by
 
@@ -195,8 +200,10 @@ async def _theirs(
         return []
     found = [one for one in await manifests(store, volume) if one.head.cluster in clusters]
     if found and not abandon:
-        message = f"backups {_names(found)} are of clusters declared gone and need its data"
-        hint = "keep it until they are deleted; --abandon discards these backups"
+        message = (
+            f"backups {_names(found)} are of clusters declared gone, and would lose their data"
+        )
+        hint = "delete them there first; or --abandon discards these backups"
         raise NotPermitted(message, hint=hint)
     return found
 

@@ -250,15 +250,17 @@ def test_the_originals_backup_is_not_ended_before_the_adoption(world: World) -> 
 def test_the_way_back_asks_of_all_that_came_of_the_adopter(world: World) -> None:
     """c1 adopted from c0, c2 of c1's backup from c1, c3 of c2's from c2: c3 lives."""
 
-    def back(*said: str) -> str:
-        return asyncio.run(reclaim(world.store, VOLUME, ORIGINAL, said))
+    def back(*said: str, abandon: bool = True) -> str:
+        return asyncio.run(reclaim(world.store, VOLUME, ORIGINAL, said, abandon=abandon))
 
     asyncio.run(state_gone(world.memory, VOLUME, [ORIGINAL], by=OWN))
     asyncio.run(state_gone(world.memory, VOLUME, [OWN], by=OTHER))
     asyncio.run(state_gone(world.memory, VOLUME, [OTHER], by="c3"))
-    world.back_up(OTHER, 1, "c4")
+    theirs = world.back_up(OTHER, 1, "c4")
     world.refused(lambda: back(OWN), NotPermitted, "cluster c3, c4 may share")
+    world.refused(lambda: back(OWN, "c3", "c4", abandon=False), NotPermitted, "c2-backup")
     assert back(OWN, "c3", "c4") == OWN
+    assert place(theirs) + MANIFEST not in world.memory.names
 
 
 def test_a_statement_that_cannot_be_read_has_an_unknown_maker(world: World) -> None:
@@ -269,8 +271,8 @@ def test_a_statement_that_cannot_be_read_has_an_unknown_maker(world: World) -> N
 
 
 def test_the_way_back_states_first_that_the_adopter_is_gone(world: World) -> None:
-    def back(*said: str) -> str:
-        return asyncio.run(reclaim(world.store, VOLUME, ORIGINAL, said))
+    def back(*said: str, abandon: bool = True) -> str:
+        return asyncio.run(reclaim(world.store, VOLUME, ORIGINAL, said, abandon=abandon))
 
     world.refused(back, NotPermitted, "nobody stated")
     asyncio.run(state_gone(world.memory, VOLUME, [ORIGINAL, OTHER], by=OWN))

@@ -54,6 +54,9 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
         reclaim,
         "the cluster that adopted it, and each one restored from its backups; may be repeated",
     )
+    reclaim.add_argument(
+        "--abandon", action="store_true", help="discard the backups that those clusters made"
+    )
     reclaim.set_defaults(run=with_client(_reclaim, operator=True))
 
 
@@ -121,7 +124,7 @@ async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:
 
     core = fs.core
     store, own = await core.object_store(), await own_cluster(core, options)
-    by = await reclaim(store, core.volume.volume, own, options.gone)
+    by = await reclaim(store, core.volume.volume, own, options.gone, abandon=options.abandon)
     print(f"the volume belongs to this cluster again; cluster {by} is declared as gone")
     print(f"its nodes find that out within {RECLAIM_S:g} s, and refuse requests until then")
     print("to find objects that it deleted: nokv fsck --deep")
