@@ -850,7 +850,7 @@ def silence(monkeypatch: pytest.MonkeyPatch, shard: int) -> None:
             return self._query_again(read, 0, node, None, None)
         return query(self, read, timeout_s, node)
 
-    def late_search(self: Router, timeout_s: float):
+    def late_search(self: Router, timeout_s: float, _of_s: float = 0.0):
         if self.shard == shard:
             self.doubt_leader()
             monkeypatch.setattr(self, "_find_forever", asyncio.Event().wait)

@@ -113,8 +113,8 @@ class DirectRouter(Router):
     def pick(self) -> RpcConnection:
         return self._connection
 
-    async def find_leader(self, timeout_s: float) -> RpcConnection:
-        del timeout_s
+    async def find_leader(self, timeout_s: float, of_s: float = 0.0) -> RpcConnection:
+        del timeout_s, of_s
         return self._connection
 
 

@@ -319,7 +319,7 @@ def test_up_takes_over_no_folder_of_the_user(name: str, tmp_path: Path) -> None:
 
 def test_a_moved_folder_does_not_start_on_an_empty_store(tmp_path: Path) -> None:
     old = create(tmp_path / "old", [NodePorts(1, *free_ports(3))])
-    claim(read_identity(old.node_path(1) / "data").cluster.volume)
+    claim(read_identity(old.node_path(1) / "data").cluster.volume, tmp_path / "claimed")
     new = old.path.rename(tmp_path / "new")
     assert main(["up", "--dir", str(new)]) == 2
     assert not old.path.exists()

@@ -439,9 +439,7 @@ class Service:
         if space.low and not isinstance(op, SHRINKING_OPS):
             self.no_space_total += 1
             message = "the disk of the leader, or of most metadata nodes, is nearly full"
-            hint = (
-                "see nokv status; free space (removed files do after a delay), or member transfer"
-            )
+            hint = "free disk space, which takes a while after removing files; see nokv status"
             raise NoSpace(message, hint=hint)
 
     # ------------------------------------------------------------ reads
