@@ -9,6 +9,7 @@ import stat
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import pytest
 from tests.cluster.conftest import WITHOUT_WORKER
@@ -71,16 +72,17 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def run(cluster: LocalCluster) -> Run:
+    return partial(run_on, cluster)
+
+
+def run_on(cluster: LocalCluster, work: Callable[[AsyncClient], Awaitable[None]]) -> None:
     """Run a test with a client that knows nothing yet."""
 
-    def run(work: Callable[[AsyncClient], Awaitable[None]]) -> None:
-        async def connected() -> None:
-            async with connect(cluster.addresses, token=cluster.folder.token) as fs:
-                await work(fs)
+    async def connected() -> None:
+        async with connect(cluster.addresses, token=cluster.folder.token) as fs:
+            await work(fs)
 
-        asyncio.run(connected())
-
-    return run
+    asyncio.run(connected())
 
 
 async def pieces() -> AsyncIterator[bytes]:
@@ -639,11 +641,7 @@ def test_an_interrupted_command_is_repeated(unattended, monkeypatch, step: str) 
         await fs.shards.rmdir("/half/")
         assert not await fs.exists("/half")
 
-    async def connected() -> None:
-        async with connect(unattended.addresses, token=unattended.folder.token) as fs:
-            await work(fs)
-
-    asyncio.run(connected())
+    run_on(unattended, work)
 
 
 def test_a_move_between_views_of_one_shard(run: Run) -> None:

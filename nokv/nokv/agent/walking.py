@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Callable
 
 from nokv.client.entries import Entry, entry_of
 from nokv.client.paths import components
-from nokv.client.reads import PAGE, ReadHandle
-from nokv.errors import CrossesShard, NokvError, NotADirectory, NotFound, PermissionDenied
+from nokv.client.reads import PAGE, SKIPPED, ReadHandle, report_skipped
+from nokv.errors import NokvError, NotADirectory, NotFound
 
 
 async def files_below(
@@ -52,12 +52,11 @@ async def _entries(
     while more:
         try:
             page = await fs.read_page(path, after, PAGE, attrs=False)
-        except (NotFound, NotADirectory, PermissionDenied, CrossesShard) as error:
+        except (NotFound, NotADirectory, *SKIPPED) as error:
             if skipped is None:
                 raise
-            if isinstance(error, PermissionDenied | CrossesShard):
-                error.filename = path
-                skipped(error)
+            if isinstance(error, SKIPPED):
+                report_skipped(error, path, skipped)
             return
         for found in page.entries:
             yield entry_of(path, found)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
-from nokv.cli.relative import mounted_as, present_cluster, resolve, resolve_names
+from nokv.cli.relative import mounted_as, name_resolver, present_cluster, resolve
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -441,14 +441,16 @@ def new_path(text: str) -> str:
 
 def _resolve_named(options: argparse.Namespace) -> None:
     """Replace the relative paths among the options with paths of the namespace."""
+    path_of = name_resolver(options)
+
+    def resolved(name: str, value: object) -> object:
+        return type(value)(path_of(name, value)) if isinstance(value, Named) else value
+
     for name, value in list(vars(options).items()):
-        values = value if isinstance(value, list) else [value]
-        at = [index for index, one in enumerate(values) if isinstance(one, Named)]
-        for index, path in zip(
-            at, resolve_names(options, name, [values[i] for i in at]), strict=True
-        ):
-            values[index] = type(values[index])(path)
-        setattr(options, name, values if isinstance(value, list) else values[0])
+        if isinstance(value, list):
+            setattr(options, name, [resolved(name, one) for one in value])
+        elif isinstance(value, Named):
+            setattr(options, name, resolved(name, value))
 
 
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:

@@ -7,7 +7,7 @@ import asyncio
 import errno
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from nokv.cli.output import shown
 from nokv.errors import ReadOnly, UsageError
+from nokv.types.limits import SYMLINK_HOPS_MAX
 
 POLL_S: Final = 0.05
 POLLS: Final = 40
@@ -24,9 +25,6 @@ READING: Final = (
     *("quota", "snapshot", "stat", "tree", "watch"),
 )
 """Commands that change no files."""
-
-LINKS_MAX: Final = 40
-"""Links in a row that Linux follows."""
 
 
 class Place(NamedTuple):
@@ -67,15 +65,15 @@ def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
             _refuse_leaving(text)
 
 
-def resolve_names(options: argparse.Namespace, option: str, texts: list[str]) -> list[str]:
-    """Return the paths of the namespace for relative paths, and all others as they are.
+def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
+    """Return a function from an option's name and a path to the path in the namespace.
 
-    Unlike `resolve`, it keeps the last name as it was typed, so that `rm` removes a link itself and
-    refuses `.`. Raises the errors of `resolve`.
+    It changes only relative paths. Unlike `resolve`, it keeps the last name as it was typed, so
+    that `rm` removes a link itself and refuses `.`. It raises the errors of `resolve`.
     """
     found = cache(find)
 
-    def one(text: str) -> str:
+    def one(option: str, text: str) -> str:
         if text.startswith("/") or "://" in text:  # such as a citation
             return text
         above, name = os.path.split(text.rstrip("/"))
@@ -96,12 +94,12 @@ def resolve_names(options: argparse.Namespace, option: str, texts: list[str]) ->
         _use(options, option, text, place)
         return f"{place.path.rstrip('/')}/{last}"
 
-    return [one(text) for text in texts]
+    return one
 
 
 def has_local_target(text: str) -> bool:
     """Return whether a path is a link that leads into a mount by this machine's absolute path."""
-    for _ in range(LINKS_MAX):
+    for _ in range(SYMLINK_HOPS_MAX):
         try:
             target = Path(text).readlink()
         except OSError:

@@ -252,14 +252,14 @@ def _begin(options: argparse.Namespace) -> int:
     from nokv.mount.private import Program
 
     here: relative.Place | None = options.here
-    if not options.original and not options.shell:
+    copies_here = not options.original and not options.shell
+    if copies_here:
         if here is None:
             message = "this is not in a mount of nokv"
             hint = "name a directory: nokv run --from /repo --on /mnt -- COMMAND"
             raise UsageError(message, hint=hint)
         options.original = here.path
-        options.cluster_id = here.cluster_id
-    if here is not None and not options.on:
+    if here is not None and (copies_here or not options.on):
         options.cluster_id = here.cluster_id
     resolve(options, ("original",))
     place = _place(options.on or "", here)

@@ -87,6 +87,9 @@ BELOW_FORMAT = 4
 PAGE = 1024
 """Entries that a listing requests at a time."""
 
+SKIPPED = (PermissionDenied, CrossesShard)
+"""Errors of a directory after which a walk can continue."""
+
 OnError = Callable[[NokvError], object]
 
 _MISSING = (NotFound, NotADirectory, TooManyLinks)
@@ -393,12 +396,11 @@ class ReadHandle:
             try:
                 async for entry in self.scandir(directory):
                     (directories if entry.is_dir() else others).append(entry)
-            except (NotFound, NotADirectory, PermissionDenied, CrossesShard) as error:
-                if first or (onerror is None and isinstance(error, CrossesShard)):
+            except (NotFound, NotADirectory, *SKIPPED) as error:
+                if first:
                     raise
-                if onerror is not None and isinstance(error, PermissionDenied | CrossesShard):
-                    error.filename = directory
-                    onerror(error)
+                if isinstance(error, SKIPPED):
+                    report_skipped(error, directory, onerror)
                 continue
             first = False
             yield directory, directories, others
@@ -423,12 +425,9 @@ class ReadHandle:
         closed: set[str] = set()
 
         def skip(error: NokvError, directory: str) -> None:
-            if onerror is None and isinstance(error, CrossesShard):
-                raise error
-            if onerror is not None and directory not in closed:
+            if onerror is None or directory not in closed:
                 closed.add(directory)
-                error.filename = directory
-                onerror(error)
+                report_skipped(error, directory, onerror)
 
         levels = [self._matches("", parts, skip)]
         while levels:
@@ -450,7 +449,7 @@ class ReadHandle:
             return
         part, rest = parts[0], parts[1:]
         if part == "**":
-            with suppress(PermissionDenied, CrossesShard):  # the listing reports it
+            with suppress(*SKIPPED):  # the listing reports it
                 if rest or await self.is_dir(base or "/"):
                     yield base, rest
             async for entry in self._children(base, skip):
@@ -470,7 +469,7 @@ class ReadHandle:
             path = f"{base}/{part}"
             try:
                 found = any(has_magic(one) for one in rest) or await self._named(path)
-            except (PermissionDenied, CrossesShard) as error:
+            except SKIPPED as error:
                 skip(error, base or "/")
             else:
                 if found:
@@ -491,7 +490,7 @@ class ReadHandle:
                 yield entry
         except _MISSING:
             pass
-        except (PermissionDenied, CrossesShard) as error:
+        except SKIPPED as error:
             skip(error, base or "/")
 
     # ------------------------------------------------------------ bodies
@@ -680,3 +679,12 @@ def shown_path(path: AnyPath) -> str:
     """Return a path as text, without a trailing slash."""
     text = decode_name(encode_name(os.fspath(path)))
     return text.rstrip("/") or "/"
+
+
+def report_skipped(error: NokvError, directory: str, onerror: OnError | None) -> None:
+    """Pass one of SKIPPED to `onerror`. Without it, raise CrossesShard and ignore the other."""
+    if onerror is not None:
+        error.filename = directory
+        onerror(error)
+    elif isinstance(error, CrossesShard):
+        raise error

@@ -128,9 +128,7 @@ class Membership:
                 m.voter,
                 m.address,
                 self._rpc_address(m),
-                self._configured[node_of(m.node)].peer
-                if node_of(m.node) in self._overriding
-                else "",
+                self._configured_peer(m),
             )
             for m in sorted(self._group.members, key=lambda member: node_of(member.node))
         )
@@ -148,6 +146,10 @@ class Membership:
     def address(self, member: int | None) -> str:
         """Return a member's address for clients, empty if it is unknown."""
         return "" if member is None else self.addresses().get(node_of(member), "")
+
+    def _configured_peer(self, member: Member) -> str:
+        node = node_of(member.node)
+        return self._configured[node].peer if node in self._overriding else ""
 
     def _rpc_address(self, member: Member) -> str:
         node = node_of(member.node)
