@@ -55,7 +55,7 @@ pytestmark = [
 
 
 def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for what a process brings about; poll, because nobody tells."""
+    """Poll until a condition on other processes holds."""
     end = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < end, f"never: {what}"
@@ -72,7 +72,7 @@ class Disks:
         return self.cluster.folder.node_path(node) / "data" / "ballast"
 
     def free_bytes(self, node: int) -> int:
-        """Return what the node says."""
+        """Return the free space that the node reports."""
         status = self.cluster.status(node)
         return int(status["free_bytes"]) if status is not None else 1 << 60
 
@@ -120,7 +120,7 @@ def disks(tmp_path: Path, check_log: Callable[[Path], None]) -> Iterator[Disks]:
 
 
 async def refuses(fs: AsyncClient, name: str) -> None:
-    """Growth is refused once the leader has heard of it, and nothing is left of the refused."""
+    """Wait until growth is refused, and check that the refused change left nothing."""
     end = time.monotonic() + PATIENCE_S
     number = 0
     refusal: NoSpace | None = None
@@ -138,7 +138,7 @@ async def refuses(fs: AsyncClient, name: str) -> None:
 
 
 async def takes(fs: AsyncClient, path: str) -> None:
-    """Growth works again, without anybody's help, once the leader has heard of it."""
+    """Wait until growth works again, without an operator's help."""
     end = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -161,9 +161,10 @@ async def scenario(disks: Disks) -> None:
         for name in ("/a", "/b", "/c", "/values"):
             await fs.create(name)
         await one_follower(disks, fs)
-        leader = cluster.leader()
-        followers = [node for node in cluster.nodes if node != leader]
-        for name, full in (("/a", [leader]), ("/b", followers)):
+        await the_leader_alone(disks, fs)
+        for name, with_leader in (("/a", True), ("/b", False)):
+            followers = cluster.followers()
+            full = [followers[0], cluster.leader() if with_leader else followers[1]]
             for node in full:
                 await asyncio.to_thread(disks.fill, node, LOW_BYTES)
             await refuses(fs, name[1:])
@@ -175,6 +176,7 @@ async def scenario(disks: Disks) -> None:
                 await asyncio.to_thread(disks.clear, node)
             await takes(fs, name)
         # Below half of the reserve nothing at all is taken; reads go on.
+        await asyncio.to_thread(disks.fill, cluster.followers()[0], LOW_BYTES)
         await asyncio.to_thread(disks.fill, cluster.leader(), EXHAUSTED_BYTES)
         await refuses(fs, "never")
         with pytest.raises(NoSpace):
@@ -201,6 +203,16 @@ async def one_follower(disks: Disks, fs: AsyncClient) -> None:
     assert behind["applied_index"] < leads["commit_index"]
     await asyncio.to_thread(disks.clear, victim)
     await asyncio.to_thread(cluster.wait_caught_up, victim)
+
+
+async def the_leader_alone(disks: Disks, fs: AsyncClient) -> None:
+    """A leader that is full alone lets another node lead, and growth works again."""
+    cluster = disks.cluster
+    full = cluster.leader()
+    await asyncio.to_thread(disks.fill, full, LOW_BYTES)
+    await asyncio.to_thread(until, lambda: cluster.leader() != full, "another leader")
+    await takes(fs, "/handed-over")
+    await asyncio.to_thread(disks.clear, full)
 
 
 async def the_same_everywhere(cluster: LocalCluster) -> None:

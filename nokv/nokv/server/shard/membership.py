@@ -28,7 +28,7 @@ from nokv.wire.rpc import (
     TransferLeadership,
 )
 from nokv.wire.rpc import Member as WireMember
-from nokv_replication import Committed, Group, Member, Outcome
+from nokv_replication import Committed, Group, Member, Outcome, Status
 from nokv_replication import NotLeader as NotLeading
 from nokv_replication.net.tcp import TcpNetwork
 
@@ -293,6 +293,19 @@ class Membership:
             return False
         log.info("leadership was handed over")
         return True
+
+    def hand_over_for_space(self, status: Status, needed_bytes: int) -> None:
+        """Start to transfer leadership to a voter with so much free space, if a majority has it."""
+        voters = self.voters()
+        able = [
+            peer
+            for peer in status.peers
+            if peer.node in voters and peer.connected and peer.free_bytes >= needed_bytes
+        ]
+        if len(able) > len(voters) // 2 and status.transferring_to is None:
+            to = max(able, key=lambda peer: peer.match_index).node
+            log.info("transferring leadership for disk space", extra={"fields": {"to": to}})
+            self._group.transfer(to, lambda _: None)  # the next measurement tries again
 
     def _try_to_hand_over(self) -> asyncio.Future[Outcome]:
         told: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()

@@ -438,7 +438,7 @@ class Service:
             raise NoSpace("the disks of the metadata nodes are full: removals are refused too")
         if space.low and not isinstance(op, SHRINKING_OPS):
             self.no_space_total += 1
-            message = "the disk of the leader, or of most metadata nodes, is nearly full"
+            message = "the disks of too many metadata nodes are nearly full"
             hint = "free disk space, which takes a while after removing files; see nokv status"
             raise NoSpace(message, hint=hint)
 

@@ -509,6 +509,8 @@ class Shard:
             fields = {"free_bytes": self.free_bytes, "low": self.space.low}
             log.warning("disk space is %s", "low" if self.space.low else "sufficient again",
                         extra={"fields": fields})  # fmt: skip
+        if status.leads and self.free_bytes < self.space.reserve_bytes:
+            self.membership.hand_over_for_space(status, self.space.reserve_bytes)
 
     def _channel_readable(self) -> None:
         assert self._channel_end is not None
