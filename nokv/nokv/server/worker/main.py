@@ -36,6 +36,7 @@ from nokv.errors import (
 )
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
+from nokv.objects.retry import Outcomes
 from nokv.objects.volume import take_store
 from nokv.server import logs
 from nokv.server.config import NodeConfig
@@ -166,9 +167,12 @@ class Worker:
         tls: NodeTls | None = None,
         *,
         shard: int = 0,
+        outcomes: Outcomes | None = None,
         now_s: Callable[[], float] = time.monotonic,
         wall_ns: Callable[[], int] = time.time_ns,
     ) -> None:
+        self._outcomes = outcomes or Outcomes()
+        """Of the attempts on the store, whose retries delay an error for a minute."""
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.config: Final = config
@@ -416,7 +420,8 @@ class Worker:
         running: asyncio.Task[None] | None = None
         while True:
             try:
-                reported = self._unclaimed or next(iter(self._store_errors.values()), "")
+                unclaimed = "" if self._claimed else self._unclaimed or self._outcomes.error
+                reported = unclaimed or next(iter(self._store_errors.values()), "")
                 if problem != reported:
                     await self.client.call(ReportStore(reported))
                     problem = reported
@@ -486,9 +491,13 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> 
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    store = open_store(identity.cluster.volume)
+    outcomes = Outcomes()
+    store = open_store(identity.cluster.volume, outcomes=outcomes)
     shards = (0, *further_shards(Path(spec.config.data_dir)))
-    workers = [Worker(spec.config, identity, store, tls, shard=shard) for shard in shards]
+    workers = [
+        Worker(spec.config, identity, store, tls, shard=shard, outcomes=outcomes)
+        for shard in shards
+    ]
     digester: Digester | None = None
     if spec.channel_fd >= 0 and spec.config.worker.digest:
         end = socket.socket(fileno=spec.channel_fd)

@@ -24,6 +24,7 @@ from nokv.errors import (
 from nokv.objects.faults import FaultyStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.port import ObjectStore
+from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
 from nokv.objects.volume import take_store
 from nokv.server.config import load
 from nokv.server.datadir import CLAIMED_FILE
@@ -85,10 +86,37 @@ def test_only_the_first_start_claims_an_empty_store(tmp_path: Path) -> None:
     assert asyncio.run(take_store(empty, volume, claimed))
 
 
+class Follower:
+    """A node that does not lead, and collects its worker's reports about the store."""
+
+    def __init__(self) -> None:
+        self.reports: asyncio.Queue[str] = asyncio.Queue()
+
+    async def call(self, body: RequestBody) -> ResponseBody:
+        if isinstance(body, ReportStore):
+            self.reports.put_nowait(body.problem)
+        if isinstance(body, ReportGc):
+            raise Unavailable("it does not lead")
+        return Pong()
+
+
+def test_a_missing_store_is_reported_while_the_first_claim_retries(tmp_path: Path) -> None:
+    async def main() -> None:
+        identity, outcomes = init_first(tmp_path), Outcomes()
+        config = load(tmp_path / "node1.toml", {}, {})
+        store = RetryingStore(DownStore(1000), RetryPolicy(attempts=1000), outcomes)
+        worker = Worker(config, identity, store, outcomes=outcomes)
+        worker.client = node = Follower()
+        working = asyncio.gather(worker._take_orders(), worker._claim())
+        assert "it is down" in await node.reports.get()
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+
+    asyncio.run(main())
+
+
 @pytest.mark.allow_logs("the object store cannot be used")
 def test_a_store_that_fails_later_is_reported_until_it_works(tmp_path: Path) -> None:
-    reports: asyncio.Queue[str] = asyncio.Queue()
-
     class Store(MemoryStore):
         is_down = False
 
@@ -97,26 +125,18 @@ def test_a_store_that_fails_later_is_reported_until_it_works(tmp_path: Path) -> 
                 raise ObjectStoreUnavailable("it is down")
             return await super().get(*args, **kwargs)
 
-    class Follower:
-        async def call(self, body: RequestBody) -> ResponseBody:
-            if isinstance(body, ReportStore):
-                reports.put_nowait(body.problem)
-            if isinstance(body, ReportGc):
-                raise Unavailable("it does not lead")
-            return Pong()
-
     async def main() -> None:
         store = Store()
         identity = init_first(tmp_path)
         config = load(tmp_path / "node1.toml", {"worker.sweep_interval_ms": "1"}, {})
         worker = Worker(config, identity, store)
-        worker.client = Follower()
+        worker.client = node = Follower()
         await worker._claim()
         store.is_down = True
         working = asyncio.gather(worker._take_orders(), worker._watch_gone())
-        assert "it is down" in await reports.get()
+        assert "it is down" in await node.reports.get()
         store.is_down = False
-        assert await reports.get() == ""
+        assert await node.reports.get() == ""
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
 
