@@ -224,6 +224,24 @@ def test_a_relative_path_keeps_its_last_name(mount: Namespace) -> None:
     assert sorted(out[2:5]) == ["/last/d", "/last/d/", "/last/d/g"]
 
 
+def test_uploads_and_searches_take_relative_paths(mount: Namespace, tmp_path: Path) -> None:
+    (tmp_path / "up").mkdir()
+    (tmp_path / "up" / "c.json").write_text('{"lr": 2}')
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        {nokv} mkdir -p /.nokv; mkdir $M/here; cd $M/here
+        export XDG_CACHE_HOME={tmp_path}/cache
+        {nokv} put {tmp_path}/up/c.json .
+        {nokv} put --parents c.json a/b/
+        {nokv} publish -p {tmp_path}/up p/q >&2
+        {nokv} grep lr . | cut -d@ -f1
+        {nokv} find p | grep -c json
+        {nokv} aggregate . 'sum(lr)' | tail -1
+        {nokv} cite c.json | cut -d@ -f1"""
+    found = [f"nokv-native:///here/{one}c.json" for one in ("a/b/", "", "p/q/")]
+    assert mount.shell(script).split() == [*found, "1", "6", found[1]]
+
+
 def test_relative_paths_stay_within_what_the_mount_allows(namespace: Namespace) -> None:
     namespace.nokv("mkdir", "-p", "/within/d")
     namespace.mount("--subdir", "/within", "--read-only")
@@ -245,10 +263,10 @@ def test_links_with_paths_of_this_machine(mount: Namespace) -> None:
         {nokv} cp g best
         {nokv} ls best/
         {nokv} rm best 2>&1 | grep -c note
-        {nokv} put --parents g $PWD/made/g 2>&1 | grep -c note
-        {nokv} rm -r /mnt
+        {nokv} put --parents g $PWD/made/g 2>/dev/null || echo $?
+        {nokv} ls /mnt 2>/dev/null || echo none
         {nokv} ls ./"""
-    assert mount.shell(script).split() == ["f", "g", "1", "1", "d", "g", "latest"]
+    assert mount.shell(script).split() == ["f", "g", "1", "2", "none", "d", "g", "latest"]
 
 
 def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:

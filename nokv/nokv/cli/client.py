@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
-from nokv.cli.relative import mounted_as, name_resolver, present_cluster, resolve
+from nokv.cli.relative import mounted_as, name_resolver, present_cluster, present_mount, resolve
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -29,6 +29,7 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     UsageError,
+    quoted,
 )
 from nokv.types import units
 
@@ -471,12 +472,24 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
 
 
 async def _note_mounted(fs: ReadHandle, path: str) -> None:
-    """Print a note if a path is that of a local mount, as in `nokv rm -f $PWD/file`."""
+    """Print a note if a path is that of a local mount, and the namespace has no such directory.
+
+    Raises:
+        UsageError: the path is below the present mount, as in `nokv mkdir -p $PWD/new`.
+    """
     top, there = mounted_as(path) if path.startswith("/") else ("", "")
-    with contextlib.suppress(NokvError):
-        if top and not await _names_something(fs, top):
-            text = f"{top} is a mount on this machine; the path in the namespace is {there}"
-            sys.stderr.write(f"nokv: note: {one_line(text)}\n")
+    try:
+        if not top or await _names_something(fs, top):
+            return
+    except NokvError:  # the command reports it
+        return
+    text = f"{top} is a mount on this machine; the path in the namespace is {there}"
+    if path.rstrip("/") != top and top == present_mount():
+        hint = (
+            f"give that path or a relative one; if you mean it, first: nokv mkdir -p {quoted(top)}"
+        )
+        raise UsageError(text, hint=hint)
+    sys.stderr.write(f"nokv: note: {one_line(text)}\n")
 
 
 async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:

@@ -13,8 +13,8 @@ COMMAND_LINE: Final = {
     "create it first: mkdir(parents=True), nokv mkdir -p": "add -p to create it",
     "open it and pass the file object": "pipe its bytes: nokv put - PATH",
     "open it again, or read it inside fs.pinned()": "run the command again, or read a snapshot",
-    "paths start with '/'": "paths in the namespace start with '/'; to copy a local file into it "
-    "use nokv put, out of it nokv get",
+    "paths start with '/'": "paths in the namespace start with '/'; nokv put and publish take the"
+    " local path first, nokv get last",
     "pin a version before you read it, or read the current state": "leave --at out to read the"
     " current state",
     "publish files with put": "copy single files with nokv put",

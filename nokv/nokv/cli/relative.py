@@ -23,6 +23,7 @@ POLLS: Final = 40
 READING: Final = (
     *("cat", "diff", "du", "get", "history", "ls"),
     *("quota", "snapshot", "stat", "tree", "watch"),
+    *("aggregate", "catalog", "find", "grep", "index"),
 )
 """Commands that change no files."""
 
@@ -36,6 +37,15 @@ class Place(NamedTuple):
     cluster: str
     """The addresses that the mount was started with."""
     cluster_id: str
+    is_read_only: bool = False
+
+
+class _Mount(NamedTuple):
+    """One of our mounts, as the mount table shows it. All fields are empty for no mount."""
+
+    top: str = ""
+    addresses: str = ""
+    subdir: str = ""
     is_read_only: bool = False
 
 
@@ -105,7 +115,7 @@ def has_local_target(text: str) -> bool:
         except OSError:
             break
         if target.is_absolute():
-            return bool(_mount_of(Path(os.path.realpath(target)))[0])
+            return bool(_mount_of(Path(os.path.realpath(target))).top)
         text = str(Path(text).parent / target)
     return False
 
@@ -142,8 +152,8 @@ def find(text: str) -> Place | None:
     except FileNotFoundError:  # of getcwd(3)
         message = "the present directory was replaced or removed"
         raise UsageError(message, hint="enter it again: cd .") from None
-    top, cluster, _ = _mount_of(local)
-    if not top:
+    mount = _mount_of(local)
+    if not mount.top:
         return None
     try:
         directory = next(one for one in (local, *local.parents) if one.is_dir())
@@ -160,16 +170,25 @@ def find(text: str) -> Place | None:
         raise UsageError(message, hint=hint) from None
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
-    return Place(path, top, cluster, cluster_id, bool(os.statvfs(top).f_flag & os.ST_RDONLY))
+    return Place(path, mount.top, mount.addresses, cluster_id, mount.is_read_only)
 
 
 def present_cluster() -> str:
     """Return the addresses of the mount that this process works in; empty without one."""
+    return _mount_of(_present_directory()).addresses
+
+
+def present_mount() -> str:
+    """Return the directory of that mount."""
+    return _mount_of(_present_directory()).top
+
+
+def _present_directory() -> Path:
     try:
         # Unlike getcwd(3), this also names a directory that a rollback has replaced.
-        return _mount_of(Path("/proc/self/cwd").readlink())[1]
+        return Path("/proc/self/cwd").readlink()
     except OSError:  # not Linux
-        return ""
+        return Path("/")
 
 
 def mounted_as(local: str) -> tuple[str, str]:
@@ -177,7 +196,7 @@ def mounted_as(local: str) -> tuple[str, str]:
 
     Unlike `find`, it does not touch the mount.
     """
-    top, _, subdir = _mount_of(Path(local))
+    top, _, subdir, _ = _mount_of(Path(local))
     return top, top and str(Path("/", subdir, Path(local).relative_to(top)))
 
 
@@ -189,21 +208,21 @@ def mounts_of(addresses: str) -> list[str]:
     return [top for top, one in mount_table().items() if one.source.partition("/")[0] == source]
 
 
-def _mount_of(local: Path) -> tuple[str, str, str]:
-    """Return the directory, addresses and --subdir of our mount that has a path; or empty."""
+def _mount_of(local: Path) -> _Mount:
+    """Return our mount that has a path."""
     from nokv.mount.mounts import FILESYSTEM, mount_table
 
     try:
         table = mount_table()
     except OSError:  # not Linux
-        return "", "", ""
+        return _Mount()
     for top in map(str, (local, *local.parents)):
         if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:
                 addresses, _, subdir = mounted.source.removeprefix("nokv:").partition("/")
-                return top, addresses, subdir
+                return _Mount(top, addresses, subdir, mounted.is_read_only)
             break
-    return "", "", ""
+    return _Mount()
 
 
 @asynccontextmanager

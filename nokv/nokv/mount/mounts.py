@@ -61,6 +61,7 @@ class Mounted(NamedTuple):
     """As major:minor."""
     filesystem: str
     source: str
+    is_read_only: bool = False
 
 
 def find_mount(directory: str) -> Mounted | None:
@@ -73,10 +74,14 @@ def mount_table() -> dict[str, Mounted]:
     found = {}
     with open("/proc/self/mountinfo", "rb") as file:
         for line in file:
-            _, _, device, _, point, *rest = line.rstrip(b"\n").split(b" ")
+            _, _, device, _, point, flags, *rest = line.rstrip(b"\n").split(b" ")
             kind, source = rest[rest.index(b"-") + 1 :][:2]
-            mounted = Mounted(device.decode(), os.fsdecode(kind), os.fsdecode(_unescape(source)))
-            found[os.fsdecode(_unescape(point))] = mounted
+            found[os.fsdecode(_unescape(point))] = Mounted(
+                device.decode(),
+                os.fsdecode(kind),
+                os.fsdecode(_unescape(source)),
+                is_read_only=b"ro" in flags.split(b","),
+            )
     return found
 
 

@@ -6,6 +6,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from nokv.cli.agent.verbs import with_verb
+from nokv.cli.client import Named
 from nokv.cli.main import add_cluster
 
 if TYPE_CHECKING:
@@ -15,7 +16,10 @@ if TYPE_CHECKING:
 def add_cite(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv cite`."""
     parser.add_argument(
-        "uri", metavar="URI", help="a citation, or the path of a file for its present contents"
+        "uri",
+        type=Named,
+        metavar="URI",
+        help="a citation, or the path of a file for its present contents",
     )
     add_cluster(parser)
     parser.add_argument("--json", action="store_true", help="print the answer as agents get it")

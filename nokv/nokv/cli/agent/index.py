@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.client import add_at, new_path, with_client
+from nokv.cli.client import Named, add_at, with_client
 from nokv.cli.main import add_cluster
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def add_index(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv index`."""
     parser.add_argument(
-        "path", nargs="?", type=new_path, metavar="PATH",
+        "path", nargs="?", type=Named, metavar="PATH",
         help="the directory (default: the root)",
     )  # fmt: skip
     parser.add_argument(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,7 +12,8 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.agent.verbs import add_common, with_verb
-from nokv.cli.client import find_cluster, new_path
+from nokv.cli.client import Named, find_cluster
+from nokv.cli.relative import present_cluster
 from nokv.errors import IndexBuilding
 
 if TYPE_CHECKING:
@@ -36,9 +39,16 @@ def add_find(parser: argparse.ArgumentParser) -> None:
 
 
 def _find(options: argparse.Namespace) -> int:
-    if options.where is None and not (options.path or "/").startswith("/"):
-        options.path, options.where = None, options.path  # a condition alone
+    if options.where is None and _is_condition(options.path or ""):
+        options.path, options.where = None, str(options.path)
     return _answer("find")(options)
+
+
+def _is_condition(text: str) -> bool:
+    """Return whether the only argument is a condition. In a mount, `lr=0.1` can be a directory."""
+    if text.startswith("/") or not re.search(r"[\s=<>]", text):
+        return False
+    return not (present_cluster() and os.path.lexists(text))
 
 
 def _refuse_name(glob: str) -> str:
@@ -73,10 +83,10 @@ def add_catalog(parser: argparse.ArgumentParser) -> None:
 def _add_path(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
     text = "the directory to search, with everything below"
     if required:
-        parser.add_argument("path", type=new_path, metavar="PATH", help=text)
+        parser.add_argument("path", type=Named, metavar="PATH", help=text)
     else:
         text += " (default: the root)"
-        parser.add_argument("path", nargs="?", type=new_path, metavar="PATH", help=text)
+        parser.add_argument("path", nargs="?", type=Named, metavar="PATH", help=text)
 
 
 def _add_rows(parser: argparse.ArgumentParser) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.agent.verbs import add_common, with_verb
-from nokv.cli.client import new_path
+from nokv.cli.client import Named
 from nokv.errors import quoted
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def add_grep(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv grep`."""
     parser.add_argument("pattern", metavar="PATTERN", help="a regular expression of RE2")
     parser.add_argument(
-        "path", nargs="?", type=new_path, metavar="PATH",
+        "path", nargs="?", type=Named, metavar="PATH",
         help="a file, or a directory to search with everything below (default: the root)",
     )  # fmt: skip
     parser.add_argument(

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TextIO, TypeVar
 from nokv.cli import output
 from nokv.cli.client import (
     Existing,
+    Named,
     Skipped,
     add_at,
     basename,
@@ -29,7 +30,6 @@ from nokv.cli.client import (
     is_directory,
     is_link,
     join,
-    new_path,
     refuse_same_names,
     with_client,
     with_reader,
@@ -92,7 +92,7 @@ def add_put(parser: argparse.ArgumentParser) -> None:
         help="a local file or directory, or - for standard input",
     )  # fmt: skip
     parser.add_argument(
-        "target", type=new_path, metavar="PATH", help="a new path, or a directory to copy into"
+        "target", type=Named, metavar="PATH", help="a new path, or a directory to copy into"
     )
     parser.add_argument(
         "-r", "-R", "--recursive", action="store_true",

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.client import basename, is_directory, join, new_path, stat_or_none, with_client
+from nokv.cli.client import Named, basename, is_directory, join, stat_or_none, with_client
 from nokv.cli.main import add_cluster, filled
 from nokv.cli.namespace.trash import replaced_fields, tell_replaced
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def add_publish(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv publish`."""
     parser.add_argument("local", type=filled, metavar="DIR", help="a local directory")
-    parser.add_argument("path", type=new_path, metavar="PATH", help="the path to publish it to")
+    parser.add_argument("path", type=Named, metavar="PATH", help="the path to publish it to")
     how = parser.add_mutually_exclusive_group()
     how.add_argument(
         "--replace",
