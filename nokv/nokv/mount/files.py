@@ -48,15 +48,20 @@ and its program must not wait twice."""
 LAST_BYTE_S: Final = 1.0
 """How long a reply waits for the last byte of a file that has grown."""
 
+MAP_S: Final = 0.05
+"""How long after a change the map of a file that is open for reading is read. Most files are closed
+by then."""
+
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
 class Handle:
     """One open(2) of a file."""
 
-    def __init__(self, node: int, file: File, *, writes: bool) -> None:
+    def __init__(self, node: int, file: File, *, reads: bool, writes: bool) -> None:
         self.node: Final = node
         self.file: Final = file
+        self.reads: Final = reads
         self.writes: Final = writes
         """Whether its close publishes the file."""
         self.generation: Final = file.contents.attr.generation
@@ -160,6 +165,8 @@ class File:
         """This file's part of `Memory.written_bytes`."""
         self._timer: asyncio.TimerHandle | None = None
         """Publishes the changes if nothing else does it before."""
+        self._mapping: asyncio.Task[None] | None = None
+        """Reads the map after a change: see `keep_readable`."""
         self._begun_s = -inf
         """When the last publish began, in event loop time."""
         self._given_up_s = -inf
@@ -210,6 +217,8 @@ class File:
         """Release everything."""
         if self._timer is not None:
             self._timer.cancel()
+        if self._mapping is not None:
+            self._mapping.cancel()
         if self._body is not None:
             self._body.close()
         if self._local is not None:
@@ -312,6 +321,21 @@ class File:
                     self._replaced(before)
         return self._body
 
+    async def keep_readable(self) -> None:
+        """Read the newest map, which the cluster has only until somebody removes the file."""
+        if not self.contents.unnamed:
+            with suppress(OSError):
+                await self.refresh()
+
+    def _keep_readable_soon(self) -> None:
+        async def later() -> None:
+            await asyncio.sleep(MAP_S)
+            await self.keep_readable()
+
+        is_due = self._mapping is not None and not self._mapping.done()
+        if not is_due and any(one.reads for one in self.handles):
+            self._mapping = asyncio.get_running_loop().create_task(later())
+
     @property
     def hides_bytes(self) -> bool:
         """Whether the kernel would show zeros in place of new bytes if it knew of them."""
@@ -379,6 +403,7 @@ class File:
         attr = self.contents.attr
         if attr.generation != before.generation:
             self._dropped = self._drop_pages()
+            self._keep_readable_soon()
             if attr.size < before.size:
                 self._read_end = attr.size
 
@@ -562,6 +587,7 @@ class File:
                 if await publish(core, options, contents, exchange, session, synced=synced):
                     self._dropped = self._drop_pages()
                 failure = None
+                self._keep_readable_soon()
             except OSError as error:
                 failure = error
                 if isinstance(error, Stale) and await self._is_unnamed():

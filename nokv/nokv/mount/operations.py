@@ -794,6 +794,8 @@ class Operations:
         opened = self._handle(handle)
         await opened.file.publish(synced=True)
         opened.check()
+        if opened.reads:
+            await opened.file.keep_readable()
         await self._check_directory(opened)
 
     async def _check_directory(self, opened: Handle) -> None:
@@ -1065,7 +1067,7 @@ class Operations:
         return "a file without a name" if place is None else decode_name(join(place[1]))
 
     def _open(self, node: int, file: File, *, writes: bool, flags: int) -> Opened:
-        handle = Handle(node, file, writes=writes)
+        handle = Handle(node, file, reads=flags & os.O_ACCMODE != os.O_WRONLY, writes=writes)
         file.handles.add(handle)
         number = self._new_handle()
         self._handles[number] = handle
@@ -1105,9 +1107,8 @@ class Operations:
         """Read the map of an open file whose name is about to be removed."""
         node = self._nodes.named(parent, name)
         file = self._files.get(node.id) if node is not None else None
-        if file is not None and not file.contents.unnamed:
-            with suppress(OSError):
-                await file.refresh()
+        if file is not None:
+            await file.keep_readable()
 
     # ------------------------------------------------------------ requests to the cluster
 

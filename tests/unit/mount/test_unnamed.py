@@ -121,6 +121,27 @@ def test_writes_to_a_directory_that_was_rolled_back_fail(earlier: int) -> None:
     run(test)
 
 
+@pytest.mark.parametrize("size", [5000, 5 * MIB])
+@pytest.mark.parametrize("change", ["fsync", "flush", "other"])
+def test_a_changed_file_remains_readable_if_another_machine_removes_it(change, size) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        del cluster
+        entry, opened = await fs.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
+        data = os.urandom(size)
+        await write(fs, opened.handle, 0, data)
+        await (fs.flush(opened.handle, 0) if change == "flush" else fs.fsync(opened.handle))
+        if change == "other":
+            await other.write_bytes("/f", data := os.urandom(size))
+            await fs.lookup(ROOT, 1, b"f")
+        if change != "fsync":
+            await fs._files[entry.node]._mapping
+        await other.unlink("/f")
+        assert await fs.read(opened.handle, size - 100, 200) == data[-100:]
+        await close(fs, opened.handle)
+
+    run(test)
+
+
 def test_a_command_sees_what_programs_have_written() -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
         del cluster
