@@ -328,7 +328,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         count = await _show(fs.runs.diff(run.name))
         accepted = options.accept_if_ok and not code
         if not count:
-            _say("nothing was changed")
+            _say("nothing was changed in the copy")
             if accepted or not (options.name or options.shell):
                 await fs.runs.discard(run.name)
                 return code

@@ -387,8 +387,9 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
     async def set_fields(self, path: AnyPath, /, **fields: object) -> None:
         """Add fields for `nokv find` to those that a file or directory has; None removes one.
 
-        Values are texts, numbers, booleans, or lists and dictionaries of these. They are kept as
-        JSON in the attribute `user.fields`, and hide fields of the same names in the file.
+        Values are texts, numbers, booleans, or lists and dictionaries of these, also from NumPy and
+        PyTorch. They are kept as JSON in the attribute `user.fields`, and hide fields of the same
+        names in the file.
         """
         while True:
             where = at(path)
@@ -400,7 +401,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             changed = (found if isinstance(found, dict) else {}) | fields
             kept = {name: value for name, value in changed.items() if value is not None}
             try:
-                data = json.dumps(kept).encode()
+                data = json.dumps(kept, default=_to_list).encode()
             except (TypeError, ValueError, RecursionError) as error:
                 message = f"the fields cannot be written as JSON: {error}"
                 raise InvalidArgument(message) from None
@@ -863,3 +864,10 @@ def _publish_mode(if_generation: int | None, *, if_absent: bool) -> PublishMode:
             raise InvalidArgument(message)
         return PublishMode.CREATE
     return PublishMode.REPLACE if if_generation is None else PublishMode.REPLACE_GENERATION
+
+
+def _to_list(value: object) -> object:
+    """Return a number or array of NumPy or PyTorch as one of Python. Raises TypeError."""
+    if not hasattr(value, "tolist"):
+        raise TypeError(f"got a {type(value).__name__}")
+    return value.tolist()

@@ -7,6 +7,7 @@ import os
 import posixpath
 import shlex
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,8 +25,8 @@ from nokv.cli.client import (
     stat_or_none,
     with_client,
 )
-from nokv.cli.main import add_cluster
-from nokv.cli.relative import has_local_target
+from nokv.cli.main import add_cluster, one_line
+from nokv.cli.relative import has_local_target, present_cluster
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -279,6 +280,9 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 hint = "compare the two, and remove one of them"
                 raise AlreadyExists(message, hint=hint) from None
             await move_data(fs, source, target, replace=replace)
+            if present_cluster():
+                note = f"{target} is a copy in another view: programs must open its files again"
+                sys.stderr.write(f"nokv: note: {one_line(note)}\n")
 
     return await each(options.sources, one, target=options.target)
 

@@ -9,6 +9,7 @@ import sqlite3
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 from tests.unit.client.loopback import served
 
@@ -432,7 +433,7 @@ def test_the_rules_decide_how_files_are_read(fs: Client) -> None:
 def test_fields_are_added_and_removed(fs: Client, address: str) -> None:
     fs.publish("/d", {"a.json": b'{"n": 1}'})
     fs.set_fields("/d/a.json", status="done", note={"by": "me"})
-    fs.set_fields("/d/a.json", status=None, n=2)
+    fs.set_fields("/d/a.json", status=None, n=np.int64(2))
     assert json.loads(fs.getxattr("/d/a.json", "user.fields")) == {"note": {"by": "me"}, "n": 2}
     assert found(fs, "note.by") == {"a.json": "me"}
     with pytest.raises(InvalidArgument):
