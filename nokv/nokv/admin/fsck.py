@@ -1,6 +1,6 @@
 """Implements `nokv fsck`: checks a running volume's metadata and its objects in the bucket.
 
-1. List the bucket.
+1. Compare the records of the nodes, and list the bucket.
 2. Pull an image of the state. A backup hold keeps everything in it until the check is over.
 3. Compare them. An object that the image needs but the listing lacks may be newer than the
    listing, so it is looked up individually.
@@ -30,7 +30,7 @@ import shutil
 import struct
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Container, Iterator
 from contextlib import asynccontextmanager
 from itertools import islice
 from pathlib import Path
@@ -42,6 +42,7 @@ from msgspec.structs import replace
 from nokv.backup.create import pull_image, release_image
 from nokv.backup.epochs import epochs_of
 from nokv.backup.gone import check_not_gone, stated
+from nokv.backup.replicas import compare
 from nokv.client.cluster.core import Core
 from nokv.errors import (
     NotFound,
@@ -99,9 +100,9 @@ class Finding(NamedTuple):
     """One problem."""
 
     kind: str
-    """metadata, missing, length, corrupt or leaked."""
+    """replica, metadata, missing, length, corrupt or leaked."""
     what: str
-    """The object's name or the failed check."""
+    """The object's name, the node or the failed check."""
     detail: str
     shard: int = 0
     paths: tuple[str, ...] = ()
@@ -138,6 +139,8 @@ class Report(msgspec.Struct):
     findings: list[Finding] = msgspec.field(default_factory=list)
     repaired: int = 0
     """Number of leaked objects that were deleted."""
+    uncompared: list[Finding] = msgspec.field(default_factory=list)
+    """The nodes whose records could not be compared with those of the others."""
 
     def add(self, kind: str, what: str, detail: str, shard: int) -> None:
         """Add a finding."""
@@ -159,7 +162,7 @@ async def check_volume(
     Needs the cluster's token.
 
     With `deep`, also read and verify all objects, and check objects of unknown sessions. With
-    `repair`, delete leaked objects.
+    `repair`, delete leaked objects, unless the nodes have different records.
 
     Raises:
         NotPermitted: `repair` of a restored volume that is not adopted.
@@ -171,17 +174,22 @@ async def check_volume(
     async for shard in core.shards.every():
         place = folder / str(shard.shard)
         place.mkdir()
+        differing, skipped = await compare(shard)
+        for node, reason in sorted(differing.items()):
+            report.add("replica", f"node {node}", reason, shard.shard)
+        for node, reason in sorted(skipped.items()):
+            report.uncompared.append(Finding("replica", f"node {node}", reason, shard.shard))
         listed = LmdbKV(place / "listed")
         try:
             report.listed += await _list(store, core.volume.volume, shard.shard, listed)
             check = _Check(store, core.volume.volume, shard.shard, cluster, listed, report)
-            async with _image(shard, place / "state") as state:
-                await check.run(state, deep=deep, repair=repair)
+            async with _image(shard, place / "state", differing) as state:
+                await check.run(state, deep=deep, repair=repair and not differing)
                 trees = trees_of(state) if shard.shard else []
                 users = await asyncio.to_thread(check.users, state)
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
-                async with _image(shard, place / "later") as state:
+                async with _image(shard, place / "later", differing) as state:
                     check.confirm(state)
             for number, finding in enumerate(report.findings):
                 if found := users.get(finding.what):
@@ -220,10 +228,10 @@ async def _look_for_entries(core: Core, shard: Core, trees: list[int], report: R
 
 
 @asynccontextmanager
-async def _image(core: Core, path: Path) -> AsyncIterator[LmdbReader]:
+async def _image(core: Core, path: Path, avoided: Container[int]) -> AsyncIterator[LmdbReader]:
     """Pull an image and open it. Its hold ends with the block."""
     name = f"fsck-{secrets.token_hex(8)}"
-    pulled = await pull_image(core, name=name, keep_ns=HOLD_NS, to=path)
+    pulled = await pull_image(core, name=name, keep_ns=HOLD_NS, to=path, avoided=avoided)
     try:
         with open_reader(path, at_rest=True) as state:
             yield state

@@ -13,7 +13,7 @@ import logging
 import os
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -33,6 +33,7 @@ from nokv.backup.format import (
 )
 from nokv.backup.gone import check_not_gone
 from nokv.backup.manage import clear
+from nokv.backup.replicas import LAG_ENTRIES_MAX, compare
 from nokv.client.cluster.core import Core
 from nokv.errors import (
     AlreadyExists,
@@ -70,8 +71,6 @@ TRIES_MAX: Final = 3
 """Maximum number of attempts to create one backup."""
 KEEP_OPEN_S: Final = 15.0
 """How often an open image is asked for; nodes close it after a minute without a request."""
-LAG_ENTRIES_MAX: Final = 10_000
-"""Nodes that lag by more entries are tried last, because they may reach the backup's entry late."""
 
 T = TypeVar("T")
 
@@ -208,7 +207,8 @@ async def create_backup(
     """Create a backup of all shards of the cluster of `core`. Needs the cluster's token.
 
     Tries up to TRIES_MAX times if a node fails or lags too far. The sessions hold the data until
-    the manifest is stored, so a failed backup releases it.
+    the manifest is stored, so a failed backup releases it. A node whose records differ from those
+    of the others is used last.
 
     Raises:
         NokvError: AlreadyExists if the name, slot or file is taken; Forbidden without the token;
@@ -224,7 +224,13 @@ async def create_backup(
     async def make(replicas: list[_Replica]) -> Manifest:
         return await _Attempt(replicas).run(store, name, keep_ns, to, slot)
 
-    return await _retried([one async for one in core.shards.every()], make, f"backup {name}")
+    shards = [one async for one in core.shards.every()]
+    avoided = {}
+    for shard in shards:
+        avoided[shard.shard] = differing = (await compare(shard)).differing
+        for node, reason in differing.items():
+            log.warning("node %d, shard %d: %s", node, shard.shard, reason)
+    return await _retried(shards, make, f"backup {name}", avoided)
 
 
 class Pulled(NamedTuple):
@@ -235,17 +241,19 @@ class Pulled(NamedTuple):
     version: int
 
 
-async def pull_image(core: Core, *, name: str, keep_ns: int, to: Path) -> Pulled:
+async def pull_image(
+    core: Core, *, name: str, keep_ns: int, to: Path, avoided: Container[int] = ()
+) -> Pulled:
     """Create the store `to`, which must not exist, from the current state of the shard of `core`.
 
-    It starts a backup and leaves it unfinished, so that no data of the image is deleted. Raises the
-    errors of `create_backup`.
+    It starts a backup and leaves it unfinished, so that no data of the image is deleted. The
+    `avoided` nodes are used last. Raises the errors of `create_backup`.
     """
 
     async def pull(replicas: list[_Replica]) -> Pulled:
         return await replicas[0].pull(name, keep_ns, to)
 
-    return await _retried([core], pull, f"image {name}")
+    return await _retried([core], pull, f"image {name}", {core.shard: avoided})
 
 
 async def release_image(core: Core, pulled: Pulled) -> None:
@@ -256,13 +264,18 @@ async def release_image(core: Core, pulled: Pulled) -> None:
 
 
 async def _retried(
-    shards: list[Core], work: Callable[[list[_Replica]], Awaitable[T]], what: str
+    shards: list[Core],
+    work: Callable[[list[_Replica]], Awaitable[T]],
+    what: str,
+    avoided: Mapping[int, Container[int]],
 ) -> T:
     """Do `work` with a replica of each shard, and with another one instead of any that failed."""
     tried: dict[int, set[int]] = {core.shard: set() for core in shards}
     failure: NokvError | None = None
     for _ in range(TRIES_MAX):
-        connections = [await _reader(core, tried[core.shard]) for core in shards]
+        connections = [
+            await _reader(core, tried[core.shard], avoided[core.shard]) for core in shards
+        ]
         if None in connections:
             break
         pairs = zip(shards, connections, strict=True)
@@ -275,12 +288,13 @@ async def _retried(
     raise failure or Unavailable("no node could provide the state")
 
 
-async def _reader(core: Core, tried: set[int]) -> RpcConnection | None:
+async def _reader(core: Core, tried: set[int], avoided: Container[int]) -> RpcConnection | None:
     """Return a connection to a node that was not tried yet and that the leader reaches.
 
     None if all were.
 
-    Learners come first, because no client waits for them, and the leader comes last.
+    Learners come first, because no client waits for them, then voters, lagging nodes and the
+    leader. The `avoided` ones come last.
     """
     status = await core.router.leader_status(core.config.deadline_s)
     peers = {peer.node: peer for peer in status.peers if peer.connected}
@@ -289,7 +303,8 @@ async def _reader(core: Core, tried: set[int]) -> RpcConnection | None:
         for member in status.members
         if member.node in peers
     ]
-    for node in [*(node for *_, node in sorted(ready)), status.node]:
+    nodes = [*(node for *_, node in sorted(ready)), status.node]
+    for node in sorted(nodes, key=lambda node: node in avoided):
         if node not in tried:
             try:
                 return await core.router.connection(core.router.find_node(node))

@@ -159,7 +159,7 @@ class WorkerConfig(_Section, frozen=True, kw_only=True):
     """Age at which the worker removes temporary files that interrupted uploads left in a local
     directory."""
     digest: bool = True
-    """Whether the worker can compute a digest of the whole state on request."""
+    """Whether the worker can compute a digest of the whole state, for `nokv fsck` and backups."""
 
 
 class TlsConfig(_Section, frozen=True, kw_only=True):

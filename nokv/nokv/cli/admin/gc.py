@@ -480,6 +480,7 @@ def _report_fields(report: Report) -> dict[str, Any]:
 
     fields = msgspec.structs.asdict(report)
     fields["findings"] = [finding._asdict() for finding in report.findings]
+    fields["uncompared"] = [one._asdict() for one in report.uncompared]
     return {**fields, "damaged": report.damaged}
 
 
@@ -488,6 +489,8 @@ def _print_report(report: Report, *, deep: bool) -> None:
         print(f"{_shard(finding.shard)}{finding.kind}: {finding.what}: {finding.detail}")
         for path in finding.paths:
             print(f"  in {output.shown(path)}")
+    for one in report.uncompared:
+        print(f"{_shard(one.shard)}{one.what} was not compared with the others: {one.detail}")
     told = len(report.findings)
     if sum(report.counts.values()) > told:
         print(f"... and {sum(report.counts.values()) - told} more")

@@ -13,12 +13,18 @@ from __future__ import annotations
 from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
+from xxhash import xxh3_64_digest
 
 from nokv.types.formats import FIRST_STATE_FORMAT, since
 from nokv.types.values import Lease, StoredChunk, StoredObject, Strict
 
 BORN_BYTES = 8
 _NIL = b"\xc0"
+
+CHUNK_SUM_FORMAT = 9
+"""From this state format on, a chunk record has a checksum as its third field."""
+_PAIR, _TRIPLE, _EIGHT_BYTES = b"\x92", b"\x93", b"\xc4\x08"
+"""Headers of MessagePack."""
 
 T = TypeVar("T")
 
@@ -523,7 +529,25 @@ decode_count = msgspec.msgpack.Decoder(int).decode
 decode_value = msgspec.msgpack.Decoder(bytes).decode
 _decode_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 decode_pack = msgspec.msgpack.Decoder(PackRecord).decode
-decode_chunk = msgspec.msgpack.Decoder(StoredChunk).decode
+_decode_chunk = msgspec.msgpack.Decoder(StoredChunk).decode
+
+
+def encode_chunk(chunk: StoredChunk, state_format: int) -> bytes:
+    """Return a chunk record. It needs a checksum, because it has the contents of small files."""
+    pair = encode(chunk)
+    if state_format < CHUNK_SUM_FORMAT:
+        return pair
+    return b"".join((_TRIPLE, pair[1:], _EIGHT_BYTES, xxh3_64_digest(pair)))
+
+
+def decode_chunk(body: bytes) -> StoredChunk:
+    """Return a chunk record of any state format. Raises DecodeError if it is damaged."""
+    if not body.startswith(_TRIPLE):
+        return _decode_chunk(body)
+    pair = _PAIR + body[1:-10]
+    if body[-10:] != _EIGHT_BYTES + xxh3_64_digest(pair):
+        raise msgspec.DecodeError("the map of a file does not match its checksum")
+    return _decode_chunk(pair)
 
 
 def decode_format(counters: bytes) -> int:

@@ -34,12 +34,13 @@ from nokv.state.store.records import (
     decode_pin,
     decode_snapshot,
     decode_view,
+    encode_chunk,
     is_whiteout,
     whiteout,
 )
 from nokv.types.formats import encode_at
 from nokv.types.limits import SNAPSHOTS_MAX
-from nokv.types.values import ROOT_VIEW
+from nokv.types.values import ROOT_VIEW, StoredChunk
 
 _Layer = list[dict[bytes, bytes | None]]
 _FAMILIES = tuple(Family)
@@ -315,6 +316,8 @@ class Txn:
 
     def encode(self, record: object) -> bytes:
         """Return a record's bytes at the state format in force."""
+        if type(record) is StoredChunk:
+            return encode_chunk(record, self.counters.format)
         return encode_at(record, self.counters.format)
 
     # ------------------------------------------------------------------ unversioned rows

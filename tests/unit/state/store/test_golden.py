@@ -220,3 +220,15 @@ def _plain(value: Any) -> Any:
 if __name__ == "__main__":
     for key, golden in _values().items():
         sys.stdout.write(f"{key}: {golden.hex()}\n")
+
+
+def test_every_changed_bit_of_a_chunk_record_is_noticed() -> None:
+    chunk = StoredChunk((), (StoredExtent(0, 5, -1, 0, 7, b"small"),))
+    assert records.encode_chunk(chunk, 1) == encode(chunk)
+    body = records.encode_chunk(chunk, records.CHUNK_SUM_FORMAT)
+    assert msgpack.unpackb(body)[:2] == msgpack.unpackb(encode(chunk))
+    assert records.decode_chunk(body) == chunk == records.decode_chunk(encode(chunk))
+    for bit in range(8 * len(body)):
+        changed = (int.from_bytes(body) ^ 1 << bit).to_bytes(len(body))
+        with pytest.raises(msgspec.DecodeError):
+            records.decode_chunk(changed)
