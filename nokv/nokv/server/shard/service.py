@@ -98,6 +98,11 @@ class Space:
         self.exhausted = False
         """Free space is below half of the reserve: every command is refused."""
 
+    def free_bytes(self, disk_bytes: int, unused_page_bytes: int) -> int:
+        """Return a node's free space. Unused pages of the state count only if the log has room."""
+        has_room = disk_bytes >= self.reserve_bytes // 2
+        return disk_bytes + unused_page_bytes if has_room else disk_bytes
+
     def judge(self, own_free_bytes: int, peers_free_bytes: list[int], members: int) -> None:
         """Update the judgement. `peers_free_bytes` has one value for each peer that reported it."""
         self.low = self._short(own_free_bytes, peers_free_bytes, members, self.reserve_bytes)

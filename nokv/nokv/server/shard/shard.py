@@ -494,7 +494,9 @@ class Shard:
         except OSError as error:
             self.fail(error)
             return
-        self.free_bytes = disk_bytes + self.kv.free_bytes() + status.droppable_bytes
+        self.free_bytes = self.space.free_bytes(
+            disk_bytes + status.droppable_bytes, self.kv.free_bytes()
+        )
         # A peer without an acknowledged entry has not reported its free space yet.
         voters = self.membership.voters()
         told = [p.free_bytes for p in status.peers if p.match_index and p.node in voters]

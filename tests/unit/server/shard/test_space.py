@@ -42,6 +42,11 @@ def test_growing_stops_before_a_quorum_is_full(
     assert (space.low, space.exhausted) == (low, exhausted)
 
 
+@pytest.mark.parametrize(("disk", "free"), [(0, 0), (1, 1), (2, 52), (9, 59)])
+def test_unused_pages_do_not_hide_a_full_disk(disk: int, free: int) -> None:
+    assert Space(4 * GIB).free_bytes(disk * GIB, 50 * GIB) == free * GIB
+
+
 def test_it_recovers_by_itself() -> None:
     space = Space(4 * GIB)
     space.judge(GIB, [], 1)
