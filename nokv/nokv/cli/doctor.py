@@ -13,6 +13,7 @@ from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.client import use_certificate
 from nokv.cli.main import EXIT_FAILED, add_cluster
+from nokv.errors import NokvError
 
 if TYPE_CHECKING:
     from nokv.cli.checks import Finding
@@ -78,12 +79,23 @@ def _doctor(options: argparse.Namespace) -> int:
         use_certificate(config.tls)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
-        cluster_checks.run(named, tell, backup_every_ms=config.backup.every_ms if config else 0)
+        every_ms, own = (config.backup.every_ms, _cluster_id(config)) if config else (0, "")
+        cluster_checks.run(named, tell, cluster_id=own, backup_every_ms=every_ms)
     elif options.config is None:
         _check_default_cluster(tell)
     elif config is not None:
         _check_cluster_of(config, tell)
     return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
+
+
+def _cluster_id(config: NodeConfig) -> str:
+    """Return the id of a node's cluster; empty if another check reports why it has none."""
+    from nokv.server.datadir import read_identity
+
+    try:
+        return read_identity(Path(config.data_dir)).cluster.cluster
+    except (NokvError, OSError):
+        return ""
 
 
 def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> None:

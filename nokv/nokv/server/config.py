@@ -182,7 +182,7 @@ class BackupConfig(_Section, frozen=True, kw_only=True):
     """Backups that the leader's worker creates on a schedule."""
 
     every_ms: Annotated[int, msgspec.Meta(ge=0, le=31_536_000_000)] = 0
-    """Create one backup in each period of this length; 0 creates none."""
+    """Create one backup in each period of this length, at most one a minute; 0 creates none."""
     keep_ms: Millis = 2_592_000_000
     """Retention of scheduled backups, in cluster time."""
     to: str = "bucket"

@@ -23,7 +23,7 @@ from nokv.cli.client import (
 )
 from nokv.cli.local import add_store, parse_store
 from nokv.cli.main import EXIT_FAILED, add_action, add_cluster, complain
-from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, UsageError
+from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, ObjectMissing, UsageError
 
 if TYPE_CHECKING:
     from nokv.backup.format import Manifest
@@ -188,6 +188,8 @@ async def _list_stored(options: argparse.Namespace) -> int:
     damaged: list[BackupDamaged] = []
     try:
         found = await manifests(store, on_damaged=damaged.append)
+        if not (found or damaged):
+            await _need_volume(store, options.store)
     finally:
         await store.close()
     for error in damaged:
@@ -201,6 +203,17 @@ async def _list_stored(options: argparse.Namespace) -> int:
         what = f"{head.name}/{head.cluster}  version {head.version}"
         print(f"{what}  {output.size(one.size_bytes)}  {age} old  {output.shown(one.where)}")
     return EXIT_FAILED if damaged else 0
+
+
+async def _need_volume(store: ObjectStore, name: str) -> None:
+    """Raise ObjectMissing if a store has no volume, so that a typo is not "no backups"."""
+    from nokv.objects.layout import VOLUME_OBJECT
+
+    try:
+        await store.get(VOLUME_OBJECT)
+    except ObjectMissing:
+        message = f"{name} has neither backups nor a volume"
+        raise ObjectMissing(message, hint="check the bucket and the prefix") from None
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
