@@ -302,7 +302,8 @@ class ImageSender:
         """Dial, send at most one piece to each receiver, and give up what takes too long.
 
         `log_bytes_max` limits the log that is kept for receivers alone. Transfers that need more
-        are ended. It is 0 while no log may be kept.
+        are ended. It is 0 while the disk is nearly full: then only transfers with few writes
+        meanwhile succeed.
         """
         self._now_ns = now_ns
         if not self._transfers:
@@ -314,8 +315,6 @@ class ImageSender:
                 del self._transfers[transfer.peer]
             elif too_long and transfer.held is not None:
                 self._fail(transfer, "the log that was kept for it became too long")
-            elif not log_bytes_max and transfer.stage == Stage.WAITING and transfer.held is None:
-                transfer.retry_ns = now_ns + self._config.election_max_ns
             else:
                 self._advance(transfer, now_ns)
 

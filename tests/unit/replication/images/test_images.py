@@ -483,6 +483,13 @@ class TestLimits:
         assert script.groups[1].status().images == ()
         assert script.groups[1].status().droppable_bytes == 0
 
+    def test_a_leader_with_a_full_disk_still_sends_an_image(self) -> None:
+        script = fallen_behind(config=SMALL, entries=150)
+        script.groups[1].set_keeping_log(False)
+        script.connect_all()
+        script.settle(rounds=400)
+        assert script.groups[3].status().applied_index == script.groups[1].status().commit_index
+
 
 def test_installed_tells_the_sender() -> None:
     script = fallen_behind(entries=60)
