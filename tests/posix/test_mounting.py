@@ -249,10 +249,36 @@ def test_relative_paths_stay_within_what_the_mount_allows(namespace: Namespace) 
     script = f"""
         cd $M
         {nokv} rm -r d 2>&1 | grep -c read-only
+        {nokv} quota set d --bytes 1 2>&1 | grep -c read-only
+        {nokv} quota get d >&2
         {nokv} clone d ../copy 2>&1 | grep -c "out of the mount"
         {nokv} clone d /within/copy >&2
         {nokv} ls ."""
-    assert namespace.shell(script).split() == ["1", "1", "copy", "d"]
+    assert namespace.shell(script).split() == ["1", "1", "1", "copy", "d"]
+
+
+@pytest.mark.parametrize("below", [".", "ckpt"])
+def test_a_relative_path_never_leads_to_the_successor_of_a_renamed_directory(mount, below) -> None:
+    nokv, top = f"{sys.executable} -m nokv", f"/renamed-{len(below)}"
+    script = f"""
+        mkdir -p $M{top}/exp/ckpt; cd $M{top}/exp/{below}; echo old > f
+        (cd /; {nokv} mv {top}/exp {top}/archived; echo new | {nokv} put --parents - {top}/exp/{below}/f)
+        {nokv} rm f 2>/dev/null || echo $?
+        cd /
+        {nokv} cat {top}/exp/{below}/f {top}/archived/{below}/f"""
+    assert mount.shell(script).split() == ["2", "new", "old"]
+
+
+def test_a_local_link_to_a_file_of_a_mount(mount: Namespace, tmp_path: Path) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/z/a; echo text > $M/z/a/f; cd {tmp_path}; ln -s $M/z/a/f link
+        {nokv} cat link
+        {nokv} rm link 2>/dev/null || echo $?
+        cd $M/z
+        {nokv} cp -r a/. .
+        {nokv} cat f"""
+    assert mount.shell(script).split() == ["text", "2", "text"]
 
 
 def test_links_with_paths_of_this_machine(mount: Namespace) -> None:

@@ -210,15 +210,17 @@ def cluster_token(options: argparse.Namespace) -> str:
 
 
 def with_client(
-    work: Work, *, operator: bool = False, relative: tuple[str, ...] = ()
+    work: Work, *, operator: bool = False, relative: tuple[str, ...] = (), only_reads: bool = False
 ) -> Callable[[argparse.Namespace], int]:
     """Return a command function that runs `work` with a connected client.
 
     `operator`: authenticate with the cluster's token, for administration (see `add_config`).
     `relative`: options whose relative paths the mount resolves, with links. See `Named` too.
+    `only_reads`: it changes no files, so it accepts the paths of a read-only mount.
     """
 
     def run(options: argparse.Namespace) -> int:
+        options.only_reads = only_reads
         resolve(options, relative)
         _resolve_named(options)
         token = cluster_token(options) if operator else ""
@@ -567,7 +569,7 @@ def with_reader(work: Reading) -> Callable[[argparse.Namespace], int]:
         await snapshot.info()  # report a missing snapshot once, not for each path
         return await work(snapshot, options)
 
-    return with_client(warning_if_partial(read))
+    return with_client(warning_if_partial(read), only_reads=True)
 
 
 async def top(fs: ReadHandle) -> str:
@@ -653,6 +655,8 @@ def count(text: str) -> int:
 
 def join(directory: str, name: str) -> str:
     """Return the path of a name in a directory."""
+    if name == "." and basename(directory) == ".":
+        return directory
     return f"{directory.rstrip('/')}/{name}"
 
 

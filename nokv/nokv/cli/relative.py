@@ -14,18 +14,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nokv.cli.output import shown
-from nokv.errors import ReadOnly, UsageError
+from nokv.errors import ReadOnly, UsageError, quoted
 from nokv.types.limits import SYMLINK_HOPS_MAX
 
 POLL_S: Final = 0.05
 POLLS: Final = 40
-
-READING: Final = (
-    *("cat", "diff", "du", "get", "history", "ls"),
-    *("quota", "snapshot", "stat", "tree", "watch"),
-    *("aggregate", "catalog", "find", "grep", "index"),
-)
-"""Commands that change no files."""
 
 
 class Place(NamedTuple):
@@ -102,6 +95,11 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
             _refuse_leaving(text)
             return text
         _use(options, option, text, place)
+        if last == "." and not Path(text).is_dir():  # a link of this machine to a file
+            if _is_read(options, option):
+                return place.path
+            hint = f"give the path in the namespace: {quoted(place.path)}"
+            raise UsageError(f"{text} is not in a mount, but leads into one", hint=hint)
         return f"{place.path.rstrip('/')}/{last}"
 
     return one
@@ -129,15 +127,19 @@ def _refuse_leaving(text: str) -> None:
 
 def _use(options: argparse.Namespace, option: str, text: str, place: Place) -> None:
     """Let the command use the cluster of a place, unless it would change a read-only mount."""
-    command = getattr(options, "command", "")
-    is_read = command in READING or (option.startswith("source") and command != "mv")
-    if place.is_read_only and not is_read:
+    if place.is_read_only and not _is_read(options, option):
         hint = "to change it nevertheless, give the absolute path in the namespace"
         raise ReadOnly(f"{text} is in a read-only mount", hint=hint)
     if getattr(options, "cluster_id", place.cluster_id) != place.cluster_id:
         raise UsageError(f"{text} is in another cluster", hint="name paths of one cluster")
     options.cluster_id = place.cluster_id
     options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or place.cluster
+
+
+def _is_read(options: argparse.Namespace, option: str) -> bool:
+    """Return whether the command leaves the path of an option unchanged."""
+    is_copied = option.startswith("source") and getattr(options, "command", "") != "mv"
+    return is_copied or getattr(options, "only_reads", False)
 
 
 def find(text: str) -> Place | None:
@@ -147,11 +149,12 @@ def find(text: str) -> Place | None:
     """
     from nokv.mount.mounts import PATH_XATTR
 
+    if not text.startswith("/") and present_mount():
+        _check_present_directory()
     try:
         local = Path(os.path.realpath(text))
     except FileNotFoundError:  # of getcwd(3)
-        message = "the present directory was replaced or removed"
-        raise UsageError(message, hint="enter it again: cd .") from None
+        raise _present_is_gone() from None
     mount = _mount_of(local)
     if not mount.top:
         return None
@@ -171,6 +174,28 @@ def find(text: str) -> Place | None:
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
     return Place(path, mount.top, mount.addresses, cluster_id, mount.is_read_only)
+
+
+def _check_present_directory() -> None:
+    """Raise UsageError if its path leads elsewhere, because another machine has renamed it.
+
+    getcwd(3) then still returns that path, and a command would change the files of its successor.
+    """
+    from nokv.mount.mounts import PATH_XATTR
+
+    try:
+        os.getxattr(".", PATH_XATTR)
+    except OSError as error:
+        if error.errno in {errno.ENOENT, errno.ESTALE}:
+            raise _present_is_gone() from None
+        if error.errno != errno.ENODATA:  # as in a snapshot
+            raise
+
+
+def _present_is_gone() -> UsageError:
+    message = "the present directory was renamed, replaced or removed"
+    hint = "enter it again, with its new path or with `cd .`; or give the path in the namespace"
+    return UsageError(message, hint=hint)
 
 
 def present_cluster() -> str:

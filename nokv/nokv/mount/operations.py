@@ -21,7 +21,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect
 from nokv.client.copies import ACCESS_LIST
 from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody
-from nokv.client.paths import decode_name, join
+from nokv.client.paths import Components, decode_name, join
 from nokv.errors import (
     AlreadyExists,
     FileTooLarge,
@@ -47,7 +47,7 @@ from nokv.mount.locking import Locking
 from nokv.mount.memory import Memory
 from nokv.mount.mounts import PATH_XATTR
 from nokv.mount.nodes import NEVER_NS, NOWHERE, Name, Node, Nodes, st_ino
-from nokv.mount.opening import OPEN_S, Opening
+from nokv.mount.opening import ELSEWHERE, OPEN_S, Opening
 from nokv.mount.publishing import clear
 from nokv.mount.quotas import Quotas
 from nokv.mount.requests import ROOT, Requests
@@ -579,10 +579,19 @@ class Operations:
         if place[0] is not self._nodes.root:
             assert self._cover is not None
             path = self._cover.copy
-        elif path and (await find_top(self._requests, path)).at != self._nodes.root.at:
-            message = f"the mounted directory is not at {decode_name(join(path))} any more"
+        path += place[1]
+        if path and not await self._is_at(node, path):
+            message = f"the directory is not at {decode_name(join(path))} any more"
             raise Stale(message)
-        return self._requests.core.router.cluster.encode() + join(path + place[1])
+        return self._requests.core.router.cluster.encode() + join(path)
+
+    async def _is_at(self, node: Node, path: Components) -> bool:
+        """Return whether a path leads to a node, which another machine may have renamed."""
+        try:
+            reply = await self._requests.read(GetAttr(At(path=path)))
+        except ELSEWHERE:
+            return False
+        return node.is_of(expect(reply, AttrReply).attr)
 
     async def listxattr(self, who: Who, node: int) -> tuple[bytes, ...]:
         """Return the names of the extended attributes that the caller may see."""

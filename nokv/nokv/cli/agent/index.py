@@ -30,7 +30,7 @@ def add_index(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     add_at(parser)
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_index))
+    parser.set_defaults(run=with_client(_index, only_reads=True))
 
 
 async def _index(fs: AsyncClient, options: argparse.Namespace) -> int:

@@ -53,4 +53,4 @@ def with_verb(name: str, show: Callable[[Any], None]) -> Callable[[argparse.Name
             show(answer)
         return EXIT_FAILED if getattr(answer, "unread", "") else 0
 
-    return with_client(run)
+    return with_client(run, only_reads=True)

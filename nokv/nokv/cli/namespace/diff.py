@@ -73,7 +73,7 @@ def _run_diff(options: argparse.Namespace) -> int:
     options.path = "/".join(name for name in options.path.split("/") if name not in {"", "."})
     sides = {"left": options.left, "right": options.right or ""}
     paths = tuple(name for name, text in sides.items() if "/" in text or text.startswith("."))
-    return with_client(_diff, relative=paths)(options)
+    return with_client(_diff, relative=paths, only_reads=True)(options)
 
 
 async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -190,7 +190,7 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("path", type=Existing, metavar="PATH", help="a regular file")
     _json(parser)
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_history, relative=("path",)))
+    parser.set_defaults(run=with_client(_history, relative=("path",), only_reads=True))
 
 
 async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:

@@ -664,7 +664,7 @@ def add_cat(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_at(parser)
     add_cluster(parser)
-    parser.set_defaults(run=with_client(_cat))
+    parser.set_defaults(run=with_client(_cat, only_reads=True))
 
 
 async def _cat(fs: AsyncClient, options: argparse.Namespace) -> int:

@@ -36,7 +36,7 @@ def add_quota(parser: argparse.ArgumentParser) -> None:
     get.add_argument("paths", nargs="+", type=Existing, metavar="PATH", help="a directory")
     get.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(get)
-    get.set_defaults(run=with_client(_get))
+    get.set_defaults(run=with_client(_get, only_reads=True))
     clear = add_action(actions, "clear", "remove all limits of directories")
     clear.add_argument("paths", nargs="+", type=Existing, metavar="PATH", help="a directory")
     add_cluster(clear)

@@ -43,7 +43,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     _add_lease(create)
     create.add_argument("--json", action="store_true", help="print one JSON object")
     add_cluster(create)
-    create.set_defaults(run=with_client(_create, relative=("path",)))
+    create.set_defaults(run=with_client(_create, relative=("path",), only_reads=True))
     listing = add_action(actions, "list", "list the snapshots")
     listing.add_argument(
         "path", type=new_path, metavar="PATH", nargs="?", default=None,
@@ -51,7 +51,9 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
-    listing.set_defaults(run=with_client(warning_if_partial(_list), relative=("path",)))
+    listing.set_defaults(
+        run=with_client(warning_if_partial(_list), relative=("path",), only_reads=True)
+    )
     renew = add_action(actions, "renew", "extend the leases of snapshots")
     renew.epilog = "Only --ttl shortens a lease or ends a hold."
     renew.add_argument("names", nargs="+", metavar="SNAPSHOT", help="a snapshot")

@@ -33,7 +33,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     listing = add_action(actions, "list", "list your entries in the trash; root sees all entries")
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
-    listing.set_defaults(run=with_client(warning_if_partial(_list)))
+    listing.set_defaults(run=with_client(warning_if_partial(_list), only_reads=True))
     restore = add_action(actions, "restore", "restore entries of the trash")
     restore.add_argument(
         "entries", nargs="+", type=_entry, metavar="ENTRY",

@@ -48,7 +48,7 @@ def add_watch(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_cluster(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
-    parser.set_defaults(run=with_client(_watch, relative=("path",)))
+    parser.set_defaults(run=with_client(_watch, relative=("path",), only_reads=True))
 
 
 async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
