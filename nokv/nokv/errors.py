@@ -355,7 +355,7 @@ class Unavailable(NokvError):
     """No node could be reached, or no quorum answered, within the deadline."""
 
     code, errno_value = 61, errno.EHOSTUNREACH
-    default_hint = "check that a majority of the nodes runs: nokv status"
+    default_hint = "check that a majority of the nodes runs and has disk space: nokv status"
 
 
 class DeadlineExceeded(NokvError, TimeoutError):

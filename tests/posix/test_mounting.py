@@ -262,7 +262,8 @@ def test_a_relative_path_never_leads_to_the_successor_of_a_renamed_directory(mou
     nokv, top = f"{sys.executable} -m nokv", f"/renamed-{len(below)}"
     script = f"""
         mkdir -p $M{top}/exp/ckpt; cd $M{top}/exp/{below}; echo old > f
-        (cd /; {nokv} mv {top}/exp {top}/archived; echo new | {nokv} put --parents - {top}/exp/{below}/f)
+        (cd /; {nokv} mv {top}/exp {top}/archived)
+        (cd /; echo new | {nokv} put --parents - {top}/exp/{below}/f)
         {nokv} rm f 2>/dev/null || echo $?
         cd /
         {nokv} cat {top}/exp/{below}/f {top}/archived/{below}/f"""

@@ -148,7 +148,9 @@ def _disks(seen: list[Seen]) -> list[Finding]:
         if one.status is None or one.free_bytes is None:
             unknown += 1
         elif one.lacks_space:
-            advice = "free space there: writes are refused if the leader or a majority lacks it"
+            advice = "free space there: writes are refused unless a majority has it"
+            if one.free_bytes >= one.status.reserve_bytes:
+                advice = "free space on the other nodes, or lower disk.reserve_bytes on this one"
             text = f"{output.size(one.free_bytes)} free for metadata; {one.lacks_space}"
             found.append(Finding("failure", f"node {one.status.node}", text, advice))
         elif one.free_bytes < FREE_BYTES_MIN:
@@ -159,6 +161,11 @@ def _disks(seen: list[Seen]) -> list[Finding]:
             advice = "writes wait for this disk: move other programs to another one"
             text = f"a sync of its log takes {one.status.recent_sync_ns / 1e6:.0f} ms"
             slow.append(Finding("warning", f"node {one.status.node}", text, advice))
+    reserves = {one.status.reserve_bytes for one in seen if one.status is not None} - {0}
+    if len(reserves) > 1:
+        text = f"the nodes have different reserves: {', '.join(map(output.size, sorted(reserves)))}"
+        advice = "give all the same disk.reserve_bytes, because the leader applies its own to all"
+        slow.append(Finding("warning", "metadata disks", text, advice))
     if not found:
         text = "enough free space on every node"
         if unknown:

@@ -88,6 +88,15 @@ def test_a_lack_of_space_is_shown_of_a_node_that_is_ready() -> None:
     assert (found.level, "168.0 KiB free" in found.text) == ("failure", True)
 
 
+def test_different_reserves_get_a_warning() -> None:
+    seen = [
+        one._replace(status=msgspec.structs.replace(one.status, reserve_bytes=size))
+        for one, size in ((answered(1), 1 << 20), (answered(2), 2 << 20))
+    ]
+    assert [one.level for one in _disks(seen)] == ["ok", "warning"]
+    assert [one.level for one in _disks(seen[:1])] == ["ok"]
+
+
 def test_a_node_that_is_not_ready_is_no_success() -> None:
     seen = [answered(1), answered(2), answered(3)]
     seen = [one._replace(trouble=trouble(one, seen)) for one in seen]

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 from nokv.client.cluster.core import Core, error_of
 from nokv.client.cluster.options import expect
 from nokv.client.cluster.session import Session
-from nokv.errors import NokvError
+from nokv.errors import NokvError, ObjectStoreUnavailable, UploadFailed
 from nokv.objects.source import SmallFiles, SourceLike
 from nokv.objects.upload import Progress, UploadAttempt, UploadedBody
 from nokv.types.commands import TIME_NOW, Op, Predicate, Publish, PublishMode
@@ -101,8 +101,11 @@ class BodyUpload:
                 before=before,
                 progress=progress,
             )
-        except BaseException:
+        except BaseException as error:
             self.give_up()
+            timed_out = isinstance(error.__cause__, ObjectStoreUnavailable)
+            if isinstance(error, UploadFailed) and timed_out and not self.session.valid:
+                error.hint = "this client was paused or cut off for longer than its session: retry"
             raise
 
     def op(

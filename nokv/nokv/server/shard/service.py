@@ -440,7 +440,11 @@ class Service:
         space = self._space
         if space.exhausted:
             self.no_space_total += 1
-            raise NoSpace("the disks of the metadata nodes are full: removals are refused too")
+            message = (
+                f"too many metadata nodes have less than {space.reserve_bytes // 2 >> 20} MiB free,"
+                " half of the leader's disk.reserve_bytes: sessions and removals are refused too"
+            )
+            raise NoSpace(message)
         if space.low and not isinstance(op, SHRINKING_OPS):
             self.no_space_total += 1
             message = "the disks of too many metadata nodes are nearly full"
