@@ -62,6 +62,16 @@ class NodeTls(NamedTuple):
         """Return the seconds until `expires_s`."""
         return self.expires_s - time.time()
 
+    def is_expired(self) -> bool:
+        """Return whether handshakes fail by now. An expired authority may be an unused one."""
+        if self.left_s > 0:
+            return False
+        try:
+            shake_hands(self.server, self.client)
+        except ssl.SSLError:
+            return True
+        return False
+
     def warning(self) -> str:
         """Return a warning if the certificate expires soon, or an empty string."""
         if self.left_s > EXPIRY_WARN_S:

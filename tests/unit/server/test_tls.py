@@ -31,7 +31,13 @@ from nokv.server.tls import NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
 from nokv.wire.identity import Identity, identity_of
 from nokv.wire.rpc import PROTOCOL, Hello, HelloReply, Propose, RequestBody, ResultsReply, Role
-from nokv.wire.tls import TlsFiles, client_context, connect_context, files_from_environment
+from nokv.wire.tls import (
+    TlsFiles,
+    client_context,
+    connect_context,
+    files_from_environment,
+    server_context,
+)
 
 CLUSTER = "abcdef"
 
@@ -127,6 +133,9 @@ def test_an_expired_certificate_does_not_start(
     certs.make_node(folder / "ours", 3)
     with pytest.raises(ConfigError, match=r"certificate has expired.*make another"):
         load_tls(config(folder, "node-3"), CLUSTER, 3)
+    running = load_tls(config(folder, "node-1"), CLUSTER, 1)._replace(expires_s=0)
+    assert not running.is_expired()  # only an authority that it does not need
+    assert running._replace(server=server_context(files(folder, "node-3"))).is_expired()
     certs.make_client(folder / "ours", "late")
     with pytest.raises(ConfigError, match=r"client-late.crt: certificate has expired"):
         connect_context(files(folder, "client-late"))

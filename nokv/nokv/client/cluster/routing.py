@@ -49,6 +49,7 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
 )
+from nokv.wire.tls import CLIENT_HINT
 
 log = logging.getLogger("nokv.client")
 waiting_log = logging.getLogger("nokv.client.waiting")
@@ -282,7 +283,8 @@ class Router:
             if isinstance(error, WrongCluster) and self.volume is not None and not node.refusal:
                 advice = "connect or mount again to use that one"
                 log.warning("another cluster answers at %s: %s", node.address, advice)
-            node.refusal = error.message if isinstance(error, Overloaded | WrongCluster) else ""
+            is_up = isinstance(error, Overloaded | WrongCluster) or error.hint == CLIENT_HINT
+            node.refusal = error.message if is_up else ""
             self._rest(node)
             await self._read_certificate()
             raise

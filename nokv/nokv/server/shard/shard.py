@@ -117,6 +117,11 @@ class Shard:
     metrics: Callable[[], bytes] | None = None
     """Returns the metrics of a further shard's process, which that of shard 0 shows."""
 
+    _is_expired = False
+    """Whether the node's certificate has expired."""
+    _retiring: asyncio.Task[bool] | None = None
+    """The hand-over after that. There is only one, because all certificates may have expired."""
+
     def __init__(
         self,
         config: NodeConfig,
@@ -317,6 +322,8 @@ class Shard:
         """Return the reason why clients should not use this node; empty if they may."""
         if self.stopping:
             return "stopping"
+        if self._is_expired:
+            return "its TLS certificate has expired: replace it and restart the node"
         if self.service.gc.gone:
             return self.service.gc.gone
         if silence := self.service.silence():
@@ -484,6 +491,9 @@ class Shard:
         self.group.read_index(confirmed)
         if self.tls is not None and not self._rounds % _EXPIRY_ROUNDS and self.tls.warning():
             log.warning("%s", self.tls.warning())
+        self._is_expired = self.tls is not None and self.tls.is_expired()
+        if self._is_expired and status.leads and self._retiring is None:
+            self._retiring = self._loop.create_task(self.membership.hand_over(HAND_OVER_S))
         self._rounds += 1
         if not self._rounds % _READER_CHECK_ROUNDS:
             self.kv.reader_check()
