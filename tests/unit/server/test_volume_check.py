@@ -18,6 +18,7 @@ from nokv.admin import fsck
 from nokv.admin.fsck import Report, check_volume
 from nokv.backup.epochs import tell_epoch
 from nokv.backup.gone import state_gone
+from nokv.backup.replicas import Comparison
 from nokv.client.cluster.core import Core
 from nokv.errors import NotPermitted
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader
@@ -109,7 +110,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Serving]:
     serving = Serving(tmp_path)
 
     @asynccontextmanager
-    async def image(_core: Core, _path: Path) -> AsyncIterator[LmdbReader]:
+    async def image(_core: Core, _path: Path, _avoided) -> AsyncIterator[LmdbReader]:
         serving.images += 1
         if serving.before_image:
             await serving.before_image.pop(0)()
@@ -117,7 +118,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Serving]:
         with serving.lmdb.open_reader() as reader:
             yield reader
 
+    async def compare(_core: Core) -> Comparison:
+        return Comparison({}, {})
+
     monkeypatch.setattr(fsck, "_image", image)
+    monkeypatch.setattr(fsck, "compare", compare)
     yield serving
     serving.lmdb.close()
 
