@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import difflib
 import errno
 import functools
 import inspect
@@ -117,6 +118,14 @@ def hosted(cls: C) -> C:
     return cls
 
 
+def _refuse_typos(names: Iterable[str]) -> None:
+    """Raise TypeError for an option that resembles one of ours, which would silently not apply."""
+    known = inspect.signature(NokvFileSystem.__init__).parameters
+    for name in names:
+        if close := difflib.get_close_matches(name, known, 1, 0.8):
+            raise TypeError(f"NokvFileSystem has no option {name!r}: write {close[0]!r}")
+
+
 @hosted
 class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
     """The namespace of a NoKV cluster.
@@ -135,6 +144,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         root: refuse paths outside this directory, and links that lead out of it.
         asynchronous, loop: accepted for fsspec; they change nothing.
         batch_size: how many files fsspec handles at a time.
+        others: ignored, because libraries such as datasets pass options of other filesystems.
 
     Raises:
         ConfigError: no cluster is named, or an address is wrong.
@@ -159,8 +169,10 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         asynchronous: bool = False,
         loop: object = None,
         batch_size: int | None = None,
+        **others: object,
     ) -> None:
         del loop
+        _refuse_typos(others)
         # Otherwise the base class starts an event loop that nothing uses.
         super().__init__(asynchronous=True, batch_size=batch_size)
         self.asynchronous = asynchronous

@@ -57,6 +57,14 @@ def test_a_url_with_an_address_is_not_taken_for_a_path(fs: NokvFileSystem) -> No
     assert fs.cat_file("/node:7101/file") == b"text"
 
 
+def test_options_of_other_filesystems_are_ignored(fs: NokvFileSystem) -> None:
+    fs.pipe("/f", b"data")
+    assert NokvFileSystem(client_kwargs={}, encoding="utf-8", block_size=0).cat("/f") == b"data"
+    for typo in ("clusters", "deadline", "roots"):
+        with pytest.raises(TypeError):
+            NokvFileSystem(**{typo: "x"})
+
+
 def test_wildcards_in_a_name(fs: NokvFileSystem) -> None:
     """fsspec expands them, but not in the methods for one file."""
     fs.pipe({"/d/a[1]?*": b"1", "/d/a1": b"2"})
