@@ -207,7 +207,7 @@ class DiffHandle(ViewHandle):
         try:
             one, two = await self._sides(left, right, parts)
             async with self._reading(one, two):
-                rows = await self._compared(one, two, expand=expand)
+                rows = await self._compared(one, two, expand=expand, is_name=bool(parts))
         except NotFound:
             one, two = await self._sides(left, right, ())
             async with self._reading(one, two):
@@ -253,15 +253,25 @@ class DiffHandle(ViewHandle):
             await self._expand(one, two, rows)
         return sorted(rows, key=_order)
 
-    async def _compared(self, one: _Side, two: _Side, *, expand: bool) -> list[DiffRow]:
-        """Return all rows, ordered by path."""
+    async def _compared(
+        self, one: _Side, two: _Side, *, expand: bool, is_name: bool = False
+    ) -> list[DiffRow]:
+        """Return all rows, ordered by path. `is_name`: the sides are one name, perhaps of files."""
         rows: list[DiffRow] = []
         try:
             await self._collect(one, two, rows)
         except InvalidArgument:
-            if not await self._unrelated(one, two):
+            a, b = [
+                expect(await self._ask(GetAttr(side.at, side.version)), AttrReply).attr
+                for side in (one, two)
+            ]
+            are_directories = file_type(a) == file_type(b) == FileType.DIRECTORY
+            if a.inode == b.inode or not (are_directories or is_name):
                 raise
-            await self._by_name(one, two, b"", rows, set(), set())
+            if are_directories:
+                await self._by_name(one, two, b"", rows, set(), set())
+            elif row := await self._changed(one, a, two, b, b""):
+                rows.append(row)
         else:
             rows = await self._replaced(one, two, rows)
         if expand:
@@ -312,15 +322,6 @@ class DiffHandle(ViewHandle):
                         _append(rows, put)
                 more, after = page.more, page.after
 
-    async def _unrelated(self, left: _Side, right: _Side) -> bool:
-        """Return whether the two sides are directories with different inodes."""
-        one, two = [
-            expect(await self._ask(GetAttr(side.at, side.version)), AttrReply).attr
-            for side in (left, right)
-        ]
-        kinds = {file_type(one), file_type(two)}
-        return kinds == {FileType.DIRECTORY} and one.inode != two.inode
-
     async def _replaced(self, left: _Side, right: _Side, rows: list[DiffRow]) -> list[DiffRow]:
         """Compare by name each directory that was replaced by another directory."""
         gone, came = (
@@ -362,16 +363,23 @@ class DiffHandle(ViewHandle):
                 if was is None or now is None:
                     kind = DiffKind.ADDED if was is None else DiffKind.DELETED
                     _append(rows, DiffRow(kind, there, was, now))
-                elif was.file_type != now.file_type:
-                    _append(rows, DiffRow(DiffKind.TYPE, there, was, now, Changed.DATA, there))
-                else:
-                    assert a is not None
-                    assert b is not None
-                    what = await self._what(one, a, two, b)
-                    if what:
-                        _append(rows, DiffRow(DiffKind.MODIFIED, there, was, now, what))
-                    if was.file_type == FileType.DIRECTORY:
-                        waiting.append((one.inside(was), two.inside(now), there))
+                    continue
+                assert a is not None
+                assert b is not None
+                if row := await self._changed(one, a, two, b, there):
+                    _append(rows, row)
+                if was.file_type == now.file_type == FileType.DIRECTORY:
+                    waiting.append((one.inside(was), two.inside(now), there))
+
+    async def _changed(
+        self, one: _Side, a: Attr, two: _Side, b: Attr, path: bytes
+    ) -> DiffRow | None:
+        """Return the row of a name that has another inode now; None if they are alike."""
+        was, now = await self._counted(one, a, b), await self._counted(two, b, a)
+        if was.file_type != now.file_type:
+            return DiffRow(DiffKind.TYPE, path, was, now, Changed.DATA, path)
+        what = await self._what(one, a, two, b)
+        return DiffRow(DiffKind.MODIFIED, path, was, now, what) if what else None
 
     async def _pairs(
         self, one: _Side, two: _Side

@@ -511,3 +511,17 @@ def test_a_snapshot_does_not_hold_what_its_links_lead_out_to() -> None:
         assert len(await fs.history("/inside/link/f")) == 1
 
     run(test)
+
+
+def test_a_file_that_was_saved_by_rename_can_be_compared_alone() -> None:
+    async def test(fs: AsyncClient) -> None:
+        await planted(fs)
+        for path, data in (("/run/a/f", b"other"), ("/run/b/h", b"/run/b/h")):
+            await fs.write_bytes("/run/new", data)
+            await fs.rename("/run/new", path)
+        await fs.unlink("/run/b.txt")
+        await fs.mkdir("/run/b.txt")
+        found = [await told(fs, "one", "/run", path) for path in ("a/f", "b/h", "b.txt")]
+        assert found == [["M "], [], ["T "]]
+
+    run(test)
