@@ -91,6 +91,21 @@ def test_commands_use_the_cluster_of_the_mount(repo: Namespace) -> None:
         {" ".join(NOKV)} stat /repo/new""")
 
 
+def test_relative_paths_never_change_the_original(repo: Namespace) -> None:
+    nokv = " ".join(NOKV)
+    inside = f"""
+        cd ..
+        {nokv} rm -r repo 2>/dev/null || echo refused
+        {nokv} rm "*/b" 2>/dev/null || echo refused
+        echo new | {nokv} put - repo/new
+        {nokv} cp repo/b repo/src
+        {nokv} ls repo/src
+        {nokv} ls repo"""
+    out = repo.shell(f"cd $M/repo; {RUN} -- sh -ec '{inside}' 2>/dev/null").split()
+    assert out[:7] == ["refused", "refused", "a", "b", "b", "new", "src"]
+    assert repo.shell("cd $M/repo; find . -type f | sort").split() == ["./b", "./src/a"]
+
+
 def test_no_other_cluster_takes_the_place_of_the_mount(repo: Namespace) -> None:
     with LocalCluster.start(1) as other:
         done = repo.run("sh", "-c", f"cd $M/repo; NOKV_CLUSTER={other.addresses} {RUN} -- echo ran")

@@ -84,7 +84,12 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
             name = "**/*"  # as in bash, it does not match the directory itself
         is_local = has_local_target(text.rstrip("/"))
         is_inside = name in {".", ".."} or (is_local and text.endswith("/"))
-        place = None if is_inside else found(above or ".")
+        try:
+            place = None if is_inside else found(above or ".")
+        except UsageError:
+            if os.path.islink(text) or not os.path.isdir(text):  # noqa: PTH112, PTH114 - ESTALE
+                raise
+            place = None  # it may be a private copy
         last = name + "/" * text.endswith("/")
         if place is not None and is_local:
             note = f"commands cannot follow the link {text}: its target is a path of this machine"
@@ -166,6 +171,9 @@ def find(text: str) -> Place | None:
             message = f"{text} or the mounted directory was renamed or removed in the namespace"
             hint = "give the absolute path in the namespace, or enter or mount the directory again"
             raise UsageError(message, hint=hint) from None
+        if error.errno == errno.EXDEV:
+            hint = "stay inside it; absolute paths name the live namespace, with the original"
+            raise UsageError(f"{text} is outside the private copy", hint=hint) from None
         if error.errno != errno.ENODATA:
             raise
         message = f"{text} is in a snapshot, which has no path in the namespace"
@@ -188,7 +196,7 @@ def _check_present_directory() -> None:
     except OSError as error:
         if error.errno in {errno.ENOENT, errno.ESTALE}:
             raise _present_is_gone() from None
-        if error.errno != errno.ENODATA:  # as in a snapshot
+        if error.errno not in {errno.ENODATA, errno.EXDEV}:  # it has no path
             raise
 
 

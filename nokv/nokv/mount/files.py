@@ -67,7 +67,8 @@ class Handle:
         self.generation: Final = file.contents.attr.generation
         """That of the file when it was opened."""
         self.error: OSError | None = None
-        """A failed publish, for the next call that can report it."""
+        """A failed publish, for the next calls that can report it."""
+        self._was_reported = False
         self.lost: OSError | None = None
         """The same, for the next fsync(2) or close(2): a program may take the error of a write(2)
         for one about its own bytes, and repeat it."""
@@ -85,10 +86,22 @@ class Handle:
             raise OSError(errno.EIO, message)
 
     def check_write(self) -> None:
-        """Raise the error of a failed publish, which `check` raises again."""
-        error, self.error = self.error, None
+        """Raise the error of a failed publish, twice. `check` raises it again.
+
+        If the request was a later part of a write(2), its program only gets a short count, and
+        continues with another call.
+        """
+        error = self.error
         if error is not None:
+            if self._was_reported:
+                self.error = None
+            self._was_reported = not self._was_reported
             raise error
+
+    def fail(self, error: OSError) -> None:
+        """Note a failed publish."""
+        self.error = self.lost = error
+        self._was_reported = False
 
     def check(self) -> None:
         """Raise the error of a failed publish, once."""
@@ -173,6 +186,8 @@ class File:
         """When a read last gave up waiting for the store."""
         self.truncations = 0
         """Those under way. They may have no handle, but need the file's name as writers do."""
+        self._may_be_named = True
+        """False after a failed publish, until `complete` has reported that."""
         self._is_retired = False
         self._is_due = False
         """Whether a publish was started that has not begun."""
@@ -601,6 +616,19 @@ class File:
                 files.memory.progressed()
             return failure
 
+    async def complete(self) -> None:
+        """Publish a file that is about to get a new name, which tells others that it is complete.
+
+        Raises once if changes were lost and no fsync(2) or close(2) has reported that. Some
+        programs rename a file before they close it, and ignore the errors of close(2).
+        """
+        if self.contents.changes:
+            await self.publish()
+        may_be_named, self._may_be_named = self._may_be_named, True
+        for handle in () if may_be_named else self.handles:
+            if handle.lost is not None:
+                raise handle.lost
+
     async def _is_unnamed(self) -> bool:
         try:
             await self._files.requests.read(GetAttr(self.at))
@@ -651,7 +679,8 @@ class File:
         _LOG.error("changes of %s were lost: %s", self._named(), error)
         failure = io_error(error)
         for handle in self.handles:
-            handle.error = handle.lost = failure
+            handle.fail(failure)
+        self._may_be_named = False
         return failure
 
 

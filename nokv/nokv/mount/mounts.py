@@ -36,9 +36,9 @@ SQUASH_XATTR: Final = "system.nokv.squash"
 """An extended attribute of the mounted directory: the value of `--squash`."""
 
 PATH_XATTR: Final = "system.nokv.path"
-"""An extended attribute of each directory in a mount, except in snapshots: the cluster's id, then
-the directory's path in the namespace. Before the answer, the mount publishes what programs have
-written, so that a command sees it."""
+"""An extended attribute of each directory in a mount: the cluster's id, then the directory's path
+in the namespace. Before the answer, the mount publishes what programs have written, so that a
+command sees it. Snapshots answer ENODATA, and directories outside a private copy EXDEV."""
 
 DIED: Final = frozenset({errno.ENOTCONN, errno.ECONNABORTED})
 """Errors of a mount whose process has ended, or ended while it was asked."""

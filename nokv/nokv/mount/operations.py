@@ -330,6 +330,7 @@ class Operations:
         directory, found = self._nodes.get(parent), self._nodes.get(node)
         if found.view == NOWHERE:
             return await self._name(who, found, directory, name)
+        await self._complete([found])
         return await self._make(who, directory, name, Link(found.at, directory.at, name))
 
     async def _name(self, who: Who, node: Node, directory: Node, name: bytes) -> Entry:
@@ -381,6 +382,7 @@ class Operations:
         self._need_free(parent, name)
         self._need_free(new_parent, new_name)
         source, target = self._nodes.get(parent), self._nodes.get(new_parent)
+        await self._complete(self._named((parent, name)))
         await self._keep_readable(new_parent, new_name)
         self._new_directories.making(new_parent, new_name)
         op = Rename(source.at, name, target.at, new_name, flags)
@@ -579,6 +581,8 @@ class Operations:
         if place[0] is not self._nodes.root:
             assert self._cover is not None
             path = self._cover.copy
+        elif self._cover is not None:  # below it, the namespace has the original
+            raise OSError(errno.EXDEV, "the directory is outside the private copy")
         path += place[1]
         if path and not await self._is_at(node, path):
             message = f"the directory is not at {decode_name(join(path))} any more"
@@ -1111,6 +1115,12 @@ class Operations:
         error = await file.truncate(size, clear_set_id=who.uid != 0)
         if error is not None:
             raise error
+
+    async def _complete(self, nodes: list[Node]) -> None:
+        """Publish the open ones of these files before they get a new name."""
+        for node in nodes:
+            if (file := self._files.get(node.id)) is not None:
+                await file.complete()
 
     async def _keep_readable(self, parent: int, name: bytes) -> None:
         """Read the map of an open file whose name is about to be removed."""

@@ -500,8 +500,9 @@ def test_fsync_reports_what_was_lost_although_a_write_did(monkeypatch) -> None:
         while not fs._handles[handle].error:  # noqa: ASYNC110 - until the publish has failed
             await asyncio.sleep(0.01)
         await client.set_quota("/")
-        with pytest.raises(QuotaExceeded):
-            await write(fs, handle, 8, b"next")
+        for _ in range(2):  # the kernel may turn the first error into a short write
+            with pytest.raises(QuotaExceeded):
+                await write(fs, handle, 8, b"next")
         await write(fs, handle, 8, b"next")
         with pytest.raises(QuotaExceeded):
             await fs.fsync(handle)
@@ -509,6 +510,32 @@ def test_fsync_reports_what_was_lost_although_a_write_did(monkeypatch) -> None:
         assert await client.read_bytes("/f") == bytes(8) + b"next"
 
     monkeypatch.setattr(files, "PUBLISH_S", 0.05)
+    run(test)
+
+
+@LOST
+@pytest.mark.parametrize("how", ["rename", "link"])
+def test_a_file_with_lost_changes_gets_no_new_name(how: str) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del cluster
+        entry, handle = await make(fs, b"new", b"accepted")
+
+        async def name(to: bytes) -> None:
+            if how == "link":
+                await fs.link(ROOT, entry.node, 1, to)
+            else:
+                await fs.rename(ROOT, 1, b"new", 1, to, 0)
+
+        await client.set_quota("/", size_bytes=5)
+        with pytest.raises(QuotaExceeded):
+            await name(b"good")
+        assert not await client.exists("/good")
+        with pytest.raises(QuotaExceeded):
+            await fs.fsync(handle)
+        await write(fs, handle, 0, b"ok")
+        await name(b"good")
+        assert await client.read_bytes("/good") == b"ok"
+
     run(test)
 
 
