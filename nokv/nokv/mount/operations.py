@@ -111,6 +111,10 @@ VALID_S: Final = 1.0
 MEMORY_BYTES: Final = 256 * 1024 * 1024
 WAIT_S: Final = 300.0
 
+IGNORED_S: Final = 1.0
+"""A program that renames a file so soon after a failed close(2) has ignored the error, as Rust's
+`File` does."""
+
 FOREVER_S: Final = 1e8
 """How long the kernel may cache a snapshot."""
 
@@ -197,6 +201,8 @@ class Operations:
         self._quotas = Quotas(self._requests, self.memory)
         self._top = top
         self._cover = cover
+        self._incomplete: dict[int, OSError] = {}
+        """The files whose close has just failed, and that were not opened again."""
         self._owner = owner
         self._checked_s = time.monotonic()
         """When the root was last seen at a path."""
@@ -794,6 +800,11 @@ class Operations:
         for one in opened.file.handles:
             one.lock_owners.discard(lock_owner)
         opened.check_lock()
+        if opened.lost is not None and opened.writes:
+            self._incomplete[opened.node] = opened.lost
+            asyncio.get_running_loop().call_later(
+                IGNORED_S, self._incomplete.pop, opened.node, None
+            )
         opened.check()
         await self._check_directory(opened)
 
@@ -1082,6 +1093,8 @@ class Operations:
     def _open(self, node: int, file: File, *, writes: bool, flags: int) -> Opened:
         handle = Handle(node, file, reads=flags & os.O_ACCMODE != os.O_WRONLY, writes=writes)
         file.handles.add(handle)
+        if writes:
+            self._incomplete.pop(node, None)
         number = self._new_handle()
         self._handles[number] = handle
         found, generation = self._nodes.get(node), file.contents.attr.generation
@@ -1117,8 +1130,10 @@ class Operations:
             raise error
 
     async def _complete(self, nodes: list[Node]) -> None:
-        """Publish the open ones of these files before they get a new name."""
+        """Publish these files before they get a new name. Raise if that would hide a loss."""
         for node in nodes:
+            if (error := self._incomplete.pop(node.id, None)) is not None:
+                raise error
             if (file := self._files.get(node.id)) is not None:
                 await file.complete()
 

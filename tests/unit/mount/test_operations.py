@@ -540,6 +540,25 @@ def test_a_file_with_lost_changes_gets_no_new_name(how: str) -> None:
 
 
 @LOST
+def test_a_rename_fails_right_after_a_failed_close(monkeypatch) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del cluster
+        await client.write_bytes("/good", b"good")
+        _, handle = await make(fs, b"new", b"accepted")
+        await client.set_quota("/", size_bytes=5)
+        with pytest.raises(QuotaExceeded):
+            await fs.flush(handle, 0)
+        await fs.release(handle, 0)
+        with pytest.raises(QuotaExceeded):
+            await fs.rename(ROOT, 1, b"new", 1, b"good", 0)
+        assert await client.read_bytes("/good") == b"good"
+        await fs.rename(ROOT, 1, b"new", 1, b"failed", 0)
+
+    monkeypatch.setattr("nokv.mount.operations.IGNORED_S", 3600)
+    run(test)
+
+
+@LOST
 def test_every_open_handle_reports_a_refused_publish_once() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster
