@@ -6,8 +6,10 @@ import asyncio
 import codecs
 import io
 import logging
+import os
 import sys
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -23,9 +25,12 @@ from nokv.client.reads import ReadHandle
 from nokv.client.watch import TAKE, Change, Watch
 from nokv.errors import InvalidArgument, Stale
 from nokv.objects.read import READ_BYTES_MAX
+from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Attr
 
 T = TypeVar("T")
+
+LOST: Final = "%s was never closed: the written data is discarded"
 
 _LOG: Final = logging.getLogger("nokv.client")
 
@@ -202,6 +207,16 @@ class PublishingFile(io.BufferedIOBase):
         self.lose()
 
 
+def _report_lost(name: str, process: int) -> None:
+    """Log that a file is discarded, unless this is a fork of the process that opened it."""
+    if os.getpid() != process:
+        return
+    _LOG.warning(LOST, name)
+    streams = [getattr(one, "stream", None) for one in logging.root.handlers]
+    if any(getattr(one, "name", None) == name for one in streams):  # the file is the log
+        sys.stderr.write(f"{LOST % name}\n")
+
+
 class WriterFile(PublishingFile):
     """A file open for writing. `close` publishes it; `abort` or an exception in its block does not.
 
@@ -214,6 +229,8 @@ class WriterFile(PublishingFile):
         self._epoch = owner.epoch
         self._file = file
         self._buffer = bytearray()
+        self._report_lost = weakref.finalize(self, _report_lost, self.name, os.getpid())
+        """Also runs at exit, where Python may never collect the file."""
 
     @property
     def info(self) -> FileInfo | None:
@@ -224,10 +241,12 @@ class WriterFile(PublishingFile):
         """Append bytes and return their number. Raises the errors of `AsyncWriter.write`."""
         self._check()
         view = memoryview(data).cast("B")
-        self._buffer += view
-        self._written += len(view)
-        if len(self._buffer) >= WRITE_BUFFER_BYTES:
-            self._pass_on()
+        for start in range(0, len(view), BLOCK_BYTES):  # a large write is never copied as a whole
+            part = view[start : start + BLOCK_BYTES]
+            self._buffer += part
+            self._written += len(part)
+            if len(self._buffer) >= WRITE_BUFFER_BYTES:
+                self._pass_on()
         return len(view)
 
     def flush(self) -> None:
@@ -243,6 +262,7 @@ class WriterFile(PublishingFile):
         """
         if self.closed:
             return
+        self._report_lost.detach()
         try:
             self._check()
             self._pass_on()
@@ -255,6 +275,7 @@ class WriterFile(PublishingFile):
         if self.closed:
             return
         super().close()
+        self._report_lost.detach()
         self._buffer.clear()
         if self._owner.epoch == self._epoch:
             self._owner.clean_up(self._file.abort())
@@ -265,9 +286,8 @@ class WriterFile(PublishingFile):
         Python hides warnings about open files, but its own files are stored without a `close`.
         """
         if not self.closed and self._owner.epoch == self._epoch:  # or the parent process has it
-            message = f"{self.name} was never closed: the written data is discarded"
-            warnings.warn(message, ResourceWarning, stacklevel=3, source=self)
-            _LOG.warning(message)
+            warnings.warn(LOST % self.name, ResourceWarning, stacklevel=3, source=self)
+            self._report_lost()
             self._owner.submit(self._file.abort())
         super().close()
 

@@ -10,8 +10,11 @@ import itertools
 import os
 import random
 import signal
+import subprocess
+import sys
 import threading
 import traceback
+import tracemalloc
 import zipfile
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -477,3 +480,25 @@ def test_ctrl_c_ends_a_read_before_its_buffer_is_freed(fs: Client, monkeypatch) 
             file.read(4)
         assert ended.is_set()
         assert file.read(4) == b"data"
+
+
+def test_a_large_write_is_not_copied_as_a_whole(fs: Client) -> None:
+    data = bytes(64 << 20)
+    file = fs.open("/large", "wb")
+    tracemalloc.start()
+    try:
+        assert file.write(data) == len(data) == file.tell()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        file.abort()
+    assert peak < 1.5 * len(data)  # the store of this process has one copy
+
+
+def test_a_log_that_is_open_at_exit_is_reported(served: Served) -> None:
+    program = f"""if True:
+        import logging, nokv
+        fs = nokv.connect_sync({served.cluster.addresses!r})
+        logging.basicConfig(stream=fs.open("/open.log", "w"))"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert done.stderr.count(b"/open.log") == 1

@@ -295,12 +295,16 @@ class AsyncWriter:
         """
         self._check()
         view = memoryview(data).cast("B")
-        self._buffer += view
-        self._position += len(view)
-        while len(self._buffer) >= BLOCK_BYTES:
-            block = bytes(memoryview(self._buffer)[:BLOCK_BYTES])
-            del self._buffer[:BLOCK_BYTES]
-            await self._put(block)
+        rest = view
+        while rest:  # a large write is never copied as a whole
+            part = rest[: BLOCK_BYTES - len(self._buffer)]
+            rest = rest[len(part) :]
+            self._buffer += part
+            self._position += len(part)
+            if len(self._buffer) == BLOCK_BYTES:
+                block = bytes(self._buffer)
+                self._buffer.clear()
+                await self._put(block)
         return len(view)
 
     async def _put(self, block: bytes) -> None:
