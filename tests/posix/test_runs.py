@@ -101,7 +101,8 @@ def test_relative_paths_never_change_the_original(repo: Namespace) -> None:
         {nokv} cp repo/b repo/src
         {nokv} ls repo/src
         {nokv} ls repo"""
-    out = repo.shell(f"cd $M/repo; {RUN} -- sh -ec '{inside}' 2>/dev/null").split()
+    out = repo.shell(f"cd $M/repo; {RUN} --name own -- sh -ec '{inside}' 2>/dev/null").split()
+    repo.shell(f"{RUN} --discard own")
     assert out[:7] == ["refused", "refused", "a", "b", "b", "new", "src"]
     assert repo.shell("cd $M/repo; find . -type f | sort").split() == ["./b", "./src/a"]
 

@@ -78,7 +78,10 @@ def mounts() -> Iterator[Finding]:
 
     try:
         check()
-        if is_shared():
+        if importlib.util.find_spec("uvloop") is None:
+            advice = "pip install 'nokv[mount]'"
+            yield Finding("ok", "mount", "not possible: its packages are not installed", advice)
+        elif is_shared():
             yield Finding("ok", "mount", "possible for this user")
         else:
             advice = "to show its mounts to others, add user_allow_other to /etc/fuse.conf"

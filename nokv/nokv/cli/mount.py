@@ -341,9 +341,12 @@ def _umount(options: argparse.Namespace) -> int:
         hint = f"show the programs that use it: fuser -vm {quoted(path)}"
         raise UsageError(message, hint=hint) from None
     if ended is not None:
-        if not select.select([ended], [], [], HELD_S)[0] and (holder := find_holder(device)):
-            text = f"process {holder} has the mount in a mount namespace of its own"
-            print(f"nokv: {text}; to end it there: kill {process}", file=sys.stderr, flush=True)
+        if not select.select([ended], [], [], HELD_S)[0]:
+            text = f"process {process} is storing what was written"
+            if holder := find_holder(device):
+                text = f"process {holder} has the mount in a mount namespace of its own"
+                text += f"; to end it there: kill {process}"
+            print(f"nokv: unmounted, and waiting: {text}", file=sys.stderr, flush=True)
         select.select([ended], [], [])
         os.close(ended)
     return 0

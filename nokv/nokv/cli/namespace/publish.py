@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -121,11 +122,14 @@ def _hint(options: argparse.Namespace, count: int) -> str:
 
 
 def _size_of(local: Path) -> int:
-    """Return the total size of all regular files below. Files that disappear do not count."""
+    """Return the total size of all regular files below. Files that disappear do not count.
+
+    Print a note if a relative link leads out of the directory, as in a cache of Hugging Face.
+    """
     if not local.is_dir():
         message = f"{local} is not a local directory"
         raise NotADirectory(message, hint="copy single files with nokv put")
-    total = 0
+    total, leaving = 0, ""
     waiting = [os.fspath(local)]
     while waiting:
         with os.scandir(waiting.pop()) as entries:
@@ -134,4 +138,13 @@ def _size_of(local: Path) -> int:
                     waiting.append(entry.path)
                 elif entry.is_file(follow_symlinks=False):
                     total += entry.stat(follow_symlinks=False).st_size
+                elif entry.is_symlink() and not leaving and _leads_out(Path(entry.path), local):
+                    leaving = entry.path
+    if leaving:
+        note = f"the link {leaving} leads out of {local}; to store its target, first use cp -rL"
+        sys.stderr.write(f"nokv: note: {output.shown(note)}\n")
     return total
+
+
+def _leads_out(link: Path, top: Path) -> bool:
+    return os.path.normpath(link.parent.relative_to(top) / link.readlink()).split("/")[0] == ".."
