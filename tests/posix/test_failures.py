@@ -136,6 +136,22 @@ def test_a_killed_leader_costs_no_file(cluster: LocalCluster, tmp_path: Path, bi
 
 @pytest.mark.cluster
 @pytest.mark.mount
+def test_a_relative_path_obeys_the_timeout(tmp_path: Path, binding: str) -> None:
+    with LocalCluster.start(1) as alone, Namespace(alone.addresses, tmp_path, binding) as namespace:
+        namespace.mount()
+        script = f"cd $M; echo; read line; exec {sys.executable} -P -m nokv ls . --timeout 0.5"
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        with namespace.start("sh", "-c", script, **pipes) as command:
+            command.stdout.readline()
+            alone.pause(1)
+            _, error = command.communicate("\n", timeout=60)
+        alone.resume(1)
+        assert (command.returncode, str(namespace.directory) in error) == (1, True)
+        namespace.unmount()
+
+
+@pytest.mark.cluster
+@pytest.mark.mount
 def test_without_a_majority_programs_wait_and_then_fail(
     cluster: LocalCluster, tmp_path: Path, binding: str
 ) -> None:

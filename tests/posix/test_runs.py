@@ -107,6 +107,12 @@ def test_relative_paths_never_change_the_original(repo: Namespace) -> None:
     assert repo.shell("cd $M/repo; find . -type f | sort").split() == ["./b", "./src/a"]
 
 
+def test_a_copy_that_was_removed_by_hand_can_be_discarded(repo: Namespace) -> None:
+    repo.shell(f"""
+        cd $M/repo; {RUN} --name gone -- touch new; {" ".join(NOKV)} rm -r /.nokv/run-0/gone
+        {RUN} --discard gone; {RUN} --name gone -- true""")
+
+
 def test_no_other_cluster_takes_the_place_of_the_mount(repo: Namespace) -> None:
     with LocalCluster.start(1) as other:
         done = repo.run("sh", "-c", f"cd $M/repo; NOKV_CLUSTER={other.addresses} {RUN} -- echo ran")

@@ -7,6 +7,7 @@ import asyncio
 import errno
 import os
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import cache
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nokv.cli.output import shown
-from nokv.errors import ReadOnly, UsageError, quoted
+from nokv.errors import DeadlineExceeded, ReadOnly, UsageError, quoted
 from nokv.types.limits import SYMLINK_HOPS_MAX
 
 POLL_S: Final = 0.05
@@ -59,8 +60,10 @@ def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
             continue
         if text.startswith("/"):
             with suppress(OSError):
+                await_mount(options)
                 find(".")
             continue
+        await_mount(options)
         if (place := find(text)) is not None:
             _use(options, name, text, place)
             setattr(options, name, type(text)(place.path))
@@ -79,6 +82,7 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
     def one(option: str, text: str) -> str:
         if text.startswith("/") or "://" in text:  # such as a citation
             return text
+        await_mount(options)
         above, name = os.path.split(text.rstrip("/"))
         if name == "**" and set(above.split("/")) <= {"", ".", "..", "**"}:
             name = "**/*"  # as in bash, it does not match the directory itself
@@ -108,6 +112,30 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
         return f"{place.path.rstrip('/')}/{last}"
 
     return one
+
+
+def await_mount(options: argparse.Namespace) -> None:
+    """Wait until the present mount answers, at most for --timeout. It would wait for minutes.
+
+    Raises:
+        DeadlineExceeded: it has not stored what programs wrote, or its cluster does not answer.
+    """
+    if getattr(options, "mount_answers", False) or not (top := present_mount()):
+        return
+
+    def ask() -> None:
+        with suppress(OSError):  # the next call reports it
+            os.statvfs(".")
+            _check_present_directory()
+
+    asking = threading.Thread(target=ask, daemon=True)
+    asking.start()
+    asking.join(options.timeout)
+    if asking.is_alive():
+        message = f"the mount {top} did not answer within {options.timeout:g} s"
+        hint = f"check its cluster and its store: nokv status; nokv stats {quoted(top)}"
+        raise DeadlineExceeded(message, hint=hint)
+    options.mount_answers = True
 
 
 def has_local_target(text: str) -> bool:

@@ -112,6 +112,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
     options.printed = argparse.Namespace(cluster=options.cluster)
+    relative.await_mount(options)
     options.here = find(".")
     for decision in (_list, _diff, _accept, _discard):
         if getattr(options, decision.__name__[1:]):
@@ -184,7 +185,8 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
 
 async def _discard(fs: AsyncClient, options: argparse.Namespace) -> int:
     async def one(name: str) -> None:
-        await _need_idle(fs, name)
+        with suppress(NotFound):  # if it was removed by hand, its snapshot remains
+            await _need_idle(fs, name)
         await fs.runs.discard(name)
 
     return await each(options.discard, one)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import difflib
 import errno
 import functools
 import inspect
@@ -23,7 +22,7 @@ from collections.abc import (
 )
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, BinaryIO, TypeGuard, TypeVar, cast
+from typing import Any, BinaryIO, Final, TypeGuard, TypeVar, cast
 
 from fsspec.asyn import AsyncFileSystem, sync_wrapper
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
@@ -101,6 +100,17 @@ class NamedCluster:
         return os.environ.get("NOKV_CLUSTER")
 
 
+FOREIGN_OPTIONS: Final = {
+    "block_size",
+    "buffering",
+    "client_kwargs",
+    "encoding",
+    "errors",
+    "newline",
+}
+"""Options of files and of other filesystems, which datasets passes to every filesystem."""
+
+
 def hosted(cls: C) -> C:
     """Class decorator: run the coroutine methods in the client's event loop, from any other."""
 
@@ -116,14 +126,6 @@ def hosted(cls: C) -> C:
         if inspect.iscoroutinefunction(method):
             setattr(cls, name, wrapped(method))
     return cls
-
-
-def _refuse_typos(names: Iterable[str]) -> None:
-    """Raise TypeError for an option that resembles one of ours, which would silently not apply."""
-    known = inspect.signature(NokvFileSystem.__init__).parameters
-    for name in names:
-        if close := difflib.get_close_matches(name, known, 1, 0.8):
-            raise TypeError(f"NokvFileSystem has no option {name!r}: write {close[0]!r}")
 
 
 @hosted
@@ -144,7 +146,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         root: refuse paths outside this directory, and links that lead out of it.
         asynchronous, loop: accepted for fsspec; they change nothing.
         batch_size: how many files fsspec handles at a time.
-        others: ignored, because libraries such as datasets pass options of other filesystems.
+        others: those in FOREIGN_OPTIONS are ignored.
 
     Raises:
         ConfigError: no cluster is named, or an address is wrong.
@@ -172,7 +174,9 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **others: object,
     ) -> None:
         del loop
-        _refuse_typos(others)
+        if unknown := sorted(others.keys() - FOREIGN_OPTIONS):
+            message = f"NokvFileSystem has no option {unknown[0]!r}; see help(NokvFileSystem)"
+            raise TypeError(message)
         # Otherwise the base class starts an event loop that nothing uses.
         super().__init__(asynchronous=True, batch_size=batch_size)
         self.asynchronous = asynchronous

@@ -60,7 +60,7 @@ def test_a_url_with_an_address_is_not_taken_for_a_path(fs: NokvFileSystem) -> No
 def test_options_of_other_filesystems_are_ignored(fs: NokvFileSystem) -> None:
     fs.pipe("/f", b"data")
     assert NokvFileSystem(client_kwargs={}, encoding="utf-8", block_size=0).cat("/f") == b"data"
-    for typo in ("clusters", "deadline", "roots"):
+    for typo in ("clusters", "deadline", "snapshot"):
         with pytest.raises(TypeError):
             NokvFileSystem(**{typo: "x"})
 

@@ -26,7 +26,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_cluster, one_line
-from nokv.cli.relative import has_local_target, present_cluster
+from nokv.cli.relative import await_mount, has_local_target, present_cluster
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -240,7 +240,10 @@ def _run_mv(options: argparse.Namespace) -> int:
 def follow_target(options: argparse.Namespace) -> None:
     """Let a relative target mean the directory behind a link that only a mount can follow."""
     target = options.target
-    if not target.startswith("/") and has_local_target(target) and Path(target).is_dir():
+    if target.startswith("/"):
+        return
+    await_mount(options)
+    if has_local_target(target) and Path(target).is_dir():
         options.target = Named(f"{target}/")
 
 
