@@ -270,6 +270,16 @@ def test_a_relative_path_never_leads_to_the_successor_of_a_renamed_directory(mou
     assert mount.shell(script).split() == ["2", "new", "old"]
 
 
+def test_a_relative_target_may_just_have_been_removed(mount: Namespace) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/afresh/source; cd $M/afresh; echo text > source/f; mkdir clone; ls clone
+        {sys.executable} -c "from nokv.cli.main import main; import os
+os.listdir('clone'); main(['rm', '-r', 'clone']); assert not main(['clone', 'source', 'clone'])" >&2
+        {nokv} cat /afresh/clone/f"""
+    assert mount.shell(script) == "text\n"
+
+
 def test_a_local_link_to_a_file_of_a_mount(mount: Namespace, tmp_path: Path) -> None:
     nokv = f"{sys.executable} -m nokv"
     script = f"""

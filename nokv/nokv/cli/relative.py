@@ -180,8 +180,6 @@ def find(text: str) -> Place | None:
 
     The mount first publishes what programs have written, so that a command sees it.
     """
-    from nokv.mount.mounts import PATH_XATTR
-
     if not text.startswith("/") and present_mount():
         _check_present_directory()
     try:
@@ -192,8 +190,7 @@ def find(text: str) -> Place | None:
     if not mount.top:
         return None
     try:
-        directory = next(one for one in (local, *local.parents) if one.is_dir())
-        found = os.getxattr(directory, PATH_XATTR)
+        directory, found = _nearest(local, Path(mount.top))
     except OSError as error:
         if error.errno in {errno.ENOENT, errno.ESTALE}:
             message = f"{text} or the mounted directory was renamed or removed in the namespace"
@@ -210,6 +207,18 @@ def find(text: str) -> Place | None:
     cluster_id, _, above = os.fsdecode(found).partition("/")
     path = str(Path("/", above, local.relative_to(directory)))
     return Place(path, mount.top, mount.addresses, cluster_id, mount.is_read_only)
+
+
+def _nearest(local: Path, top: Path) -> tuple[Path, bytes]:
+    """Return the nearest existing directory at or above a path of a mount, and its PATH_XATTR."""
+    from nokv.mount.mounts import PATH_XATTR
+
+    while local != top:
+        with suppress(FileNotFoundError):  # the kernel may still know a removed directory
+            if local.is_dir():
+                return local, os.getxattr(local, PATH_XATTR)
+        local = local.parent
+    return top, os.getxattr(top, PATH_XATTR)
 
 
 def _check_present_directory() -> None:

@@ -188,7 +188,8 @@ class File:
         """Those under way. They may have no handle, but need the file's name as writers do."""
         self._may_be_named = True
         """False after a failed publish, until `complete` has reported that."""
-        self._is_retired = False
+        self.is_retired = False
+        """Whether it goes on with contents that a publish has replaced."""
         self._is_due = False
         """Whether a publish was started that has not begun."""
         self._publishing = asyncio.Lock()
@@ -326,7 +327,7 @@ class File:
                         assert self._body is not None
                         self._body.body.outlives_session = True
                         break
-                    if self._keeps_body(body.attr) or self._is_retired:
+                    if self._keeps_body(body.attr) or self.is_retired:
                         body.close()
                         break
                     if self._body is not None:
@@ -385,7 +386,7 @@ class File:
     def seen(self, attr: Attr) -> None:
         """Take over the attributes that a read returned, unless newer ones are known."""
         before = self.contents.attr
-        if not self._is_retired and not self._keeps_body(attr):
+        if not self.is_retired and not self._keeps_body(attr):
             self.contents.seen(attr)
             self._replaced(before)
         elif attr.version >= before.version:  # it is still the same inode
@@ -406,7 +407,7 @@ class File:
             return False
         if self.truncations or any(one.writes for one in self.handles):
             return False
-        self._body.body.outlives_session = self._is_retired = True
+        self._body.body.outlives_session = self.is_retired = True
         self.contents.attr = held
         self.lose_name()
         self.contents.attr = replace(held, nlink=attr.nlink)  # or the kernel refuses link(2)

@@ -458,7 +458,7 @@ class Operations:
         if handle is not None:
             self._handle(handle, writes=changes.size is not None)
         found, file = self._nodes.get(node), self._files.get(node)
-        if file is None or found.is_retired:
+        if file is None or file.is_retired:
             return await self._set(who, found, changes)
         truncates = changes.size is not None
         file.truncations += truncates
@@ -669,6 +669,7 @@ class Operations:
                 self._nodes.revive(found)
             file = self._add(node, body.attr, body)
         else:
+            self._tell_file(body.attr)
             file.seen(body.attr)
             body.close()
         # Threads outside of this PID namespace share the number 0, and so each other's retries.
@@ -1229,9 +1230,13 @@ class Operations:
 
     def _tell_file(self, attr: Attr) -> None:
         """Pass attributes to an open file, whose node they may retire before the kernel gets it."""
-        node = self._nodes.of(attr) if attr.sha256 else None
-        if node is not None and node.id in self._files:
-            self._files[node.id].seen(attr)
+        node = self._nodes.of(attr) if self._files else None
+        if node is None or (file := self._files.get(node.id)) is None:
+            return
+        if file.contents.unnamed:  # it is back from the trash; its programs keep their own copy
+            self._nodes.retire(node)
+        elif attr.sha256:
+            file.seen(attr)
 
     def _forget_surplus(self) -> None:
         """Make the kernel forget old files if it knows too many."""

@@ -12,7 +12,7 @@ from tests.unit.mount.test_opening import USER, run
 from tests.unit.mount.test_operations import ROOT, close, write
 
 from nokv.client import AsyncClient
-from nokv.errors import AlreadyExists, NoAttribute, NotFound, PermissionDenied
+from nokv.errors import AlreadyExists, NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.mount.mounts import PATH_XATTR
 from nokv.mount.operations import Operations
 from nokv.mount.values import Changes
@@ -138,6 +138,32 @@ def test_a_changed_file_remains_readable_if_another_machine_removes_it(change, s
         await other.unlink("/f")
         assert await fs.read(opened.handle, size - 100, 200) == data[-100:]
         await close(fs, opened.handle)
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_name_cached", [False, True])
+def test_a_file_that_is_back_from_the_trash_stores_writes(is_name_cached: bool) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        del cluster
+        old, held = await fs.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
+        await write(fs, held.handle, 0, b"before")
+        await fs.fsync(held.handle)
+        await other.trash.put("/f")
+        await write(fs, held.handle, 0, b"own")
+        await fs.fsync(held.handle)
+        await other.trash.restore((await other.trash.list())[0])
+        if is_name_cached:
+            with pytest.raises(Stale):
+                await fs.open(ROOT, old.node, os.O_RDWR)
+        new = await fs.lookup(ROOT, 1, b"f")
+        opened = await fs.open(ROOT, new.node, os.O_RDWR)
+        await write(fs, opened.handle, 6, b" after")
+        await close(fs, opened.handle)
+        await fs.setattr(ROOT, old.node, Changes(size=4), held.handle)
+        assert await fs.read(held.handle, 0, 100) == b"owno"
+        await close(fs, held.handle)
+        assert await other.read_bytes("/f") == b"before after"
 
     run(test)
 
