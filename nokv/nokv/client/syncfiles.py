@@ -232,6 +232,11 @@ class WriterFile(PublishingFile):
         self._report_lost = weakref.finalize(self, _report_lost, self.name, os.getpid())
         """Also runs at exit, where Python may never collect the file."""
 
+    def __enter__(self) -> Self:
+        """Return the file. The block ends it, so it is not reported if the program exits in it."""
+        self._report_lost.atexit = False
+        return super().__enter__()
+
     @property
     def info(self) -> FileInfo | None:
         """The result of the publish; None until the file is closed."""
@@ -317,6 +322,11 @@ class TextWriterFile(io.TextIOWrapper):
     ) -> None:
         self._below = file
         super().__init__(file, encoding or "utf-8", errors, newline or "", write_through=True)
+
+    def __enter__(self) -> Self:
+        """Return the file."""
+        self._below.__enter__()
+        return super().__enter__()
 
     def abort(self) -> None:
         """Discard the written text; the file is unchanged."""
