@@ -24,8 +24,8 @@ CLIENT_HINT: Final = (
     f" {KEY_ENV} one that the cluster's authority signed and that is valid (nokv certs client)"
 )
 NO_TLS_HINT: Final = (
-    f"if the cluster has no certificates, unset {CA_ENV}, {CERT_ENV} and {KEY_ENV}; else check"
-    " the port"
+    f"if the cluster has no certificates, unset {CA_ENV}, {CERT_ENV} and {KEY_ENV}, and use no"
+    " node.toml with [tls], also not that of the present directory; else check the port"
 )
 PLAIN_HINT: Final = (
     f"if the cluster uses TLS, name your certificate: {CA_ENV}, {CERT_ENV} and {KEY_ENV}"
