@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from statistics import multimode
 from typing import Final, NamedTuple
 
 from nokv.client.cluster.core import Core
@@ -59,8 +59,7 @@ async def compare(core: Core) -> Comparison:
 
 def outvoted(digests: dict[int, bytes]) -> dict[int, str]:
     """Return `Comparison.differing` for the digests of nodes."""
-    counts = Counter(digests.values())
-    most = [digest for digest, count in counts.items() if count == max(counts.values())]
+    most = multimode(digests.values())
     if len(most) > 1:
         return dict.fromkeys(digests, "the nodes have different records, and none has a majority")
     right = ", ".join(str(node) for node in sorted(digests) if digests[node] in most)

@@ -142,7 +142,7 @@ def _lags(seen: list[Seen]) -> list[Finding]:
 
 
 def _disks(seen: list[Seen]) -> list[Finding]:
-    found, slow = [], []
+    found, others = [], []
     unknown = 0
     for one in seen:
         if one.status is None or one.free_bytes is None:
@@ -160,12 +160,12 @@ def _disks(seen: list[Seen]) -> list[Finding]:
         if one.status is not None and one.status.slow_disk:
             advice = "writes wait for this disk: move other programs to another one"
             text = f"a sync of its log takes {one.status.recent_sync_ns / 1e6:.0f} ms"
-            slow.append(Finding("warning", f"node {one.status.node}", text, advice))
+            others.append(Finding("warning", f"node {one.status.node}", text, advice))
     reserves = {one.status.reserve_bytes for one in seen if one.status is not None} - {0}
     if len(reserves) > 1:
         text = f"the nodes have different reserves: {', '.join(map(output.size, sorted(reserves)))}"
         advice = "give all the same disk.reserve_bytes, because the leader applies its own to all"
-        slow.append(Finding("warning", "metadata disks", text, advice))
+        others.append(Finding("warning", "metadata disks", text, advice))
     if not found:
         text = "enough free space on every node"
         if unknown:
@@ -173,7 +173,7 @@ def _disks(seen: list[Seen]) -> list[Finding]:
                 f"enough free space on {len(seen) - unknown} of {len(seen)} nodes, others unknown"
             )
         found.append(Finding("ok", "metadata disks", text))
-    return found + slow
+    return found + others
 
 
 def _one_cluster(answered: list[Seen]) -> list[Finding]:

@@ -254,7 +254,7 @@ class DiffHandle(ViewHandle):
         return sorted(rows, key=_order)
 
     async def _compared(
-        self, one: _Side, two: _Side, *, expand: bool, is_name: bool = False
+        self, one: _Side, two: _Side, *, expand: bool, is_name: bool
     ) -> list[DiffRow]:
         """Return all rows, ordered by path. `is_name`: the sides are one name, perhaps of files."""
         rows: list[DiffRow] = []
@@ -270,8 +270,9 @@ class DiffHandle(ViewHandle):
                 raise
             if are_directories:
                 await self._by_name(one, two, b"", rows, set(), set())
-            elif row := await self._changed(one, a, two, b, b""):
-                rows.append(row)
+            else:
+                was, now = await self._counted(one, a, b), await self._counted(two, b, a)
+                rows += _changed(b"", was, now, await self._what(one, a, two, b))
         else:
             rows = await self._replaced(one, two, rows)
         if expand:
@@ -366,20 +367,10 @@ class DiffHandle(ViewHandle):
                     continue
                 assert a is not None
                 assert b is not None
-                if row := await self._changed(one, a, two, b, there):
+                for row in _changed(there, was, now, await self._what(one, a, two, b)):
                     _append(rows, row)
                 if was.file_type == now.file_type == FileType.DIRECTORY:
                     waiting.append((one.inside(was), two.inside(now), there))
-
-    async def _changed(
-        self, one: _Side, a: Attr, two: _Side, b: Attr, path: bytes
-    ) -> DiffRow | None:
-        """Return the row of a name that has another inode now; None if they are alike."""
-        was, now = await self._counted(one, a, b), await self._counted(two, b, a)
-        if was.file_type != now.file_type:
-            return DiffRow(DiffKind.TYPE, path, was, now, Changed.DATA, path)
-        what = await self._what(one, a, two, b)
-        return DiffRow(DiffKind.MODIFIED, path, was, now, what) if what else None
 
     async def _pairs(
         self, one: _Side, two: _Side
@@ -399,7 +390,9 @@ class DiffHandle(ViewHandle):
         return structs.replace(seen, entries=usage.entries, size=usage.bytes)
 
     async def _what(self, left: _Side, a: Attr, right: _Side, b: Attr) -> int:
-        """Return what differs between two inodes of the same type, as bits of `Changed`."""
+        """Return what differs between two inodes, as bits of `Changed`."""
+        if file_type(a) != file_type(b):
+            return Changed.DATA
         what = 0
         if (a.mode, a.uid, a.gid) != (b.mode, b.uid, b.gid):
             what |= Changed.ATTRIBUTES
@@ -572,6 +565,13 @@ class DiffHandle(ViewHandle):
 
 
 # ---------------------------------------------------------------- rows
+
+
+def _changed(path: bytes, was: Seen, now: Seen, what: int) -> list[DiffRow]:
+    """Return the row of a name that has another inode now; no row if the two are alike."""
+    if was.file_type != now.file_type:
+        return [DiffRow(DiffKind.TYPE, path, was, now, what, path)]
+    return [DiffRow(DiffKind.MODIFIED, path, was, now, what)] if what else []
 
 
 def _append(rows: list[DiffRow], row: DiffRow) -> None:

@@ -95,7 +95,7 @@ class Handle:
         if error is not None:
             if self._was_reported:
                 self.error = None
-            self._was_reported = not self._was_reported
+            self._was_reported = True
             raise error
 
     def fail(self, error: OSError) -> None:
@@ -625,8 +625,10 @@ class File:
         """
         if self.contents.changes:
             await self.publish()
-        may_be_named, self._may_be_named = self._may_be_named, True
-        for handle in () if may_be_named else self.handles:
+        if self._may_be_named:
+            return
+        self._may_be_named = True
+        for handle in self.handles:
             if handle.lost is not None:
                 raise handle.lost
 
