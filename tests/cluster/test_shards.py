@@ -13,6 +13,7 @@ import pytest
 from tests.cluster.conftest import NO_HELLO, Done, client
 
 from nokv.backup.create import create_backup
+from nokv.backup.replicas import compare as compare_replicas
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect
 from nokv.client.cluster.core import ClientConfig
@@ -97,6 +98,10 @@ def test_processes_and_nodes_die(cluster: LocalCluster) -> None:
             await until(lambda: "shard 1" in page(cluster, node))
             await until(lambda: page(cluster, node) == "ready\n")
             assert int(lock.read_text()) != pid
+            for _ in range(100):  # until all workers have started
+                if not any(found := await compare_replicas(await fs._core.shards.core(1))):
+                    break
+            assert found == ({}, {}), "the worker also serves the new process"
             # The whole node that leads shard 0.
             await asyncio.to_thread(cluster.kill, await leader_of(fs, 0))
             await go_on()

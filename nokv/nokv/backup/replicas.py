@@ -28,13 +28,9 @@ class Comparison(NamedTuple):
 async def compare(core: Core) -> Comparison:
     """Let all nodes compute the digest of their records at one new checkpoint, and compare them.
 
-    Only shard 0 is compared, because workers compute no digests of the others.
-
     Raises:
         NokvError: the shard has no leader.
     """
-    if core.shard:
-        return Comparison({}, {})
     status = await core.router.leader_status(core.config.deadline_s)
     near = {one.node for one in status.peers if one.connected and one.lag_entries < LAG_ENTRIES_MAX}
     others = [one.node for one in status.members if one.node != status.node]

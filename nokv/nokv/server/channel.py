@@ -1,8 +1,8 @@
 """Messages about checkpoints between the shard and worker processes of a node.
 
-The supervisor creates one SOCK_SEQPACKET socket pair (unix(7)) and passes the same end to each new
-worker. Messages are atomic, so a worker that dies leaves no partial one. A message that does not
-fit the socket's buffer is dropped, because checkpoints are retried.
+The supervisor creates one SOCK_SEQPACKET socket pair (unix(7)) for each shard, and passes the same
+ends to restarted processes. Messages are atomic, so a process that dies leaves no partial one. A
+message that does not fit the socket's buffer is dropped, because checkpoints are retried.
 """
 
 from __future__ import annotations
@@ -51,18 +51,35 @@ class CheckpointMissed(Strict, frozen=True, tag=5):
     reason: str
 
 
-Message = WorkerReady | CheckpointMade | CheckpointOpened | CheckpointDigested | CheckpointMissed
+class ShardStarted(Strict, frozen=True, tag=6):
+    """Shard to worker: asks for `WorkerReady`, which an earlier process may have consumed."""
+
+
+Message = (
+    ShardStarted
+    | WorkerReady
+    | CheckpointMade
+    | CheckpointOpened
+    | CheckpointDigested
+    | CheckpointMissed
+)
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def make_pair() -> tuple[socket.socket, socket.socket]:
-    """Return the shard's and the worker's end. Both are inheritable and non-blocking."""
+    """Return the shard's and the worker's end. Both are non-blocking."""
     ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     for end in ends:
         end.settimeout(0)
-        end.set_inheritable(True)
     return ends
+
+
+def inherited(fd: int) -> socket.socket:
+    """Return the end that the supervisor passed to this process."""
+    end = socket.socket(fileno=fd)
+    end.settimeout(0)
+    return end
 
 
 def send(end: socket.socket, message: Message) -> bool:

@@ -25,8 +25,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     config: NodeConfig
     parent: int
     """The supervisor's process id."""
-    channel_fd: int
-    """The process's end of the channel between shard and worker; -1 without a channel."""
+    channel_fds: dict[int, int]
+    """For each shard that the process serves, its end of the channel between shard and worker."""
     shard: int = 0
     """The number of the shard that a shard process serves."""
 

@@ -108,7 +108,8 @@ class Supervisor:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._shard_end, self._worker_end = channel.make_pair()
+        self._channels = {0: channel.make_pair()}
+        """For each shard, its own and the worker's end of the channel between them."""
         self._shard: subprocess.Popen[bytes] | None = None
         self._worker: _Kept | None = None
         self._further: dict[int, _Kept] = {}
@@ -121,8 +122,7 @@ class Supervisor:
         """
         watched = heeded(*_WATCHED)
         signal.pthread_sigmask(signal.SIG_BLOCK, watched)
-        self._shard = self._start("nokv.server.shard", self._shard_end.fileno())
-        self._shard_end.close()
+        self._shard = self._start_shard(0)
         self._match_shards()
         while True:
             code = self._shard.poll()
@@ -148,12 +148,20 @@ class Supervisor:
         due = [kept.due_s for kept in self._kept() if kept.due_s is not None]
         return max(0.0, min(due) - time.monotonic()) if due else 3600.0
 
-    def _start(self, module: str, channel_fd: int = -1, shard: int = 0) -> subprocess.Popen[bytes]:
-        spec = ProcessSpec(self._config, os.getpid(), channel_fd, shard)
+    def _start_shard(self, shard: int) -> subprocess.Popen[bytes]:
+        end, _ = self._channels[shard]
+        return self._start("nokv.server.shard", {shard: end.fileno()}, shard)
+
+    def _start_worker(self) -> subprocess.Popen[bytes]:
+        ends = {shard: end.fileno() for shard, (_, end) in self._channels.items()}
+        return self._start("nokv.server.worker", ends)
+
+    def _start(self, module: str, ends: dict[int, int], shard: int = 0) -> subprocess.Popen[bytes]:
+        spec = ProcessSpec(self._config, os.getpid(), ends, shard)
         process = subprocess.Popen(
             [sys.executable, "-m", "nokv.server.launch", module],
             stdin=subprocess.PIPE,
-            pass_fds=() if channel_fd < 0 else (channel_fd,),
+            pass_fds=tuple(ends.values()),
         )
         assert process.stdin is not None, "Popen was called with a pipe"
         try:
@@ -168,17 +176,19 @@ class Supervisor:
         here = further_shards(Path(self._config.data_dir))
         for shard in self._further.keys() - set(here):
             self._further.pop(shard).end(self._shard_patience_s)
+            for end in self._channels.pop(shard):
+                end.close()
         for shard in here:
             if shard not in self._further:
-                start = partial(self._start, "nokv.server.shard", shard=shard)
+                self._channels[shard] = channel.make_pair()
+                start = partial(self._start_shard, shard)
                 self._further[shard] = _Kept(
                     start, f"the process of shard {shard}", stays_down=True
                 )
         if self._config.worker.enabled:
             if self._worker is not None:
                 self._worker.end(WORKER_STOP_S)
-            start = partial(self._start, "nokv.server.worker", self._worker_end.fileno())
-            self._worker = _Kept(start, "the worker", stays_down=False)
+            self._worker = _Kept(self._start_worker, "the worker", stays_down=False)
 
     # ------------------------------------------------------------ stopping
 

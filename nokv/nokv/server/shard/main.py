@@ -9,7 +9,6 @@ import logging
 import os
 import resource
 import signal
-import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +21,7 @@ from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.errors import ConfigError, DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
-from nokv.server import logs
+from nokv.server import channel, logs
 from nokv.server.datadir import REFUSAL_FILE, giving_hint, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.shard.pages import PUBLIC, NodeView
@@ -44,13 +43,10 @@ def _allow_files() -> None:
 async def _serve(spec: ProcessSpec) -> int:
     _allow_files()
     loop = asyncio.get_running_loop()
-    end = socket.socket(fileno=spec.channel_fd) if spec.channel_fd >= 0 else None
-    if end is not None:
-        end.settimeout(0)
     try:
         shard = Shard(
             spec.config,
-            end,
+            channel.inherited(spec.channel_fds[spec.shard]),
             shard=spec.shard,
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
         )

@@ -54,6 +54,8 @@ class Digester:
         for message in messages:
             if isinstance(message, channel.CheckpointMade):
                 self._checkpoint(message)
+            elif isinstance(message, channel.ShardStarted):
+                channel.send(self._end, channel.WorkerReady())
 
     def _checkpoint(self, made: channel.CheckpointMade) -> None:
         if self._scanning is not None and not self._scanning.done():

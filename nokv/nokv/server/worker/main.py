@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import logging
 import signal
-import socket
 import ssl
 import sys
 import time
@@ -38,9 +37,9 @@ from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
 from nokv.objects.retry import Outcomes
 from nokv.objects.volume import take_store
-from nokv.server import logs
+from nokv.server import channel, logs
 from nokv.server.config import NodeConfig
-from nokv.server.datadir import CLAIMED_FILE, NodeFile, further_shards, read_identity, state_path
+from nokv.server.datadir import CLAIMED_FILE, NodeFile, read_identity, state_path
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.tls import NodeTls, load_tls
 from nokv.server.worker.backup_duties import BackupKeeper, make_scheduled, release_unneeded
@@ -493,16 +492,16 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> 
         loop.add_signal_handler(number, stop.set)
     outcomes = Outcomes()
     store = open_store(identity.cluster.volume, outcomes=outcomes)
-    shards = (0, *further_shards(Path(spec.config.data_dir)))
     workers = [
         Worker(spec.config, identity, store, tls, shard=shard, outcomes=outcomes)
-        for shard in shards
+        for shard in spec.channel_fds
     ]
-    digester: Digester | None = None
-    if spec.channel_fd >= 0 and spec.config.worker.digest:
-        end = socket.socket(fileno=spec.channel_fd)
-        end.settimeout(0)
-        digester = Digester(end, state_path(Path(spec.config.data_dir)))
+    digesters = [
+        Digester(channel.inherited(fd), state_path(Path(spec.config.data_dir), shard))
+        for shard, fd in spec.channel_fds.items()
+        if spec.config.worker.digest
+    ]
+    for digester in digesters:
         digester.start()  # it announces itself, so the loop must start soon afterwards
     running = asyncio.gather(*[worker.run() for worker in workers])
     stopping = asyncio.ensure_future(stop.wait())
@@ -510,7 +509,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> 
     stopping.cancel()
     running.cancel()
     results = await asyncio.gather(running, return_exceptions=True)
-    if digester is not None:
+    for digester in digesters:
         await digester.stop()
     for worker in workers:
         await worker.client.close()

@@ -47,6 +47,7 @@ class Replica:
         mine, self.worker = channel.make_pair()
         self.mine = mine
         self.digests = Digests(self.port, mine, lambda: self.now_s)
+        assert channel.receive(self.worker) == [channel.ShardStarted()]
         self.port.effects = self
         self.apply(InitVolume(Volume("ab" * 16, "memory"), 1))
 
