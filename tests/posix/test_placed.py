@@ -31,6 +31,8 @@ def test_programs_work_in_a_placed_directory(tmp_path: Path) -> None:
                 cd a; test "$(ls ..)" = "$(ls $M/data/v)"
                 mv ../second $M/data/; cmp ../numbers $M/data/second
                 test $(stat -c %i $M/data/v) != $(stat -c %i $M/data)""")
+            blocks, free = map(int, namespace.shell("stat -f -c '%b %f' $M").split())
+            assert (blocks - free) * 4096 // 588_000 == 3
             refused = namespace.run("ln", "/mnt/nokv/data/second", "/mnt/nokv/data/v/third")
             assert "cross-device" in refused.stderr
             # Also after the directory was renamed, and mounted again.

@@ -206,15 +206,16 @@ def _clocks(answered: list[Seen]) -> Finding:
 
 async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int) -> None:
     from nokv.client.connect import connect
-    from nokv.types.reads import BackupsReply, ListBackups, StatFs, StatFsReply
+    from nokv.types.reads import BackupsReply, GetUsage, ListBackups, UsageReply
+    from nokv.types.values import At
 
     try:
         async with connect(cluster) as fs:
             started_s = time.perf_counter()
-            counts = await fs.core.read(StatFs())  # of shard 0: the others have their own finding
-            assert isinstance(counts, StatFsReply)
+            counts = await fs.core.read(GetUsage(At()))  # other shards have their own finding
+            assert isinstance(counts, UsageReply)
             took_ms = (time.perf_counter() - started_s) * 1e3
-            text = f"a linearizable read took {took_ms:.1f} ms; {counts.files} files, "
+            text = f"a linearizable read took {took_ms:.1f} ms; {counts.entries} entries, "
             tell(Finding("ok", "read", f"{text}{output.size(counts.bytes)}"))
             started_s = time.perf_counter()
             await fs.session_id()

@@ -230,11 +230,14 @@ class ReadHandle:
     # ------------------------------------------------------------ counts, volume, events
 
     async def statfs(self) -> StatFsReply:
-        """Return the exact number of inodes and bytes in the volume.
+        """Return the number of inodes and bytes in the volume, without those that are inherited.
+
+        A clone or a rolled-back directory inherits its files, and they count there only once they
+        change. To count all that a directory shows, use `usage`.
 
         If a shard does not answer within a second, its last known numbers count.
         """
-        return await count_volume(self._core, self._options)
+        return await count_volume(self._core, self._options, usage=False)
 
     async def usage(self, path: AnyPath = "/") -> UsageReply:
         """Return the exact number of entries and bytes below a directory, with one read.

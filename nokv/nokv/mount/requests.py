@@ -75,9 +75,9 @@ class Requests:
             raise io_error(error) from error
 
     async def count(self) -> StatFsReply:
-        """Return the number of inodes and bytes in the volume."""
+        """Return the number of entries and bytes in the namespace, as `nokv du /` counts them."""
         try:
-            return await count_volume(self.core, self.options)
+            return await count_volume(self.core, self.options, usage=True)
         except FAILURES as error:
             raise io_error(error) from error
 

@@ -126,7 +126,7 @@ class ListXattr(Strict, frozen=True, tag=7):
 
 
 class StatFs(Strict, frozen=True, tag=8):
-    """Return exact totals of the whole volume in O(1). Reply: StatFsReply."""
+    """Return the totals of the whole volume in O(1). Reply: StatFsReply."""
 
 
 class GetUsage(Strict, frozen=True, tag=9):
@@ -331,7 +331,7 @@ class BodyMapsReply(Lenient, frozen=True, tag=37):
 
 
 class StatFsReply(Lenient, frozen=True, tag=6):
-    """Exact totals of the volume, including staged files."""
+    """Totals of the volume, with staged files, and without those that views have inherited."""
 
     files: int
     """Inodes of every type."""

@@ -1049,6 +1049,18 @@ def test_requests_fail_after_the_wait() -> None:
     run(test, wait_s=0.3)
 
 
+def test_df_counts_a_directory_that_was_rolled_back() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        await client.publish("/d", {"f": bytes(8192)})
+        await client.snapshots.create("/d", "s")
+        await client.rollback("/d", "s")
+        cluster.reap()
+        space = await fs.statfs(ROOT, 1)
+        assert (space.blocks - space.free, space.files - space.files_free) == (2, 2)
+
+    run(test)
+
+
 def test_df_shows_the_quota_of_a_directory() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster

@@ -7,6 +7,7 @@ import copy
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from itertools import starmap
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
@@ -32,10 +33,12 @@ from nokv.types.reads import (
     AttrReply,
     DirPage,
     GetAttr,
+    GetUsage,
     Read,
     ReadValue,
     StatFs,
     StatFsReply,
+    UsageReply,
 )
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
@@ -220,23 +223,31 @@ async def with_placed(core: Core, options: Options, value: ReadValue) -> ReadVal
     return replace(value, entries=tuple(entries))
 
 
-async def count_volume(core: Core, options: Options) -> StatFsReply:
-    """Return the number of inodes and bytes in all shards.
+async def count_volume(core: Core, options: Options, *, usage: bool) -> StatFsReply:
+    """Return the inodes and bytes of all shards, or with `usage`, those of all names below `/`.
 
     If a shard does not answer soon, its last known numbers count.
     """
     known = core.shards.counts
 
-    async def count(shard: int) -> None:
-        with suppress(TimeoutError, Unavailable, DeadlineExceeded):
-            async with asyncio.timeout(PLACED_S):
-                there = await core.shards.core(shard)
-                known[shard] = expect((await query(there, options, StatFs()))[1], StatFsReply)
+    def read_of(view: int) -> StatFs | GetUsage:
+        return GetUsage(At(view)) if usage else StatFs()
 
-    first = expect((await query(core, options, StatFs()))[1], StatFsReply)
-    shards = {one.shard for one in (await core.shards.placed()).values()}
-    await asyncio.gather(*map(count, shards))
-    counts = [first, *[known[shard] for shard in shards if shard in known]]
+    async def count(there: Core, read: StatFs | GetUsage) -> StatFsReply:
+        _, found = await query(there, options, read)
+        if isinstance(found, UsageReply):
+            return StatFsReply(found.entries, found.bytes)
+        return expect(found, StatFsReply)
+
+    async def update(shard: int, read: StatFs | GetUsage) -> None:
+        with suppress(TimeoutError, Unavailable, DeadlineExceeded, *HALF_DONE):
+            async with asyncio.timeout(PLACED_S):
+                known[shard, read] = await count(await core.shards.core(shard), read)
+
+    first = await count(core, read_of(0))
+    others = {(one.shard, read_of(view)) for view, one in (await core.shards.placed()).items()}
+    await asyncio.gather(*starmap(update, others))
+    counts = [first, *[known[one] for one in others if one in known]]
     return StatFsReply(sum(one.files for one in counts), sum(one.bytes for one in counts))
 
 

@@ -36,7 +36,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.limits import SYMLINK_HOPS_MAX
-from nokv.types.reads import StatFs, StatFsReply
+from nokv.types.reads import GetUsage, StatFs, StatFsReply
 from nokv.types.shards import (
     REMEMBER_S,
     SHARD_BITS,
@@ -120,7 +120,7 @@ class Shards:
         """Where whole addresses led, as of the oldest answer used; without one, until a new way."""
         self._forgotten_ns = -inf
         """What was asked before this time must be asked again."""
-        self.counts: dict[int, StatFsReply] = {}
+        self.counts: dict[tuple[int, StatFs | GetUsage], StatFsReply] = {}
         """The last known numbers of inodes and bytes in each shard."""
         self._placed: dict[int, Placed] = {}
         self._numbers: list[int] = []
