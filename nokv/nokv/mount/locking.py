@@ -43,6 +43,10 @@ T = TypeVar("T")
 GUARD: Final = Lock(LockKind.RECORD, 0, 1 << 62, (1 << 62) + 1)
 """What a mount locks to hold a file for its own programs."""
 
+CLOSING_S: Final = (0.02, 0.06, 0.17)
+"""Pauses before flock(2) without waiting tries again, if another machine has the lock. close(2)
+returns there before the kernel sends the RELEASE that ends it."""
+
 
 class Locking:
     """Sets and releases the locks of a mount."""
@@ -80,7 +84,7 @@ class Locking:
             if alone or file.contents.unnamed:
                 await self._lock_here(handle, lock, wait=wait, alone=alone)
             else:
-                await self._lock_in_cluster(handle, lock, wait=wait)
+                await self._lock_after_close(handle, lock, wait=wait)
         except Stale:  # the file has lost its last name
             await file.publish()
             file.lose_name()
@@ -99,6 +103,17 @@ class Locking:
         if file.lock_session is None and not file.contents.unnamed:
             file.lock_session = await self._requests.session(file.at)
         file.locks.users.add(handle)
+
+    async def _lock_after_close(self, handle: Handle, lock: Lock, *, wait: bool) -> None:
+        """Set a lock in the cluster, but let another machine finish a close before a refusal."""
+        for pause_s in CLOSING_S if lock.kind == LockKind.FLOCK else ():
+            try:
+                return await self._lock_in_cluster(handle, lock, wait=wait)
+            except LockHeld:
+                if handle.file.locks.conflict(lock) is not None:
+                    raise
+            await asyncio.sleep(pause_s)
+        return await self._lock_in_cluster(handle, lock, wait=wait)
 
     async def _lock_in_cluster(self, handle: Handle, lock: Lock, *, wait: bool) -> None:
         file = handle.file

@@ -81,6 +81,22 @@ def test_a_lock_keeps_the_other_mount_out(lock: Lock) -> None:
     run(test)
 
 
+def test_flock_without_waiting_lets_another_mount_finish_its_close() -> None:
+    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+        _, one = await make(here, b"f")
+        other = await open_(there, b"f")
+        await here.lock(one, FLOCK, wait=False)
+        await here.flush(one, FLOCK.owner)  # close(2) returns after this
+        cluster.arrived.clear()
+        trying = asyncio.ensure_future(there.lock(other, FLOCK, wait=False))
+        await cluster.arrived.wait()
+        await here.release(one, FLOCK.owner)
+        await trying
+        assert await here.test_lock(await open_(here, b"f"), FLOCK) is not None
+
+    run(test)
+
+
 def test_two_mounts_count_together_under_a_lock() -> None:
     async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
         del cluster
