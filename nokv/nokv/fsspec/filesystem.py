@@ -9,6 +9,7 @@ import functools
 import inspect
 import io
 import os
+import posixpath
 import re
 import stat
 from collections.abc import (
@@ -24,9 +25,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeGuard, TypeVar, cast
 
-from fsspec.asyn import AsyncFileSystem, sync_wrapper
+from fsspec.asyn import AsyncFileSystem, mirror_sync_methods, sync_wrapper
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
+from fsspec.exceptions import FSTimeoutError
 from fsspec.utils import is_exception
 
 from nokv.client import AsyncClient, ClientConfig, SnapshotView, TlsFiles, connect
@@ -111,6 +113,20 @@ FOREIGN_OPTIONS: Final = {
 """Options of files and of other filesystems, which datasets passes to every filesystem."""
 
 
+def explained(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the reason to the empty error that a blocking method of fsspec raises for timeouts."""
+
+    @functools.wraps(method)
+    def call(*args: object, **kwargs: object) -> object:
+        try:
+            return method(*args, **kwargs)
+        except FSTimeoutError as error:
+            error.args = error.args or (str(error.__cause__ or "the time given is over"),)
+            raise
+
+    return call
+
+
 def hosted(cls: C) -> C:
     """Class decorator: run the coroutine methods in the client's event loop, from any other."""
 
@@ -155,6 +171,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     protocol = "nokv"
     root_marker = "/"
+    mirror_sync_methods = False  # `__init__` adds the blocking methods itself
     transaction_type = NokvTransaction
     named_cluster = NamedCluster()
     _extra_tokenize_attributes = ("named_cluster",)
@@ -179,6 +196,10 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             raise TypeError(message)
         # Otherwise the base class starts an event loop that nothing uses.
         super().__init__(asynchronous=True, batch_size=batch_size)
+        mirror_sync_methods(self)
+        for name, method in list(vars(self).items()):
+            if inspect.isfunction(method):
+                setattr(self, name, explained(method))
         self.asynchronous = asynchronous
         self.at = at
         self.holding: Writer | None = None
@@ -269,7 +290,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         del kwargs
         return await self._exists(path) or await self.reader.is_symlink(self._strip_protocol(path))
 
-    lexists = sync_wrapper(_lexists)
+    lexists = explained(sync_wrapper(_lexists))
 
     async def _isdir(self, path: str) -> bool:
         return await self.reader.is_dir(self._strip_protocol(path))
@@ -357,6 +378,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             async for name, data in files:
                 if not isinstance(data, Exception):
                     contents[name] = data
+                elif isinstance(data, ResultTooLarge):
+                    contents[name] = await self._cat_file(name)
                 elif recursive and isinstance(data, IsADirectory):
                     pass
                 elif on_error == "raise" or isinstance(data, SnapshotGone):
@@ -481,7 +504,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         else:
             await self.writer.utime(path)
 
-    touch = sync_wrapper(_touch)
+    touch = explained(sync_wrapper(_touch))
 
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: object) -> None:
         del kwargs
@@ -539,7 +562,11 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         else:
             into = self._strip_protocol(path2).rstrip("/")
             found = outermost(await self._expand_path(path1))
-            pairs = [(one, f"{into}/{one.rpartition('/')[2]}") for one in found]
+            above = [posixpath.dirname(one) for one in found]
+            if isinstance(path1, str):  # as in a copy, a pattern keeps the structure of its matches
+                above = [posixpath.commonpath(above)] * len(found)
+            below = map(posixpath.relpath, found, above)
+            pairs = [(one, f"{into}/{name}") for one, name in zip(found, below, strict=True)]
         if len({target for _, target in pairs}) < len(pairs):
             message = f"two of the files would have the same name in {path2}"
             raise InvalidArgument(message, hint="move them one by one")
@@ -547,7 +574,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             if source != target:
                 await self._move(source, target)
 
-    mv = sync_wrapper(_mv)
+    mv = explained(sync_wrapper(_mv))
 
     async def _move(self, source: str, target: str, top: Attr | None = None) -> None:
         """Move a file or directory. As in a copy, a directory is merged into an existing one.
@@ -623,7 +650,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _rmdir(self, path: str) -> None:
         await self.writer.rmdir(self._strip_protocol(path))
 
-    rmdir = sync_wrapper(_rmdir)
+    rmdir = explained(sync_wrapper(_rmdir))
 
     # ------------------------------------------------------------ others
 

@@ -144,6 +144,16 @@ def test_a_cluster_that_does_not_answer_is_an_error_everywhere() -> None:
         pass
 
 
+def test_a_timeout_keeps_its_reason(fs: NokvFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def late(*_, **__) -> None:
+        raise errors.DeadlineExceeded("no leader")
+
+    monkeypatch.setattr(type(fs.writer), "write_bytes", late)
+    for write in (lambda: fs.pipe("/f", b""), lambda: fs.touch("/f")):
+        with pytest.raises(TimeoutError, match="no leader"):
+            write()
+
+
 def test_a_wrong_option_is_refused(served: str) -> None:
     with pytest.raises(TypeError, match="clutser"):
         fsspec.filesystem("nokv", clutser=served)
@@ -254,6 +264,7 @@ def test_bodies_over_the_limit_of_one_read(
     monkeypatch.setattr("nokv.fsspec.filesystem.READ_BYTES_MAX", 5_000_000)
     monkeypatch.setattr("nokv.client.syncfiles.READ_BYTES_MAX", 5_000_000)
     assert fs.cat("/f") == body
+    assert fs.cat(["/f"]) == {"/f": body}
     assert fs.cat_file("/f", 7) == body[7:]
     with fs.open("/f") as file:
         assert file.read(5) + file.read() == body
@@ -407,6 +418,16 @@ def test_moves_into_directories_and_out_of_copies(fs: NokvFileSystem) -> None:
     assert fs.find("/many") == ["/many/a", "/many/c", "/many/sub/b"]
     fs.mv(["/many/a", "/many/c"], ["/1", "/2"])
     assert fs.cat(["/1", "/2"]) == {"/1": b"a", "/2": b"c"}
+
+
+@pytest.mark.parametrize("pattern", ["*/*.jpg", "**/*.jpg", "cat/*.jpg", "*/2.*"])
+def test_a_pattern_is_moved_as_it_is_copied(fs: NokvFileSystem, pattern: str) -> None:
+    fs.pipe({f"/raw/{name}": name.encode() for name in ("cat/1.jpg", "dog/1.jpg", "dog/2.jpg")})
+    fs.copy(f"/raw/{pattern}", "/into/")
+    copied = fs.cat("/into", recursive=True)
+    fs.rm("/into", recursive=True)
+    fs.mv(f"/raw/{pattern}", "/into/")
+    assert (fs.cat("/into", recursive=True), fs.glob(f"/raw/{pattern}")) == (copied, [])
 
 
 def test_a_move_never_replaces_what_it_moved(fs: NokvFileSystem) -> None:
