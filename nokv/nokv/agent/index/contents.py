@@ -13,7 +13,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect, query
 from nokv.client.files.bodies import read_at
 from nokv.client.files.many import File, Group, group, read_group
-from nokv.errors import NotFound, PermissionDenied, Stale
+from nokv.errors import NotFound, ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
 from nokv.types.limits import MAPS_MAX
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
 from nokv.types.values import At
@@ -118,6 +118,8 @@ async def _read_parts(core: Core, options: Options, wanted: Wanted) -> Content:
             found = Content(attr.version, attr.generation, data)
     except GONE:
         return LOST
+    except (ObjectCorrupt, ObjectMissing):
+        return Content(0, wanted.generation, error="its contents are damaged: see nokv fsck")
     except ValueError as error:
         return Content(0, wanted.generation, error=str(error))
     return found

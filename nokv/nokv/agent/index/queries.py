@@ -82,7 +82,7 @@ def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, li
     caveats = _caveats(tree, path, columns, condition, names)
     if total > COUNTED_MAX:
         return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", caveats))
-    why = "" if total else _why_empty(columns, _used(condition), rows)
+    why = "" if total else _glob_note(condition) or _why_empty(columns, _used(condition), rows)
     needed = [*_needed(condition), *(name for name, _ in keys[:1])]
     if total and rows == "files" and not _together(columns, needed):
         why = _why_empty(columns, needed, rows)
@@ -111,6 +111,13 @@ def _caveats(
         *lists[:1],
         _unread(tree, path, columns, condition, [columns.find(name) for name in shows]),
     )
+
+
+def _glob_note(condition: Condition | None) -> str:
+    """Return a note if a pattern of `like` has the wildcards of a shell."""
+    patterns = (str(test.values[0]) for test in _tests(condition) if test.operator == "like")
+    is_glob = any(set(pattern) & set("*?") for pattern in patterns)
+    return "the wildcards of like are % and _, not * and ?" if is_glob else ""
 
 
 def _why_empty(columns: Columns, used: list[str], rows: Rows) -> str:

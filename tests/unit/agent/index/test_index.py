@@ -465,3 +465,12 @@ def test_fields_of_replaced_files_are_deleted(
     with sqlite3.connect(database) as db:
         assert db.execute("SELECT count(*) FROM sets").fetchone()[0] < 12
     db.close()
+
+
+@pytest.mark.parametrize("size", [10_000, 100_000])
+def test_a_damaged_file_does_not_stop_the_index(fs: Client, tmp_path: Path, size: int) -> None:
+    fs.publish("/d", {"good.json": b'{"n": 1}', "bad.json": b'{"n": 2}'.ljust(size)})
+    (stored,) = (one for one in (tmp_path / "bucket").rglob("*") if one.stat().st_size >= size)
+    stored.write_bytes(bytes(stored.stat().st_size))
+    answer = Verbs(fs).find("/d", "n > 0")
+    assert (answer.rows, "/d/bad.json" in answer.note) == ([["/d/good.json", 1]], True)

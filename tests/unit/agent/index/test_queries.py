@@ -520,3 +520,8 @@ def test_a_last_row_without_newline_counts_with_a_note(fs: Client, rows: Rows) -
     fs.append("/runs/a/m.csv", b"45\n")
     best = verbs.find("/runs", rows=rows, sort="loss.min", limit=1)
     assert (best.rows[0][1], best.note) == (0.2, "")
+
+
+def test_an_empty_answer_explains_the_wildcards(verbs: Verbs[Client]) -> None:
+    assert "%" in verbs.find("/", "name like '*.json'").note
+    assert not verbs.find("/", "name like '%.none'").note
