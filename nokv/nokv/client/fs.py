@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client import arguments
-from nokv.client.arguments import Device, Time, checked_methods
+from nokv.client.arguments import Device, Encoding, Time, checked_methods
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import expect, on_its_shard, routed
 from nokv.client.cluster.session import Session
@@ -509,6 +509,10 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         return await self._in_one_session([data], write)
 
     put = write_bytes
+
+    async def write_text(self, path: AnyPath, text: str, encoding: Encoding = "utf-8") -> FileInfo:
+        """Write a whole file from text. For conditions, encode it and use `write_bytes`."""
+        return await self.write_bytes(path, text.encode(encoding))
 
     async def _in_one_session(
         self, sources: Iterable[object], work: Callable[[], Awaitable[T]]

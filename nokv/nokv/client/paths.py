@@ -135,13 +135,13 @@ def split_old(path: AnyPath) -> tuple[Components, bytes]:
     return split(path)
 
 
-def relative(path: str | bytes) -> Components:
+def relative(path: AnyPath) -> Components:
     """Return the components of a relative path; at least one.
 
     Raises:
         InvalidArgument, NameTooLong: as for `split`.
     """
-    raw = encode_name(path)
+    raw = encode_name(os.fspath(path) if isinstance(path, os.PathLike) else path)
     if raw[:1] == b"/":
         message = f"{_shown(raw)} is not relative"
         raise InvalidArgument(message, hint="give paths relative to the published directory")

@@ -52,6 +52,7 @@ CHANGES: Final = (
     "unlink",
     "utime",
     "write_bytes",
+    "write_text",
 )
 """The methods that a read-only handle refuses: those that change the namespace, and `lock`."""
 

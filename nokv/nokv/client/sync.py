@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from itertools import islice
 from operator import attrgetter, methodcaller
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
 
 from nokv.client.arguments import checked, checked_methods
 from nokv.client.cluster.core import ClientConfig
@@ -472,6 +472,11 @@ for _name in CHANGES:
 class SyncPinnedView(SyncReadOnlyHandle[PinnedView]):
     """A read-only handle of the live tree at one version, valid inside its `pinned` block."""
 
+    def __reduce__(self) -> NoReturn:
+        """Refuse pickling, because the pin belongs to this process's session."""
+        message = "a pinned view cannot be pickled: make a snapshot, and pass fs.at(its name)"
+        raise TypeError(message)
+
     @property
     def version(self) -> int:
         """The version that the handle reads."""
@@ -587,6 +592,7 @@ class Client(SyncReadHandle[AsyncClient]):
     set_fields = _sync(AsyncClient.set_fields)
     removexattr = _sync(AsyncClient.removexattr)
     write_bytes = _sync(AsyncClient.write_bytes)
+    write_text = _sync(AsyncClient.write_text)
     put = _sync(AsyncClient.put)
     put_file = _sync(AsyncClient.put_file)
     put_files = _sync(AsyncClient.put_files)

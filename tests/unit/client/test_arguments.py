@@ -82,6 +82,7 @@ FITS: dict[str, tuple[object, ...]] = {
     "int": (),
     "Snapshots.create.name": ("x",),
     "AsyncTextWriter.write.text": ("", "x"),
+    "AsyncClient.write_text.text": ("", "x"),
     "AsyncClient.at.snapshot": (),
     "AsyncClient.bulk_create.names": (["x"], {"a": None}),
     "str | os.PathLike[str]": ("x", "\udcff"),
@@ -117,6 +118,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
             *("getxattr", "append", "patch", "write_bytes", "put", "revert"),
         )
     )
+    yield Call(AsyncClient, "write_text", {"path": "/f", "text": "a"})
     for name in ("create", "mkdir"):
         yield Call(AsyncClient, name, {"path": free})
     yield Call(AsyncClient, "chown", {"path": "/f", "uid": 0})

@@ -51,6 +51,17 @@ def test_errors_have_file_names(fs: nokv.Client) -> None:
     assert pickle.loads(pickle.dumps(taken.value)).filename == b"/f"
 
 
+def test_text_and_relative_paths_are_taken_as_they_are(fs: nokv.Client) -> None:
+    fs.publish("/d", {Path("a/b"): b""})
+    fs.write_text("/d/a/b", "ä", "latin-1")
+    assert fs.read("/d/a/b") == b"\xe4"
+
+
+def test_a_pinned_view_cannot_be_pickled(fs: nokv.Client) -> None:
+    with fs.pinned() as view, pytest.raises(TypeError, match="snapshot"):
+        pickle.dumps(view)
+
+
 def test_a_client_works_in_spawned_workers(fs: nokv.Client) -> None:
     fs.mkdir("/d")
     fs.write_bytes("/d/f", b"contents")
