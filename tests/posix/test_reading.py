@@ -6,6 +6,7 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
 from tests.posix.conftest import Namespace
 
 from nokv.mount.mounts import PROCESS_XATTR
@@ -41,6 +42,12 @@ print(read_bytes() - before)
 """
 
 
+def reclaimed_pages() -> int:
+    """Return how many pages of files the kernel has evicted. Invalidations do not count."""
+    counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+    return int(counters.get("pgsteal_file", 0))
+
+
 def test_processes_that_map_one_file_read_it_once(mount: Namespace, tmp_path: Path) -> None:
     local = tmp_path / "model.safetensors"
     with local.open("wb") as file:
@@ -49,6 +56,10 @@ def test_processes_that_map_one_file_read_it_once(mount: Namespace, tmp_path: Pa
     mount.nokv("put", str(local), "/model.safetensors")
     path = str(mount.directory / "model.safetensors")
     arguments = (path, str(SIZE_MIB * MIB), PROCESS_XATTR)
+    before = reclaimed_pages()
     done = mount.run(sys.executable, "-c", MAPPING, *arguments)
     assert done.returncode == 0, done.stderr
-    assert SIZE_MIB * MIB <= int(done.stdout) < SIZE_MIB * MIB * 1.1
+    assert int(done.stdout) >= SIZE_MIB * MIB
+    if int(done.stdout) >= SIZE_MIB * MIB * 1.1:
+        assert reclaimed_pages() > before, f"the mount read {done.stdout.strip()} bytes"
+        pytest.skip("the kernel evicted cached pages meanwhile, which had to be read again")
