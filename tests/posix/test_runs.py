@@ -203,3 +203,15 @@ def test_ordinary_users_have_copies(repo: Namespace) -> None:
     assert repo.shell("stat -c %u $M/repo $M/repo/b $M/repo/src/new").split() == [UID, "0", UID]
     refused = repo.run("sh", "-c", f"mkdir $M/other; cd $M/other; {' '.join(user)} {RUN} -- ls")
     assert (refused.returncode, "uid 0" in refused.stderr) == (1, True)
+
+
+def test_a_replaced_directory_can_be_entered_at_once(repo: Namespace, tmp_path: Path) -> None:
+    nokv = " ".join(NOKV)
+    (local := tmp_path / "local").mkdir()
+    (local / "new").touch()
+    publish = f"{nokv} publish --replace {local} . >&2; cd .; ls"
+    rollback = f"{nokv} rollback . inner >&2; cd .; ls"
+    inside = f"{nokv} snapshot create . --name inner >&2; rm new; {rollback}"
+    shown = repo.shell(f"cd $M/repo; {publish}; {RUN} --name in -- sh -ec '{inside}'")
+    repo.shell(f"{RUN} --discard in")
+    assert shown == "new\nnew\n"

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from nokv import default_cluster
 from nokv._guard import need_extra
+from nokv.cli import output
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
 from nokv.cli.relative import mounted_as, name_resolver, present_cluster, present_mount, resolve
 from nokv.errors import (
@@ -176,7 +177,7 @@ def _note_own_config() -> None:
     """Print a note if other commands would use another cluster than that of ./node.toml."""
     with contextlib.suppress(ConfigError):
         if default_cluster.find() is not None:
-            sys.stderr.write("nokv: note: using the cluster of ./node.toml\n")
+            output.note("using the cluster of ./node.toml")
 
 
 def cluster_token(options: argparse.Namespace) -> str:
@@ -491,7 +492,7 @@ async def _note_mounted(fs: ReadHandle, path: str) -> None:
             f"give that path or a relative one; if you mean it, first: nokv mkdir -p {quoted(top)}"
         )
         raise UsageError(text, hint=hint)
-    sys.stderr.write(f"nokv: note: {one_line(text)}\n")
+    output.note(text)
 
 
 async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:

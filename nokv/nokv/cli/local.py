@@ -532,8 +532,7 @@ def _down(options: argparse.Namespace) -> int:
         _reap(folder, member.node)
     print(_stopped(len(stopped), len(folder.members), folder.path))
     for directory in mounts_of(folder.addresses):
-        text = f"{output.shown(directory)} is still mounted, and programs there wait for the nodes"
-        sys.stderr.write(f"nokv: note: {text}\n")
+        output.note(f"{directory} is still mounted, and programs there wait for the nodes")
     if options.remove:
         remove(folder)
         rest = "; other files remain in it" if folder.path.exists() else ""
@@ -581,10 +580,8 @@ def remove(folder: ClusterFolder) -> None:
         shutil.rmtree(path, ignore_errors=True)
     store = folder.path / "store"
     if folder.owns_store and _is_shared(store):
-        sys.stderr.write(
-            f"nokv: note: {output.shown(str(store))} remains, because a restored cluster keeps its"
-            " file contents there\nhint: delete it only if all restored clusters are gone\n"
-        )
+        text = f"{store} remains, because a restored cluster keeps its file contents there"
+        output.note(text, "delete it only if all restored clusters are gone")
     elif folder.owns_store:
         shutil.rmtree(store, ignore_errors=True)
     (folder.path / "cluster.json").unlink(missing_ok=True)

@@ -78,6 +78,11 @@ def shown(name: str) -> str:
     return name if name.isprintable() else "".join(map(_escaped, name))
 
 
+def note(text: str, hint: str = "") -> None:
+    """Print something to standard error that the user may not expect, although it is no error."""
+    sys.stderr.write(f"nokv: note: {shown(text)}\n" + (f"hint: {hint}\n" if hint else ""))
+
+
 def command(options: argparse.Namespace, *words: str) -> str:
     """Return a nokv command for the same cluster, quoted for the shell."""
     named = getattr(options, "cluster", None)

@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import errno
 import os
-import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -14,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv.cli.output import shown
+from nokv.cli.output import note
 from nokv.errors import DeadlineExceeded, ReadOnly, UsageError, quoted
 from nokv.types.limits import SYMLINK_HOPS_MAX
 
@@ -96,8 +95,7 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
             place = None  # it may be a private copy
         last = name + "/" * text.endswith("/")
         if place is not None and is_local:
-            note = f"commands cannot follow the link {text}: its target is a path of this machine"
-            sys.stderr.write(f"nokv: note: {shown(note)}\n")
+            note(f"commands cannot follow the link {text}: its target is a path of this machine")
         if place is None:  # it may be the mount itself, or a link into it
             place, last = found(text), "."
         if place is None:
@@ -314,6 +312,8 @@ def _shown_at(path: str) -> Path | None:
     """Return where the present mount shows a path; None: nowhere."""
     try:
         here = find(".")
+        if here and here.path.startswith("/.nokv/"):  # in a private copy, the top has no path
+            return Path(os.path.relpath(path, here.path)).resolve()
         top = here and find(here.directory)
         return here and top and Path(here.directory, Path(path).relative_to(top.path))
     except (OSError, ValueError):

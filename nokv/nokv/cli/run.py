@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import re
 import shlex
 import signal
 import sys
@@ -216,13 +217,21 @@ def _say(text: str) -> None:
 
 
 async def _show(changes: AsyncIterator[Difference]) -> int:
-    """Print the first changes and the totals. Return how many there are."""
+    """Print some changes and the totals. Return how many there are.
+
+    Those below hidden directories, such as .git, come last, so that they do not displace others.
+    """
     totals, count = Totals(), 0
+    visible: list[Difference] = []
+    hidden: list[Difference] = []
     async for change in changes:
         totals.add(change)
         count += 1
-        if count <= SHOWN_MAX:
-            _say(line_of(change, sizes=True))
+        some = hidden if re.search(r"(^|/)\.[^/]*/", change.path) else visible
+        if len(some) < SHOWN_MAX:
+            some.append(change)
+    for change in (visible + hidden)[:SHOWN_MAX]:
+        _say(line_of(change, sizes=True))
     if count > SHOWN_MAX:
         _say(f"... and {count - SHOWN_MAX} more")
     if count:

@@ -384,6 +384,11 @@ def test_the_hint_for_a_removed_directory_restores_it(nokv) -> None:
     hint = nokv("rollback", "/removed", "whole").err.rpartition("restore it: nokv ")[2]
     assert nokv(*hint.split()).code == 0
     assert nokv("ls", "/removed").out == "below\n"
+    nokv("snapshot", "create", "/removed/below", "--name", "part")
+    nokv("rm", "-r", "/removed")
+    hint = nokv("rollback", "/removed/below", "part").err.rpartition("restore it: ")[2]
+    assert [nokv(*one.split()[1:]).code for one in hint.split("&&")] == [0, 0]
+    assert nokv("ls", "/removed").out == "below\n"
 
 
 def test_copies(nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,3 +68,12 @@ def test_the_snapshot_of_a_copy_is_not_deleted_by_mistake(nokv) -> None:
         assert nokv("snapshot", "delete", run.snapshot, f"{run.snapshot}-not").code == 1
         assert [one.name for one in fs.snapshots.list("/tidy")] == [run.snapshot]
         fs.runs.discard("work")
+
+
+def test_hidden_directories_do_not_displace_other_changes(nokv, fs: Client) -> None:
+    fs.mkdir("/busy/.git", parents=True)
+    copy = fs.runs.start("/busy")
+    fs.bulk_create("/busy/.git", map(str, range(run.SHOWN_MAX)))
+    fs.create("/busy/main.c")
+    assert "main.c" in nokv("run", "--accept", copy.name).err
+    fs.runs.discard(copy.name)

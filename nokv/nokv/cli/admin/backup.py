@@ -375,7 +375,7 @@ async def _verified(options: argparse.Namespace) -> int:
         return 0
     shards = f"{len(head.images)} shards, " if head.shards else ""
     print(f"{head.name} is complete: {shards}version {head.version}, {records} records")
-    sys.stderr.write("nokv: note: a backup that was deleted or has expired cannot be restored\n")
+    output.note("a backup that was deleted or has expired cannot be restored")
     return 0
 
 

@@ -7,11 +7,11 @@ import os
 import posixpath
 import shlex
 import stat
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from nokv.cli import output
 from nokv.cli.client import (
     Existing,
     Named,
@@ -25,7 +25,7 @@ from nokv.cli.client import (
     stat_or_none,
     with_client,
 )
-from nokv.cli.main import add_cluster, one_line
+from nokv.cli.main import add_cluster
 from nokv.cli.relative import await_mount, has_local_target, present_cluster
 from nokv.errors import (
     AlreadyExists,
@@ -38,6 +38,7 @@ from nokv.errors import (
     PermissionDenied,
     TooManyLinks,
     UsageError,
+    quoted,
 )
 
 if TYPE_CHECKING:
@@ -284,8 +285,7 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 raise AlreadyExists(message, hint=hint) from None
             await move_data(fs, source, target, replace=replace)
             if present_cluster():
-                note = f"{target} is a copy in another view: programs must open its files again"
-                sys.stderr.write(f"nokv: note: {one_line(note)}\n")
+                output.note(f"{target} is a copy in another view: programs must reopen its files")
 
     return await each(options.sources, one, target=options.target)
 
@@ -310,7 +310,8 @@ async def _named(fs: AsyncClient, path: str) -> Attr:
         NotADirectory: the path ends with a slash, and the name is not that of a directory.
     """
     if f"{path}/".endswith("/./"):
-        raise InvalidArgument(f"{path} names the contents of a directory", hint="omit the last .")
+        hint = f"name the directory itself: {quoted(posixpath.normpath(path))}"
+        raise InvalidArgument(f"{path} names the contents of a directory", hint=hint)
     attr = await fs.lstat(path.rstrip("/") or "/")
     if path.endswith("/") and not is_directory(attr):
         raise NotADirectory(f"{path} is not a directory", hint="omit the last slash")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ from nokv.cli import output
 from nokv.cli.client import Named, basename, is_directory, join, stat_or_none, with_client
 from nokv.cli.main import add_cluster, filled
 from nokv.cli.namespace.trash import replaced_fields, tell_replaced
+from nokv.cli.relative import awaiting_change
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
 
 if TYPE_CHECKING:
@@ -62,15 +63,17 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.parents and parent:
         await fs.mkdir(parent, parents=True, exist_ok=True)
     started_s = time.monotonic()
-    with output.progress(f"publish {options.path}", total) as done:
-        published = await fs.publish_tree(
-            local,
-            options.path,
-            "replace" if options.replace else "merge" if options.merge else "create",
-            skip_special=options.skip_special,
-            progress=done,
-            trash=options.replace and not options.no_trash and await fs.core.speaks(TRASH_FORMAT),
-        )
+    trash = options.replace and not options.no_trash and await fs.core.speaks(TRASH_FORMAT)
+    async with awaiting_change(options.path) if options.replace else nullcontext():
+        with output.progress(f"publish {options.path}", total) as done:
+            published = await fs.publish_tree(
+                local,
+                options.path,
+                "replace" if options.replace else "merge" if options.merge else "create",
+                skip_special=options.skip_special,
+                progress=done,
+                trash=trash,
+            )
     took_s = time.monotonic() - started_s
     n_bytes = sum(info.size for info in published.files.values())
     if options.json:
@@ -141,8 +144,7 @@ def _size_of(local: Path) -> int:
                 elif entry.is_symlink() and not leaving and _leads_out(Path(entry.path), local):
                     leaving = entry.path
     if leaving:
-        note = f"the link {leaving} leads out of {local}; to store its target, first use cp -rL"
-        sys.stderr.write(f"nokv: note: {output.shown(note)}\n")
+        output.note(f"the link {leaving} leads out of {local}", "to store its target: cp -rL first")
     return total
 
 

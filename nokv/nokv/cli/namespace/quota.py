@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
@@ -54,7 +53,7 @@ async def _set(fs: AsyncClient, options: argparse.Namespace) -> int:
         quota.entries, quota.entries_max
     ):
         text = "it contains more than this already: nothing is removed, but it cannot grow"
-        sys.stderr.write(f"nokv: note: {output.shown(options.path)}: {text}\n")
+        output.note(f"{options.path}: {text}")
     return 0
 
 

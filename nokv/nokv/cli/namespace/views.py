@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import posixpath
 import sys
 import time
 from typing import TYPE_CHECKING, Any
@@ -243,6 +244,8 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
         if path.rstrip("/").startswith(shown.path_text.rstrip("/") + "/"):  # it is only a part
             words = ["cp", "-r", "--at", snapshot, path, path]
         restore = output.command(options, *words)
+        if not await fs.exists(parent := posixpath.dirname(path.rstrip("/"))):
+            restore = f"{output.command(options, 'mkdir', '-p', parent)} && {restore}"
         raise NotFound(error.message, hint=f"if it was removed, restore it: {restore}") from None
     if options.json:
         fields = {"snapshot": options.snapshot, "before": undo, "keep_s": keep_s}
