@@ -139,6 +139,33 @@ def test_a_change_says_where_to_go_on() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("how", ["replace", "publish", "rename", "exchange", "clone", "link"])
+def test_a_resumed_watch_reports_that_its_path_leads_elsewhere(how: str) -> None:
+    async def test() -> None:
+        async with client() as (_, fs):
+            await fs.publish("/other", {"train/b": b""})
+            await fs.publish("/data", {"train/a": b""})
+            async with fs.watch("/data/train") as watch:
+                cursor = watch.cursor
+            if how in {"publish", "rename", "clone", "link"}:
+                await fs.remove_tree("/data")
+            if how in {"replace", "publish"}:
+                await fs.publish("/data", {"train/b": b""}, "replace")
+            elif how == "clone":
+                await fs.clone("/other", "/data")
+            elif how == "link":
+                await fs.symlink("other", "/new")
+                await fs.rename("/new", "/data")
+            else:
+                await fs.rename("/other", "/data", exchange=how == "exchange")
+            await fs.create("/data/train/later")
+            async with fs.watch("/data/train", since=cursor) as watch:
+                found = [(one.kind, one.path) for one in await watch.take()]
+            assert found == [("move_in", "/data/train"), ("create", "/data/train/later")]
+
+    asyncio.run(test())
+
+
 def test_a_cut_connection_loses_and_doubles_nothing() -> None:
     async def main() -> None:
         async with client() as (running, fs):

@@ -121,6 +121,18 @@ class Roots:
                 raise
             return self.root(caller, At(*moved))
 
+    def way(self, at: At) -> frozenset[Place]:
+        """Return the directories and symbolic links that a path passes, without its last inode."""
+        found: list[Place] = []
+        here = at.view, at.inode
+        for name in at.path:
+            for follow in (False, True):
+                _, reply = self._machine.read(Caller(), Access(At(*here, (name,), follow), 0))
+                assert isinstance(reply, AttrReply)
+                found.append((reply.attr.view, reply.attr.inode))
+            here = found[-1]
+        return frozenset(found) - {here}
+
     def before(self, root: Place) -> tuple[list[Place], int]:
         """Return the former places of a watched inode, because older events name those.
 

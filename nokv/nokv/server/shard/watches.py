@@ -101,7 +101,7 @@ class Watch:
     """One watch of one connection (`nokv.server.net.rpc.Stream`)."""
 
     __slots__ = ("_hub", "bookmark_s", "caller", "connection", "credit", "cursor", "due_s", "live",
-                 "number", "root", "scope")  # fmt: skip
+                 "number", "opened", "root", "scope")  # fmt: skip
 
     def __init__(
         self,
@@ -128,6 +128,8 @@ class Watch:
         self.credit = body.window_bytes
         """Bytes that may still be sent. One frame may exceed it."""
         self.live = False
+        self.opened = hub.version
+        """The version at which its path was resolved. It lags at least until then."""
         self.bookmark_s = body.bookmark_ms / 1000
         self.due_s = now_s + self.bookmark_s
         """When to send the next bookmark and check the caller's permission again."""
@@ -221,6 +223,11 @@ class Watches:
         return len(self._all)
 
     @property
+    def version(self) -> int:
+        """The present version of the state."""
+        return self._machine.version
+
+    @property
     def lagging(self) -> int:
         """Number of watches that have not received every applied event."""
         return sum(not watch.live for watch in self._all)
@@ -268,6 +275,8 @@ class Watches:
             raise _unknown_before(cursor, since)
         roots = [place, *before, *self._replaced_since(place, cursor)]
         watch = Watch(self, call, body, roots, cursor, self._loop.time())
+        if cursor < counters.version and body.root.path:
+            watch.scope = msgspec.structs.replace(watch.scope, way=self._roots.way(body.root))
         call.connection.open_stream(call, watch)
         self._all[watch] = None
         self.opened_total += 1
@@ -333,6 +342,7 @@ class Watches:
         if len(watch.scope.roots) > 1 and self._roots.is_alive(watch.root):
             # The client received all events from the former places, so drop them.
             watch.scope = msgspec.structs.replace(watch.scope, roots=frozenset({watch.root}))
+        watch.scope = msgspec.structs.replace(watch.scope, way=frozenset())
         group = self._groups.get(watch.scope)
         if group is None:
             group = self._groups[watch.scope] = _Group(watch.scope)
@@ -567,7 +577,7 @@ class Watches:
             watch.cursor = cursor
         # A watch opened at a version above the head becomes live when the head reaches it.
         watch.cursor = max(watch.cursor, end)
-        if watch.cursor == self.head:
+        if watch.cursor == self.head >= watch.opened:
             self._join(watch)
         elif watch.ready:
             self._ready[watch] = None

@@ -44,6 +44,8 @@ class Scope(msgspec.Struct, frozen=True):
     """Sees nothing of what happens below directories that he may not search."""
     reserved: Place | None = None
     """The directory `/.nokv`. A watch of `/` leaves out what happens in it."""
+    way: frozenset[Place] = frozenset()
+    """For a watch that was resumed by its path: the directories and links that lead to the root."""
 
 
 class EventAge(msgspec.Struct, array_like=True, frozen=True):
@@ -93,8 +95,15 @@ def tell(
                 key, _spot(record, scope, key, name_in, is_hidden)
             )
         if not (at.chain or to.chain) and not _is_root(event, scope):
-            continue
-        one = _told(event, at, to, record.wall_ns, name_in)
+            if not (scope.way and _brings_root(event, scope)):
+                continue
+            view, inode = max(scope.roots)
+            one = WatchEvent(
+                event.version, EventKind.MOVE_IN.value, view, (), b"", b"", view, inode
+            )
+            one = msgspec.structs.replace(one, wall_ns=record.wall_ns)
+        else:
+            one = _told(event, at, to, record.wall_ns, name_in)
         if not kinds or one.kind in kinds:
             told.append(one)
     return told
@@ -110,6 +119,14 @@ def _is_root(event: StoredEvent, scope: Scope) -> bool:
         # too.
         inode = min(scope.roots)[1]
     return (view, inode) in scope.roots
+
+
+def _brings_root(event: StoredEvent, scope: Scope) -> bool:
+    """Return whether the watched path may have led to another inode before this event."""
+    view = event.view if event.inode_view is None else event.inode_view
+    is_placed = event.kind in (*_MOVES, EventKind.MOVE_IN, EventKind.CLONE)
+    is_on_way = (view, event.inode) in scope.way or event.other in scope.way
+    return (is_placed and is_on_way) or event.other in scope.roots
 
 
 class _Spot(NamedTuple):
