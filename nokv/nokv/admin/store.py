@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
+from nokv.objects.layout import VOLUME_OBJECT
 from nokv.objects.open import Location, open_store
 from nokv.objects.port import ObjectStore
 from nokv.objects.s3 import S3Store
@@ -37,6 +38,19 @@ def find_region(location: Location) -> str:
     if location.kind != "s3":
         return ""
     return _ask(location, ask) or ""
+
+
+def is_claimed(location: Location) -> bool:
+    """Return whether a store has the mark of a volume. False if it cannot be asked now."""
+
+    async def ask(store: ObjectStore) -> bool:
+        try:
+            await store.get(VOLUME_OBJECT)
+        except ObjectStoreError:
+            return False
+        return True
+
+    return bool(_ask(location, ask))
 
 
 def claim(volume: Volume, claimed: Path) -> None:

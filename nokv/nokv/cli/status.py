@@ -12,7 +12,7 @@ from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.client import add_node, find_cluster
 from nokv.cli.main import EXIT_FAILED, add_cluster
-from nokv.errors import UsageError
+from nokv.errors import ConfigError, UsageError
 
 if TYPE_CHECKING:
     from nokv.types.shards import ListedShard
@@ -87,7 +87,7 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
     With `cluster_id`, nodes of another cluster count as unreachable.
 
     Raises:
-        ConfigError: an address is wrong, or a TLS file is missing.
+        ConfigError: an address is wrong or of a second cluster, or a TLS file is missing.
     """
     from nokv.client.cluster.routing import parse_cluster
     from nokv.wire.tls import connect_context
@@ -108,6 +108,10 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
             for other in one.hello.nodes
             if other.node not in numbers and other.address not in seen
         }
+    clusters = {one.hello.cluster: one.address for one in seen.values() if one.hello is not None}
+    if len(clusters) > 1:
+        message = f"{' and '.join(clusters.values())} belong to different clusters"
+        raise ConfigError(message, hint="list the nodes of one cluster")
     nodes = sorted(seen.values(), key=_order)
     return [one._replace(trouble=trouble(one, nodes)) for one in nodes]
 

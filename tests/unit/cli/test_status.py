@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import msgspec
+import pytest
 
 from nokv.cli.cluster_checks import _backups, _disks, _lags, _node
-from nokv.cli.status import Seen, _row, trouble
+from nokv.cli.status import Seen, _row, look, trouble
+from nokv.errors import ConfigError
 from nokv.types.reads import BackupRow, VolumeReply
 from nokv.wire.rpc import PROTOCOL, HelloReply, PeerStatus, StatusReply
 
@@ -127,3 +131,12 @@ def test_old_backups_are_told_of_where_a_schedule_is_known() -> None:
 
 def backup_row(backup: int, created_ns: int, *, complete: bool = True) -> BackupRow:
     return BackupRow(backup, "b", "c", 1, "bucket", 1, created_ns, 0, complete, 0, 0, b"", 0)
+
+
+def test_nodes_of_two_clusters_are_not_shown_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ask(address: str, *_) -> Seen:
+        return Seen(address, HelloReply(PROTOCOL, address, 1, "", (), VOLUME), None)
+
+    monkeypatch.setattr("nokv.cli.status._ask", ask)
+    with pytest.raises(ConfigError):
+        asyncio.run(look("127.0.0.1:1,127.0.0.1:2"))

@@ -50,6 +50,15 @@ def foreign(server: S3Mock) -> None:
     )
 
 
+def test_init_refuses_the_prefix_of_another_volume(tmp_path: Path) -> None:
+    (config := tmp_path / "node.toml").write_text('data_dir = "data"')
+    with s3_mock() as server:
+        foreign(server)
+        store = ["--store", "s3://bucket/team", "--endpoint", server.url]
+        assert main(["init", "--config", str(config), "--node", "1", *store]) == 2
+    assert not (tmp_path / "data").exists()
+
+
 @pytest.mark.parametrize(
     ("store", "rule", "reason"),
     [

@@ -90,7 +90,7 @@ def add_init(parser: argparse.ArgumentParser) -> None:
 
 def _init(options: argparse.Namespace) -> int:
     from nokv.admin import init
-    from nokv.admin.store import find_region
+    from nokv.admin.store import find_region, is_claimed
     from nokv.cli.local import parse_store
     from nokv.server.datadir import MemberAddress
 
@@ -118,9 +118,10 @@ def _init(options: argparse.Namespace) -> int:
             raise UsageError(f"invalid member: {text}", hint="write NUMBER=PEER,RPC")
         members.append(MemberAddress(int(number), peer, rpc))
     store = parse_store(options.store, options.endpoint, options.region)
-    if store.kind == "local":
-        _refuse_used(Path(store.bucket), options.config, overrides)
     store = store._replace(region=find_region(store))
+    if not _is_initialised(options.config, overrides) and is_claimed(store):
+        hint = "use another one, or empty this one if its cluster is gone for good"
+        raise UsageError(f"{options.store} is the store of another volume", hint=hint)
     spec = init.StoreSpec(**store._asdict())
     if options.inline_max is not None:
         spec = init.StoreSpec(**store._asdict(), inline_max=options.inline_max)
@@ -138,16 +139,11 @@ def _init(options: argparse.Namespace) -> int:
     return 0
 
 
-def _refuse_used(store: Path, config_path: Path, overrides: dict[str, str]) -> None:
-    """Refuse the local store of another volume now, instead of after all nodes have started."""
-    from nokv.objects.layout import VOLUME_OBJECT
+def _is_initialised(config_path: Path, overrides: dict[str, str]) -> bool:
     from nokv.server.config import load
     from nokv.server.datadir import IDENTITY_FILE
 
-    is_repeated = os.path.lexists(Path(load(config_path, overrides).data_dir, IDENTITY_FILE))
-    if os.path.lexists(store / VOLUME_OBJECT) and not is_repeated:
-        hint = "use another directory, or empty this one if its cluster is gone for good"
-        raise UsageError(f"{store} is the store of another volume", hint=hint)
+    return os.path.lexists(Path(load(config_path, overrides).data_dir, IDENTITY_FILE))
 
 
 def _own_address(config_path: Path, node: int, overrides: dict[str, str]) -> MemberAddress:
