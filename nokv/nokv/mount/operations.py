@@ -100,7 +100,7 @@ from nokv.types.reads import (
     UsageReply,
 )
 from nokv.types.results import Done, Made, Result
-from nokv.types.values import At, Attr, Caller, FileType, InodeFlag
+from nokv.types.values import ROOT_VIEW, At, Attr, Caller, FileType, InodeFlag
 
 SERVICE: Final = Who(0, 0, 0)
 """The caller of a request that this process makes for itself."""
@@ -206,6 +206,8 @@ class Operations:
         self._owner = owner
         self._checked_s = time.monotonic()
         """When the root was last seen at a path."""
+        self._seen_view = ROOT_VIEW, 0.0
+        """The view that `_check_view` last saw at a path, and when."""
         self._nodes = Nodes(top.at, tree)
         self._opening = Opening(self._requests, self._nodes, valid_s)
         self._callers = Callers(time.monotonic_ns)
@@ -812,7 +814,7 @@ class Operations:
     def is_idle(self, handle: int) -> bool:
         """Return whether `flush` has nothing to publish, to unlock or to report."""
         opened = self._handles[handle]
-        return opened.lost is None and opened.file.is_idle
+        return opened.lost is None and opened.file.is_idle and not self._may_be_trashed(opened)
 
     async def fsync(self, handle: int) -> None:
         """Publish what was written."""
@@ -830,6 +832,8 @@ class Operations:
         with the old one. But after a rollback, no program has done that.
         """
         node = self._nodes.get(opened.node)
+        if self._may_be_trashed(opened):
+            await self._check_view(node)
         if not opened.writes or not opened.file.contents.unnamed or node.name is None:
             return
         directory = self._nodes.get(node.name[0])
@@ -837,6 +841,25 @@ class Operations:
             await self._requests.read(GetAttr(directory.at))
         else:  # the root of the mount, which has gone on with another directory
             raise Stale("the file's directory was replaced")
+
+    def _may_be_trashed(self, opened: Handle) -> bool:
+        """Return whether a file is written in a view that was not seen at a path recently."""
+        view, (seen, seen_s) = opened.file.at.view, self._seen_view
+        is_recent = view == seen and time.monotonic() < seen_s + self._valid_s
+        return opened.writes and view != ROOT_VIEW and not is_recent
+
+    async def _check_view(self, node: Node) -> None:
+        """Raise Stale if a file's view is in the trash, where it takes writes but has no `..`."""
+        above = self._nodes.directories(node)
+        own = [one for one in above if one.view == node.view]
+        if above and not own:  # the root of the mount has gone on with another directory
+            raise Stale("the file's directory was replaced")
+        if own:
+            steps = 1 + sum(one.view != ROOT_VIEW for one in above[len(own) :])
+            steps += len(self._top.path) if above[-1].view != ROOT_VIEW else 0
+            asked_s = time.monotonic()
+            await self._requests.read(GetAttr(replace(own[-1].at, path=(b"..",) * steps)))
+            self._seen_view = node.view, asked_s
 
     async def release(self, handle: int, lock_owner: int) -> None:
         """Close a file after its last descriptor, which also releases the locks of the open file.

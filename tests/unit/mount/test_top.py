@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.mount.test_operations import ROOT, close, make, names
+from tests.unit.mount.test_operations import ROOT, close, make, names, write
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.options import Options
@@ -137,6 +137,30 @@ def test_the_mount_leaves_a_clone_that_was_moved_to_the_trash() -> None:
             await fs.getattr(ROOT, 1, None)
         await fs.follow_top()
         assert await read(fs, b"f") == b"new"
+
+    run(test)
+
+
+@pytest.mark.parametrize("top", ["", "/w/inner/d"])
+@pytest.mark.parametrize("gone", ["/w", "/w/inner"])
+def test_a_writer_learns_that_its_workspace_went_to_the_trash(top: str, gone: str) -> None:
+    async def test(client: AsyncClient, _: Operations) -> None:
+        await client.workspaces.create("/w")
+        await client.workspaces.create("/w/inner")
+        await client.mkdir("/w/inner/d")
+        found = await find_top(Requests(client.core, Options(5)), components(top or "/"))
+        fs, node = Operations(client, top=found, valid_s=0), 1
+        for name in () if top else (b"w", b"inner", b"d"):
+            node = (await fs.lookup(ROOT, node, name)).node
+        handle = (await fs.create(ROOT, node, b"log", 0o644, 0, os.O_WRONLY))[1].handle
+        await write(fs, handle, 0, b"one")
+        await fs.fsync(handle)
+        await client.publish(gone, {}, "replace", trash=True)
+        assert not fs.is_idle(handle)
+        for store in (fs.fsync(handle), fs.flush(handle, 0)):
+            with pytest.raises(Stale):
+                await store
+        await fs.close()
 
     run(test)
 
