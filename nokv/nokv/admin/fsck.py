@@ -30,7 +30,7 @@ import shutil
 import struct
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncIterator, Container, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import asynccontextmanager
 from itertools import islice
 from pathlib import Path
@@ -57,7 +57,7 @@ from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
 from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
-from nokv.state.context import is_alive, load_inode
+from nokv.state.context import is_alive, load_inode, view_of
 from nokv.state.ops.backup import origin_of
 from nokv.state.ops.collect import counters_of, is_safe, read_guards, sessions_of
 from nokv.state.ops.session import consumed_ranges
@@ -106,7 +106,7 @@ class Finding(NamedTuple):
     detail: str
     shard: int = 0
     paths: tuple[str, ...] = ()
-    """The files whose present contents need the object. Snapshots and clones may need it too."""
+    """The files whose present contents need the object. Snapshots and the trash may need it too."""
 
 
 class Report(msgspec.Struct):
@@ -326,14 +326,25 @@ class _Check:
         """Return the paths of the files that need each missing or damaged object."""
         damaged = {one.what for one in self._report.findings if one.kind in {"length", "corrupt"}}
         damaged |= set(map(self._name, islice(self.missing, FINDINGS_MAX)))
-        present, found = _present(state), defaultdict[str, list[bytes]](list)
-        for key, value in present.own_scan(Family.CHUNK, b"", _LAST) if damaged else ():
-            objects = () if is_whiteout(value) else decode_chunk(body_of(value)).objects
-            for name in damaged.intersection(self._name(_key(obj)) for obj in objects):
-                path = _path_of_file(present, *keys.chunk_parts(key)[:3])
-                if path and path not in found[name][-1:]:
-                    found[name].append(path)
-        return found
+        if not damaged:
+            return {}
+
+        def damaged_in(value: bytes | None) -> set[str]:
+            objects = (
+                () if not value or is_whiteout(value) else decode_chunk(body_of(value)).objects
+            )
+            return damaged.intersection(self._name(_key(obj)) for obj in objects)
+
+        present, found = _present(state), defaultdict[str, set[bytes]](set)
+        views = [key for key, _ in present.own_scan(Family.VIEW, b"", _LAST)]
+        heirs = [key for key in views if view_of(present, int.from_bytes(key)).origin is not None]
+        for key in _chunks(present, damaged_in):
+            for view in (key[: keys.VIEW_BYTES], *heirs):
+                there = view + key[keys.VIEW_BYTES :]
+                if path := _path_of_file(present, *keys.chunk_parts(there)[:3]):
+                    for name in damaged_in(present.get(Family.CHUNK, there)):
+                        found[name].add(path)
+        return {name: sorted(paths) for name, paths in found.items()}
 
     def _add(self, kind: str, what: str, detail: str) -> None:
         self._report.add(kind, what, detail, self._shard)
@@ -540,6 +551,17 @@ def _named(present: Present, *, inherited: bool = False) -> Iterator[tuple[Store
             yield from ((obj, True) for obj in objects)
     yield from ((obj, True) for objects in unsafe for obj in objects)
     yield from ((obj, False) for objects in safe for obj in objects)
+
+
+def _chunks(present: Present, is_wanted: Callable[[bytes], object]) -> Iterator[bytes]:
+    """Yield the keys of the wanted chunk records, also of old ones that views may inherit."""
+    for key, value in present.own_scan(Family.CHUNK, b"", _LAST):
+        if is_wanted(value):
+            yield key
+    for row, value in present.own_scan(Family.HISTORY, b"", _LAST):
+        family, key, _ = keys.history_parts(row)
+        if family == Family.CHUNK and is_wanted(value):
+            yield key
 
 
 def _path_of_file(present: Present, view: int, ino: int, body: int) -> bytes:

@@ -40,7 +40,7 @@ from nokv.types.commands import (
 )
 from nokv.types.shards import AddShard, MakeTree, Place, ShardMember
 from nokv.types.values import At, Caller, ChunkMap, Extent, ObjectPart
-from nokv.types.views import ViewMade
+from nokv.types.views import Clone, Rollback, SnapshotCreate, ViewMade
 
 
 class Serving(Files):
@@ -138,6 +138,19 @@ def test_damaged_objects_lead_to_their_files(files: Serving) -> None:
     asyncio.run(files.store.put(files.write("changed", b"data"), b"DATA"))
     found = {one.kind: one.paths for one in files.run(deep=True).findings}
     assert found == {"missing": ("/d/lost",), "corrupt": ("/changed",)}
+
+
+def test_damaged_objects_lead_to_the_views_that_inherit_them(files: Serving) -> None:
+    files.mkdir("d")
+    files.mkdir("other")
+    files.delete(files.write("d/lost", b"data"))
+    files.do(SnapshotCreate(at("d"), "s", b"/d"))
+    for source, name in (("d", b"copy"), ("d", b"repaired"), ("other", b"unrelated")):
+        files.do(Clone(at(source), at(), name))
+    files.write("d/lost", b"new")
+    files.write("repaired/lost", b"new")
+    files.do(Rollback(at(), b"d", "s", b"/", DAY_NS))
+    assert [one.paths for one in files.run().findings] == [("/copy/lost", "/d/lost")]
 
 
 def test_a_clean_volume(files: Serving) -> None:
