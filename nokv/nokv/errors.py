@@ -377,6 +377,7 @@ class BadRequest(NokvError):
 
     code, errno_value = 64, errno.EPROTO
     refused = True
+    default_hint = "if the nodes run an older version than this client, upgrade them"
 
 
 class TooLarge(NokvError):

@@ -462,7 +462,7 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
     for name, value in vars(options).items():
         first = value[0] if isinstance(value, list) and value else value
         if isinstance(first, Named) or (name in {"path", "target"} and isinstance(first, str)):
-            await _note_mounted(fs, first)
+            await note_mounted(fs, first)
         if isinstance(value, Existing):
             found = await _matches(fs, value, skipped)
             if len(found) > 1:
@@ -474,7 +474,7 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
             setattr(options, name, found)
 
 
-async def _note_mounted(fs: ReadHandle, path: str) -> None:
+async def note_mounted(fs: ReadHandle, path: str) -> None:
     """Print a note if a path is that of a local mount, and the namespace has no such directory.
 
     Raises:

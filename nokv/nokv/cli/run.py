@@ -21,6 +21,7 @@ from nokv.cli.client import (
     each,
     find_cluster,
     new_path,
+    note_mounted,
     own_umask,
     show_waiting,
     warning_if_partial,
@@ -328,6 +329,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,
     ):
         await mount.core.object_store()  # or the copy would be of no use
+        await note_mounted(fs, options.original or "")
         if options.shell:
             run = await fs.runs.get(options.shell)
             below = _below(place, run.path)

@@ -164,6 +164,8 @@ class Runs(Part):
 
     async def list(self) -> tuple[Run, ...]:
         """Return the copies, ordered by name."""
+        if not await self._core.speaks(RUNS_FORMAT):
+            return ()
         names = []
         async for core in self._core.shards.answering():
             with suppress(NotFound):

@@ -482,3 +482,9 @@ def test_a_tree_is_not_copied_through_a_link_to_a_file(nokv, tmp_path: Path, siz
     assert nokv("cat", f"{top}/first", f"{top}/other").out == "firstother"
     assert nokv("get", "-r", f"{top}-new/.", old).code == 1
     assert [(old / name).read_text() for name in ("first", "other")] == ["first", "other"]
+
+
+def test_an_error_names_the_path_that_is_not_a_directory(nokv) -> None:
+    nokv("put", __file__, "/plain")
+    for words in (("snapshot", "create"), ("quota", "set", "--bytes", "1")):
+        assert "/plain: " in nokv(*words, "/plain").err

@@ -251,6 +251,20 @@ def end_watches_that_are_over(running: Cluster) -> None:
         node.watches.tick(1e12)
 
 
+@pytest.mark.parametrize("path", ["/w", "/w/f"])
+def test_a_watch_ends_if_its_workspace_goes_to_the_trash(path: str) -> None:
+    async def main() -> None:
+        async with client() as (_, fs):
+            await fs.workspaces.create("/w")
+            await fs.create("/w/f")
+            async with fs.watch(path, bookmark_s=0.1) as watch:
+                await fs.trash.put("/w")
+                with pytest.raises(Stale):
+                    await taken(watch, 2)
+
+    asyncio.run(main())
+
+
 def test_a_slow_consumer_holds_the_node_back() -> None:
     async def main() -> None:
         async with client(1) as (running, fs):

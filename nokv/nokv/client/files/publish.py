@@ -382,7 +382,9 @@ class _Job:
         ops += _file_ops(base, stored, PublishMode.REPLACE)
         for file in plan.files:
             there = found[file.path]
-            if there is not None and there.mode & 0o7777 != file.mode and file.before is not None:
+            if there is None or file.before is None or self._core.caller.uid not in (0, there.uid):
+                continue  # only its owner may change a mode
+            if there.mode & 0o7777 != file.mode:
                 ops.append(SetAttr(below(base, file.path), mode=file.mode))
         return ops + finish, first_file
 

@@ -297,6 +297,9 @@ class Roots:
         directory = found.attr.mode >> 12 == FileType.DIRECTORY
         machine.read(caller, Access(at, _READ | _SEARCH if directory else _READ))
         place = found.attr.view, found.attr.inode
+        record = machine.view(place[0]) if place[0] else None
+        if record is not None and not machine.may_reach(Caller(), (place[0], record.root)):
+            raise Stale(f"view {place[0]} lies in the trash")
         if caller.uid and directory and not machine.may_reach(caller, place):
             message = "permission denied: uid {} may not search a directory above"
             raise PermissionDenied(message, caller.uid)

@@ -184,6 +184,18 @@ def test_a_merge_names_an_entry_of_another_type_before_the_upload() -> None:
     run(test)
 
 
+def test_a_merge_keeps_the_mode_of_another_users_file(tmp_path: Path) -> None:
+    async def test(cluster: Cluster, fs: AsyncClient) -> None:
+        (tmp_path / "a").write_bytes(b"new")
+        await fs.publish("/set", {"a": b"old"})
+        await fs.chmod("/set/a", 0o666)
+        async with cluster.connect(caller=Caller(1000, 1000)) as user:
+            await user.publish_tree(tmp_path, "/set", "merge")
+        assert (await fs.read("/set/a"), (await fs.stat("/set/a")).mode) == (b"new", 0o100666)
+
+    run(test)
+
+
 def test_a_refused_file_is_named() -> None:
     async def test(cluster: Cluster, fs: AsyncClient) -> None:
         await fs.mkdir("/open", 0o777)

@@ -135,14 +135,20 @@ def test_the_command_line_prints_the_way_back(
     run(test)
 
 
-def test_at_format_1_the_output_says_what_was_deleted(
+def test_at_format_1_a_snapshot_keeps_the_replaced_contents(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def test(fs: AsyncClient) -> None:
         await fs.publish("/d", {"a": b"", "b": b""})
         words = (str(tmp_path), "/d", "--replace")
         assert await command._publish(fs, parsed(command.add_publish, *words)) == 0
+        (kept,) = await fs.snapshots.list()
+        assert kept.name in capsys.readouterr().out
+        assert (await fs.listdir("/d"), await fs.at(kept.name).listdir("/d")) == ([], ["a", "b"])
+        await fs.publish("/d", {"a": b"", "b": b""}, "merge")
+        assert await command._publish(fs, parsed(command.add_publish, *words, "--no-trash")) == 0
         assert "replaced 2 entries, deleted" in capsys.readouterr().out
+        assert await fs.runs.list() == ()
 
     run(test, 1)
 
