@@ -23,12 +23,12 @@ from collections.abc import (
 )
 from datetime import UTC, datetime
 from pathlib import Path
+from types import MethodType
 from typing import Any, BinaryIO, Final, TypeGuard, TypeVar, cast
 
-from fsspec.asyn import AsyncFileSystem, mirror_sync_methods, sync_wrapper
+from fsspec.asyn import AsyncFileSystem, mirror_sync_methods
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
-from fsspec.exceptions import FSTimeoutError
 from fsspec.utils import is_exception
 
 from nokv.client import AsyncClient, ClientConfig, SnapshotView, TlsFiles, connect
@@ -58,6 +58,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
+from nokv.fsspec.calls import blocking, hosted
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
@@ -66,7 +67,6 @@ from nokv.objects.read import READ_BYTES_MAX
 from nokv.types.values import Attr, FileType
 
 T = TypeVar("T")
-C = TypeVar("C", bound=type)
 
 Info = dict[str, Any]
 """The attributes of a file as fsspec names them: `name`, `size`, `type` and more."""
@@ -111,37 +111,6 @@ FOREIGN_OPTIONS: Final = {
     "newline",
 }
 """Options of files and of other filesystems, which datasets passes to every filesystem."""
-
-
-def explained(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the reason to the empty error that a blocking method of fsspec raises for timeouts."""
-
-    @functools.wraps(method)
-    def call(*args: object, **kwargs: object) -> object:
-        try:
-            return method(*args, **kwargs)
-        except FSTimeoutError as error:
-            error.args = error.args or (str(error.__cause__ or "the time given is over"),)
-            raise
-
-    return call
-
-
-def hosted(cls: C) -> C:
-    """Class decorator: run the coroutine methods in the client's event loop, from any other."""
-
-    def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(method)
-        async def call(self: NokvFileSystem, *args: object, **kwargs: object) -> object:
-            with self.following_name():
-                return await self.owner.host(lambda: method(self, *args, **kwargs))
-
-        return call
-
-    for name, method in list(vars(cls).items()):
-        if inspect.iscoroutinefunction(method):
-            setattr(cls, name, wrapped(method))
-    return cls
 
 
 @hosted
@@ -197,9 +166,9 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         # Otherwise the base class starts an event loop that nothing uses.
         super().__init__(asynchronous=True, batch_size=batch_size)
         mirror_sync_methods(self)
-        for name, method in list(vars(self).items()):
-            if inspect.isfunction(method):
-                setattr(self, name, explained(method))
+        for name in list(vars(self)):
+            if inspect.iscoroutinefunction(method := getattr(type(self), f"_{name}", None)):
+                setattr(self, name, MethodType(blocking(method), self))
         self.asynchronous = asynchronous
         self.at = at
         self.holding: Writer | None = None
@@ -290,7 +259,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         del kwargs
         return await self._exists(path) or await self.reader.is_symlink(self._strip_protocol(path))
 
-    lexists = explained(sync_wrapper(_lexists))
+    lexists = blocking(_lexists)
 
     async def _isdir(self, path: str) -> bool:
         return await self.reader.is_dir(self._strip_protocol(path))
@@ -504,7 +473,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         else:
             await self.writer.utime(path)
 
-    touch = explained(sync_wrapper(_touch))
+    touch = blocking(_touch)
 
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: object) -> None:
         del kwargs
@@ -574,7 +543,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             if source != target:
                 await self._move(source, target)
 
-    mv = explained(sync_wrapper(_mv))
+    mv = blocking(_mv)
 
     async def _move(self, source: str, target: str, top: Attr | None = None) -> None:
         """Move a file or directory. As in a copy, a directory is merged into an existing one.
@@ -650,7 +619,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _rmdir(self, path: str) -> None:
         await self.writer.rmdir(self._strip_protocol(path))
 
-    rmdir = explained(sync_wrapper(_rmdir))
+    rmdir = blocking(_rmdir)
 
     # ------------------------------------------------------------ others
 

@@ -152,6 +152,9 @@ def test_a_timeout_keeps_its_reason(fs: NokvFileSystem, monkeypatch: pytest.Monk
     for write in (lambda: fs.pipe("/f", b""), lambda: fs.touch("/f")):
         with pytest.raises(TimeoutError, match="no leader"):
             write()
+    monkeypatch.setattr(type(fs.writer), "write_bytes", lambda *_, **__: asyncio.Future())
+    with pytest.raises(fsspec.FSTimeoutError):
+        fs.pipe("/f", b"", timeout=0.01)
 
 
 def test_a_wrong_option_is_refused(served: str) -> None:

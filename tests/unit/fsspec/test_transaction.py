@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import signal
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -41,6 +45,30 @@ def test_all_writes_are_one_command(fs: NokvFileSystem, sent: list[Op], tmp_path
     assert fs.sizes(["/touched", "/text", "/e/x"]) == [0, 4, 5_000_000]
     fs.pipe("/after", b"")
     assert fs.exists("/after")
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # fsspec makes all at once
+def test_nothing_goes_on_after_ctrl_c(fs: NokvFileSystem, tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    for number in range(50):
+        (tmp_path / "new" / str(number)).write_bytes(b"new")
+    old = {f"/d/{number}": b"old" for number in range(50)}
+    fs.pipe(old)
+    tasks = set()
+
+    class Interrupting(fsspec.Callback):
+        def branched(self, *_, **__) -> fsspec.Callback:
+            tasks.add(asyncio.current_task())
+            if len(tasks) == 10:
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            return fsspec.Callback()
+
+    with pytest.raises(KeyboardInterrupt), fs.transaction:
+        fs.put(f"{tmp_path}/new/", "/d", recursive=True, batch_size=2, callback=Interrupting())
+    assert all(task.done() for task in tasks)
+    assert len(tasks) < 50
+    assert fs.cat("/d", recursive=True) == old
+    gc.collect()
 
 
 def test_an_exception_discards_everything(fs: NokvFileSystem) -> None:

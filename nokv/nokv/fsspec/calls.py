@@ -1,0 +1,102 @@
+"""Runs the methods of the filesystem in its client's event loop, from any thread or other loop."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from fsspec.exceptions import FSTimeoutError
+
+if TYPE_CHECKING:
+    from nokv.fsspec.filesystem import NokvFileSystem
+
+C = TypeVar("C", bound=type)
+
+
+class _Call:
+    """The tasks that work for one blocking call. fsspec starts one for each file of a `put`."""
+
+    def __init__(self) -> None:
+        self.tasks: list[asyncio.Task[Any]] = []
+        self.is_over = False
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Count the present task in. Raise CancelledError if the call is over."""
+        task = asyncio.current_task()
+        assert task is not None
+        self.tasks.append(task)
+        try:
+            if self.is_over:
+                raise asyncio.CancelledError
+            yield
+        finally:
+            self.tasks.remove(task)
+
+    async def cancel(self) -> None:
+        """Cancel the tasks, and wait until they have ended."""
+        tasks = set(self.tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+_CALL: Final = ContextVar[_Call | None]("call", default=None)
+
+
+def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the blocking form of a coroutine method.
+
+    After Ctrl-C or `timeout`, nothing of the call goes on. With fsspec's `sync_wrapper` it would,
+    even beyond the end of its transaction.
+    """
+
+    @functools.wraps(method)
+    def run(
+        fs: NokvFileSystem, *args: object, timeout: float | None = None, **kwargs: object
+    ) -> object:
+        call = _Call()
+
+        async def work() -> object:
+            _CALL.set(call)
+            try:
+                with call.joined():
+                    async with asyncio.timeout(timeout or None) as limit:
+                        return await method(fs, *args, **kwargs)
+            except TimeoutError:
+                if limit.expired():
+                    raise FSTimeoutError(f"the call took more than {timeout} s") from None
+                raise
+
+        fs.owner.client()
+        try:
+            return fs.owner.run(work())
+        finally:
+            call.is_over = True
+            if call.tasks:
+                fs.owner.clean_up(call.cancel())
+
+    return run
+
+
+def hosted(cls: C) -> C:
+    """Class decorator: run the coroutine methods in the client's event loop, from any other."""
+
+    def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        async def run(self: NokvFileSystem, *args: object, **kwargs: object) -> object:
+            call = _CALL.get()
+            with self.following_name(), call.joined() if call else nullcontext():
+                return await self.owner.host(lambda: method(self, *args, **kwargs))
+
+        return run
+
+    for name, method in list(vars(cls).items()):
+        if inspect.iscoroutinefunction(method):
+            setattr(cls, name, wrapped(method))
+    return cls
