@@ -488,3 +488,11 @@ def test_an_error_names_the_path_that_is_not_a_directory(nokv) -> None:
     nokv("put", __file__, "/plain")
     for words in (("snapshot", "create"), ("quota", "set", "--bytes", "1")):
         assert "/plain: " in nokv(*words, "/plain").err
+
+
+def test_the_hint_for_a_part_of_a_snapshot_compares_that_part(nokv) -> None:
+    nokv("mkdir", "-p", "/sweep/r3", "/sweep/r4")
+    nokv("snapshot", "create", "/sweep", "--name", "sweep")
+    nokv("mkdir", "/sweep/r3/new")
+    hint = nokv("diff", "sweep", "/sweep/r3").err.rpartition(": nokv ")[2]
+    assert nokv(*hint.split())[1:] == ("A  new\n", "")

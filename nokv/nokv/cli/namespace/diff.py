@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import argparse
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
 from nokv.cli.client import Existing, count, new_path, with_client
 from nokv.cli.main import add_cluster
-from nokv.errors import NotFound, UsageError
+from nokv.errors import NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.diff import Difference, Generation
@@ -77,6 +78,8 @@ def _run_diff(options: argparse.Namespace) -> int:
 
 
 async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
+    with suppress(NokvError):  # the comparison reports it
+        await _note_part(fs, options)
     totals = Totals()
     changes = fs.diff(options.left, options.right, options.path, expand=not options.shallow)
     async for change in changes:
@@ -88,6 +91,18 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.stat and not options.json:
         print(totals.text(sizes=not options.shallow))
     return 0
+
+
+async def _note_part(fs: AsyncClient, options: argparse.Namespace) -> None:
+    """Print a note if a whole snapshot is compared with a directory that is only a part of it."""
+    if options.left.startswith("/") or not (options.right or "").startswith("/") or options.path:
+        return
+    top = (await fs.at(options.left).info()).path_text.rstrip("/")
+    part = options.right.removeprefix(f"{top}/")
+    if part not in {"", options.right} and await fs.at(options.left).is_dir(options.right):
+        command = output.command(options, "diff", options.left, top or "/", part)
+        text = f"this compares all of {top or '/'} with its part {options.right}"
+        output.note(text, f"for the changes in that part: {command}")
 
 
 def line_of(change: Difference, *, sizes: bool) -> str:
