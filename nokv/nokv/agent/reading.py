@@ -165,7 +165,11 @@ async def _read_lines(file: Opened, uri: str, span: Span) -> Lines:
         kept = found[: fitting([text for _, text in found[:LINES_MAX]], BYTES_MAX)]
     more = f"{kept[-1][0] + 1}-{span.last or ''}" if len(kept) < len(found) else ""
     is_cut = any(len(text.encode()) >= cut_at and text.endswith(CUT) for _, text in kept)
-    notes = [f"lines are cut after {cut_at} bytes; bytes=0-9999 shows all"] if is_cut else []
+    notes = (
+        [f"lines are cut after {cut_at} bytes; to see more, read ranges such as bytes=0-9999"]
+        if is_cut
+        else []
+    )
     if span.from_end > len(kept) == LINES_MAX and kept[0][0] > 1:
         notes.append(f"only the last {LINES_MAX} lines are shown")
     return Lines(uri, kept, more, "; ".join(notes))

@@ -166,7 +166,7 @@ _MODES: Final = ("create", "replace", "merge")
 
 RULES: Final[Mapping[str, Rule]] = {
     "AnyPath": Rule(_path, _PATH, _NAMES),
-    "Caller": Rule(_caller, "a nokv.types.values.Caller of whole numbers"),
+    "Caller": Rule(_caller, "a nokv.types.values.Caller of whole numbers, with groups in a tuple"),
     "ClientConfig": Rule(lambda value: hasattr(value, "session_ttl_s"), "a nokv.ClientConfig"),
     "Device": Rule(_whole(0, 2**64 - 1), "a device number of 64 bits"),
     "Encoding": Rule(_encoding, "the name of a text encoding, such as utf-8"),

@@ -260,6 +260,8 @@ class Runs(Part):
                     back = f"nokv rollback {word} {run.snapshot}"
                     some = f"nokv cp {run.copy}/FILE {word.rstrip('/')}/FILE"
                     hint = f"bring that state back: {back}; or copy what you need: {some}"
+                    if shown_path(target) != run.path:
+                        hint = f"check that it is the renamed {run.path}; if so, {hint}"
                     raise PredicateFailed(message, hint=hint)
                 try:
                     undo = await replace_contents(self._core, self._options, target, accept)

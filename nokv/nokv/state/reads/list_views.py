@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
+from nokv.errors import PermissionDenied
 from nokv.state.context import ended_at, load_usage
 from nokv.state.ops.backup import need_backup
 from nokv.state.ops.collect import counters_of
@@ -41,7 +42,11 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
     """
     cluster_ns = counters_of(source).cluster_ns
     snapshot = need_snapshot(source, request.name, cluster_ns)
-    need_open(source, caller, snapshot)
+    try:
+        need_open(source, caller, snapshot)
+    except PermissionDenied as error:
+        error.hint = "if that directory was removed, only root and the snapshot's maker can read it"
+        raise
     return _snapshot_reply(source, request.name, snapshot, cluster_ns)
 
 
