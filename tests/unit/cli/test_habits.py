@@ -496,3 +496,10 @@ def test_the_hint_for_a_part_of_a_snapshot_compares_that_part(nokv) -> None:
     nokv("mkdir", "/sweep/r3/new")
     hint = nokv("diff", "sweep", "/sweep/r3").err.rpartition(": nokv ")[2]
     assert nokv(*hint.split())[1:] == ("A  new\n", "")
+
+
+def test_replacing_a_workspace_gives_a_note(nokv, tmp_path: Path) -> None:
+    nokv("workspace", "create", "/space")
+    nokv("mkdir", "/space/inside")
+    assert not nokv("publish", "--replace", tmp_path, "/space/inside").err
+    assert nokv("publish", "--replace", tmp_path, "/space").err

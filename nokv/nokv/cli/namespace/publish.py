@@ -18,6 +18,7 @@ from nokv.errors import AlreadyExists, NotADirectory, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
+    from nokv.types.values import Attr
 
 
 def add_publish(parser: argparse.ArgumentParser) -> None:
@@ -118,9 +119,18 @@ async def _entries_there(fs: AsyncClient, options: argparse.Namespace) -> int:
     if is_directory(there):
         count = (await fs.usage(options.path)).entries
         hint = _hint(options, count)
+    if options.replace and there.view and await _is_workspace(fs, there):
+        text = f"the workspace {options.path} becomes an ordinary directory"
+        output.note(text, "to keep a workspace, publish to a directory in it")
     if options.replace or options.merge:
         return count
     raise AlreadyExists(f"{options.path} already exists", hint=hint)
+
+
+async def _is_workspace(fs: AsyncClient, attr: Attr) -> bool:
+    """Return whether a directory is the root of a view that inherits nothing."""
+    views = await fs.workspaces.list()
+    return any((one.view, one.root, one.origin) == (attr.view, attr.inode, -1) for one in views)
 
 
 def _hint(options: argparse.Namespace, count: int) -> str:

@@ -45,8 +45,8 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
     try:
         need_open(source, caller, snapshot)
     except PermissionDenied as error:
-        error.hint = "if that directory was removed, only root and the snapshot's maker can read it"
-        raise
+        hint = "if it was removed, or its parent replaced, only root and the maker may read it"
+        raise PermissionDenied(error.message, hint=hint) from None
     return _snapshot_reply(source, request.name, snapshot, cluster_ns)
 
 
