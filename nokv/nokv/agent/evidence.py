@@ -19,11 +19,13 @@ from nokv.errors import (
     BadRequest,
     CursorTooOld,
     EvidenceGone,
+    InvalidArgument,
     IsADirectory,
     NokvError,
     NotADirectory,
     NotFound,
     NotSupported,
+    OutsideRoot,
     PermissionDenied,
     SnapshotGone,
 )
@@ -36,6 +38,9 @@ CITED: Final = b"cite"
 
 FIRST_BYTES: Final = 256 * 1024
 """Read before the rest of a file, because most questions end there."""
+
+COMPARED_BYTES: Final = 4 * 1024 * 1024
+"""Bytes of two files that are compared at a time."""
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for a generation, the newest ones."""
@@ -201,29 +206,49 @@ async def _size_before_appends(
 ) -> int | None:
     """Return the size of the cited generation if the present file begins with all its bytes.
 
-    The events since then must tell so: the same file was only appended to.
+    The events since then must show that the file was only appended to. They end at a rollback or an
+    accepted copy; then the file is compared with the snapshot of the state that was replaced.
     """
-    assert cited.generation is not None
-    if cited.generation > present.attr.generation:
+    try:
+        size, grown = await _appends(context, cited, present.attr.inode)
+    except (CursorTooOld, InvalidArgument, NotSupported, OutsideRoot, PermissionDenied):
         return None
-    place = (present.attr.view, present.attr.inode)
-    directory = join(components(cited.path)[:-1])
-    size: int | None = None
-    cursor, more = max(0, cited.generation - 1), True
-    while more:
-        try:
-            page = await context.client.read_events(cursor, EVENTS, directory)
-        except (CursorTooOld, NotSupported, PermissionDenied):
-            return None
-        for event in page.events:
-            if event.kind != EventKind.PUBLISH or (event.inode_view, event.inode) != place:
-                continue
-            if event.generation == cited.generation:
-                size = event.size
-            elif size is None or event.kept_bytes < size:
+    if present.attr.generation in grown:
+        return size
+    kept = await _in_snapshots(context, cited.path, grown[-1]) if grown else None
+    if kept is None:
+        return None
+    async with kept:
+        for offset in range(0, size, COMPARED_BYTES):
+            length = min(COMPARED_BYTES, size - offset)
+            if await kept.pread(offset, length) != await present.pread(offset, length):
                 return None
-        cursor, more = page.cursor, page.more
     return size
+
+
+async def _appends(context: Context, cited: Citation, inode: int) -> tuple[int, list[int]]:
+    """Return the size of the cited generation, and the generations that have all its bytes."""
+    assert cited.generation is not None
+    cursor, above = max(0, cited.generation - 1), components(cited.path)
+    first = None
+    while first is None:  # a directory that was rolled back has lost its older events
+        if not above:
+            return 0, []
+        above = above[:-1]
+        page = await context.client.read_events(cursor, 1, join(above))
+        own = (one for one in page.events if one.kind == EventKind.PUBLISH and one.inode == inode)
+        first = next((one for one in own if one.generation == cited.generation), None)
+    grown, cursor, more = [first.generation], first.version, True
+    while more:
+        page = await context.client.read_events(cursor, EVENTS, join(above))
+        for event in page.events:
+            kept = {EventKind.PUBLISH: event.kept_bytes, EventKind.SETATTR: event.size}
+            if event.kind in kept and (event.inode_view, event.inode) == (first.inode_view, inode):
+                if kept[EventKind(event.kind)] < first.size:
+                    return first.size, grown
+                grown.append(event.generation)
+        cursor, more = page.cursor, page.more
+    return first.size, grown
 
 
 def _what_became(cited: Citation, present: AsyncReader | None) -> str:

@@ -66,3 +66,30 @@ def test_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str])
             generation = fs.write_bytes("/f", b"x").generation
         assert main(["cite", "/f", "--cluster", address]) == 0
         assert capsys.readouterr().out == f"nokv-native:///f@generation:{generation}\n"
+
+
+@pytest.mark.parametrize("then", ["nothing", "append", "edit", "edit and append", "truncate"])
+def test_a_grown_log_can_be_cited_across_an_accepted_copy(then: str) -> None:
+    async def test() -> None:
+        async with cluster() as running, running.connect() as fs:
+            await fs.mkdir("/d/logs", parents=True)
+            info = await fs.write_bytes("/d/logs/log", b"one\n")
+            uri = f"nokv-native:///d/logs/log@generation:{info.generation}"
+            if then == "truncate":
+                await fs.truncate("/d/logs/log", 0)
+                await fs.truncate("/d/logs/log", 4)
+            await fs.append("/d/logs/log", b"two\n")
+            run = await fs.runs.start("/d")
+            if "edit" in then:
+                await fs.patch(f"{run.copy}/logs/log", 0, b"ONE")
+            await fs.runs.accept(run.name)
+            if "append" in then:
+                await fs.append("/d/logs/log", b"three\n")
+            if then in {"nothing", "append"}:
+                found = await Verbs(fs).resolve(uri)
+                assert (found.lines, found.current) == ([(1, "one")], True)
+            else:
+                with pytest.raises(EvidenceGone):
+                    await Verbs(fs).resolve(uri)
+
+    asyncio.run(test())
