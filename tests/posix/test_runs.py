@@ -215,3 +215,9 @@ def test_a_replaced_directory_can_be_entered_at_once(repo: Namespace, tmp_path: 
     shown = repo.shell(f"cd $M/repo; {publish}; {RUN} --name in -- sh -ec '{inside}'")
     repo.shell(f"{RUN} --discard in")
     assert shown == "new\nnew\n"
+
+
+def test_a_repository_above_the_copy_is_named(repo: Namespace) -> None:
+    repo.shell("mkdir $M/repo/.git")
+    told = [repo.shell(f"cd $M/{one}; {RUN} true 2>&1") for one in ("repo", "repo/src")]
+    assert ["/repo/.git" in one for one in told] == [False, True]

@@ -275,10 +275,20 @@ def _begin(options: argparse.Namespace) -> int:
         options.cluster_id = here.cluster_id
     resolve(options, ("original",))
     place = _place(options.on or "", here)
+    if copies_here:
+        _note_repository(Path(place.cwd))
     source = f"nokv:{find_cluster(options)[0]}{place.top.rstrip('/')}"
     program = Program(options.command, source, place.directory, _restrictions(place.directory))
     show_waiting()
     return uvloop.run(_work(program, options, place))
+
+
+def _note_repository(copied: Path) -> None:
+    """Print a note if git in the copy would use a repository outside it."""
+    top = next((one for one in (copied, *copied.parents) if os.path.lexists(one / ".git")), copied)
+    if top != copied:
+        text = f"{top / '.git'} is outside the copy, so what git changes there cannot be discarded"
+        output.note(text, f"to include it, start in {quoted(str(top))}")
 
 
 def _restrictions(directory: str) -> int:

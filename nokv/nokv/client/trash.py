@@ -16,6 +16,7 @@ from nokv.client.cluster.confine import inside
 from nokv.client.cluster.options import ask, expect, query
 from nokv.client.copies import copy_to_trash
 from nokv.client.entries import file_type
+from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.paths import (
     AnyPath,
     Components,
@@ -33,6 +34,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    NotSupported,
     OutsideRoot,
     PermissionDenied,
 )
@@ -231,6 +233,9 @@ class TrashCan(Part):
         Returns:
             The entry of the replaced file or directory, or None if the path was free.
         """
+        if not await self._core.speaks(TRASH_FORMAT):
+            message = "this cluster is too old for an exchange"
+            raise NotSupported(message, hint="upgrade all nodes")
         await self._need_inside([id_of(entry)])
         op = RestoreTrash(*id_of(entry), *await self._place(entry, path), exchange=True)
         return expect((await self._restore(op)).value, Published).replaced

@@ -64,9 +64,9 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.parents and parent:
         await fs.mkdir(parent, parents=True, exist_ok=True)
     started_s = time.monotonic()
-    trash, snapshot = options.replace and not options.no_trash, ""
-    if trash and not await fs.core.speaks(TRASH_FORMAT):
-        trash, snapshot = False, await _keep_as_snapshot(fs, options) if count else ""
+    trash = options.replace and not options.no_trash and await fs.core.speaks(TRASH_FORMAT)
+    if count and options.replace and not (trash or options.no_trash):
+        await _keep_as_snapshot(fs, options)
     async with awaiting_change(options.path) if options.replace else nullcontext():
         with output.progress(f"publish {options.path}", total) as done:
             published = await fs.publish_tree(
@@ -95,19 +95,17 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     )
     if published.replaced is not None:
         tell_replaced(options, published.replaced)
-    elif snapshot:
-        print(f"the replaced contents are kept for a week, as snapshot {snapshot}")
-        print(f"to read them: {output.command(options, 'ls', '--at', snapshot, options.path)}")
-    elif options.replace and count:  # below state format 2
+    elif options.no_trash and count:  # below state format 2
         print(f"replaced {output.plural(count, 'entry', 'entries')}, deleted permanently")
     return 0
 
 
-async def _keep_as_snapshot(fs: AsyncClient, options: argparse.Namespace) -> str:
-    """Keep the contents in a cluster that is too old to move them to the trash. Return the name."""
+async def _keep_as_snapshot(fs: AsyncClient, options: argparse.Namespace) -> None:
+    """Keep the present contents, in a cluster that is too old to move them to the trash."""
     name = f"replaced-{os.urandom(4).hex()}"
     await fs.snapshots.create(options.path, name)
-    return name
+    text = f"the cluster is not upgraded yet, so snapshot {name} keeps the old contents for a week"
+    output.note(text, f"read them: {output.command(options, 'ls', '--at', name, options.path)}")
 
 
 async def _entries_there(fs: AsyncClient, options: argparse.Namespace) -> int:

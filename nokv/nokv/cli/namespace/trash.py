@@ -130,6 +130,9 @@ async def _find(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> Trash
     if not found:
         message = f"{name} is not in the trash"
         hint = "give an id or a whole path, without wildcards; list the entries: nokv trash list"
+        if above := [one for one in map(_path, rows) if name.startswith(f"{one}/")]:
+            message = f"{name} has no entry of its own in the trash"
+            hint = f"the directory {max(above, key=len)} has one, which may contain it"
         raise NotFound(message, hint=hint)
     return max(found, key=lambda row: row.trash)
 

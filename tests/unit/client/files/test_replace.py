@@ -143,12 +143,14 @@ def test_at_format_1_a_snapshot_keeps_the_replaced_contents(
         words = (str(tmp_path), "/d", "--replace")
         assert await command._publish(fs, parsed(command.add_publish, *words)) == 0
         (kept,) = await fs.snapshots.list()
-        assert kept.name in capsys.readouterr().out
+        assert kept.name in capsys.readouterr().err
         assert (await fs.listdir("/d"), await fs.at(kept.name).listdir("/d")) == ([], ["a", "b"])
         await fs.publish("/d", {"a": b"", "b": b""}, "merge")
         assert await command._publish(fs, parsed(command.add_publish, *words, "--no-trash")) == 0
         assert "replaced 2 entries, deleted" in capsys.readouterr().out
         assert await fs.runs.list() == ()
+        with pytest.raises(NotSupported):
+            await fs.trash.exchange(await fs.trash.put("/d"))
 
     run(test, 1)
 
