@@ -108,6 +108,11 @@ def test_tables_as_other_programs_write_them(text: str) -> None:
     assert fields("csv", text.encode()) == fields("csv", TABLE.encode())
 
 
+@pytest.mark.parametrize("text", ["a\nthis; that\nb\n", "X (a; b)\nY (c; d)\ncurl\n"])
+def test_a_column_of_text_has_no_title(text: str) -> None:
+    assert fields("csv", f"prompt\n{text}".encode()) == {"rows": 3}
+
+
 @pytest.mark.parametrize(
     ("kind", "text"),
     [
@@ -133,6 +138,7 @@ def test_encodings_and_line_ends(kind: str, text: str) -> None:
         ("csv", b'n,m\n1,"1,234.5"\n'),
         ("csv", b"n;m\n0,5;1.200\n"),
         ("csv", b"n;m\n1;1 200\n"),
+        ("csv", b"n,m\n1,2\n2,tensor(0.5)\n"),
         ("csv", b'n,m\n1,"a\n2,b\n'),
         ("csv", b"n,m\n1,2\n3,4e-"),
         ("csv", b"n,m,tag\n1,2"),

@@ -38,6 +38,8 @@ UNFINISHED: Final = "the last row counts, but has no newline and may be half wri
 
 _COMMENTS: Final = re.compile(rb"(?:\xef\xbb\xbf)?(?:(?:# |#\r?$|sep=).*\n)++", re.MULTILINE)
 _DECIMAL_COMMA: Final = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")
+_WRAPPED: Final = re.compile(r"(tensor|[aA]rray|np\.\w+)\(\[?[-+.\d].*")
+"""A number as PyTorch, JAX and NumPy print their own."""
 _THOUSANDS: Final = re.compile(r"[-+]?[1-9]\d{0,2}([,.'\s]\d{3})+([.,]\d+)?")
 
 
@@ -189,6 +191,8 @@ def _layout(data: bytes) -> tuple[str, int]:
     delimiter = max(heads, key=regular)
     widest = max((_width(row) for _, row in heads[delimiter]), default=0)
     wide = [one for one in heads[delimiter] if 2 * _width(one[1]) > widest]
+    if not any(_is_number(cell) for _, row in wide for cell in row):
+        return delimiter, start  # a title cannot be told from a column of text with delimiters
     if len(wide) > 1 and _width(wide[0][1]) < _width(wide[1][1]) == widest:
         # A title with a delimiter in it, unless the next row is data.
         wide = wide if any(map(_is_number, wide[1][1])) else wide[1:]
@@ -232,6 +236,8 @@ def _number(text: str, state: State) -> float | None:
         if not has_comma or state.delimiter == "," or (is_grouped and state.delimiter != ";"):
             if has_comma or is_grouped:
                 state.report(f"write {text[:40]} with a decimal point and no other separators")
+            elif _WRAPPED.fullmatch(text):
+                state.report(f"write {text[:40]} as a plain number")
             return None
         number, sign = float(text.replace(",", ".")), ","
     if "_" in text:
