@@ -514,6 +514,14 @@ def test_umount_waits_for_a_mount_in_another_pid_namespace(namespace: Namespace)
         assert process.wait(30) == 0
 
 
+def test_umount_does_not_wait_for_a_copy_of_the_mount(namespace: Namespace) -> None:
+    namespace.mount()
+    command = ("unshare", "--mount", "sh", "-c", "echo; read line")
+    with namespace.start(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline()
+        assert "kill" in namespace.shell(f"{' '.join(NOKV)} umount $M 2>&1")
+
+
 def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
     """The kernel takes it only after the READ that it was sent in."""
     process, _ = notified(namespace)

@@ -17,6 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
+from nokv.cli import output
 from nokv.cli.client import (
     SnapshotName,
     connect_to,
@@ -342,11 +343,12 @@ def _umount(options: argparse.Namespace) -> int:
         raise UsageError(message, hint=hint) from None
     if ended is not None:
         if not select.select([ended], [], [], HELD_S)[0]:
-            text = f"process {process} is storing what was written"
             if holder := find_holder(device):
-                text = f"process {holder} has the mount in a mount namespace of its own"
-                text += f"; to end it there: kill {process}"
-            print(f"nokv: unmounted, and waiting: {text}", file=sys.stderr, flush=True)
-        select.select([ended], [], [])
+                text = f"it is unmounted here, but process {holder} has it in a mount namespace"
+                output.note(text, f"to end it there too: kill {process}")
+            else:
+                text = f"process {process} is storing what was written"
+                print(f"nokv: unmounted, and waiting: {text}", file=sys.stderr, flush=True)
+                select.select([ended], [], [])
         os.close(ended)
     return 0
