@@ -107,6 +107,12 @@ def test_relative_paths_never_change_the_original(repo: Namespace) -> None:
     assert repo.shell("cd $M/repo; find . -type f | sort").split() == ["./b", "./src/a"]
 
 
+def test_a_local_path_in_a_copy_is_not_explained_by_the_original(repo: Namespace) -> None:
+    nokv = " ".join(NOKV)
+    told = repo.shell(f"cd $M/repo; {RUN} -- {nokv} rm -r $M/repo/src 2>&1 || true")
+    assert ("/.nokv/run-0/" in told, " /repo/src" in told) == (True, False)
+
+
 def test_a_copy_that_was_removed_by_hand_can_be_discarded(repo: Namespace) -> None:
     repo.shell(f"""
         cd $M/repo; {RUN} --name gone -- touch new; {" ".join(NOKV)} rm -r /.nokv/run-0/gone

@@ -22,7 +22,14 @@ from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli import output
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
-from nokv.cli.relative import mounted_as, name_resolver, present_cluster, present_mount, resolve
+from nokv.cli.relative import (
+    mount_with,
+    name_resolver,
+    path_if_known,
+    present_cluster,
+    present_mount,
+    resolve,
+)
 from nokv.errors import (
     ConfigError,
     DataDirectoryError,
@@ -480,17 +487,17 @@ async def note_mounted(fs: ReadHandle, path: str) -> None:
     Raises:
         UsageError: the path is below the present mount, as in `nokv mkdir -p $PWD/new`.
     """
-    top, there = mounted_as(path) if path.startswith("/") else ("", "")
+    top = mount_with(path) if path.startswith("/") else ""
     try:
         if not top or await _names_something(fs, top):
             return
     except NokvError:  # the command reports it
         return
-    text = f"{top} is a mount on this machine; the path in the namespace is {there}"
+    text = f"{top} is a mount on this machine"
+    if there := path_if_known(path):  # in `nokv run`, it is that of the copy
+        text += f"; the path in the namespace is {there}"
     if path.rstrip("/") != top and top == present_mount():
-        hint = (
-            f"give that path or a relative one; if you mean it, first: nokv mkdir -p {quoted(top)}"
-        )
+        hint = f"give a relative path; if you mean it, first: nokv mkdir -p {quoted(top)}"
         raise UsageError(text, hint=hint)
     output.note(text)
 

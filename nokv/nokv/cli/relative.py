@@ -19,6 +19,8 @@ from nokv.types.limits import SYMLINK_HOPS_MAX
 
 POLL_S: Final = 0.05
 POLLS: Final = 40
+GLANCE_S: Final = 2.0
+"""How long a message waits for what only a mount knows."""
 
 
 class Place(NamedTuple):
@@ -38,7 +40,6 @@ class _Mount(NamedTuple):
 
     top: str = ""
     addresses: str = ""
-    subdir: str = ""
     is_read_only: bool = False
 
 
@@ -126,14 +127,19 @@ def await_mount(options: argparse.Namespace) -> None:
             os.statvfs(".")
             _check_present_directory()
 
-    asking = threading.Thread(target=ask, daemon=True)
-    asking.start()
-    asking.join(options.timeout)
-    if asking.is_alive():
+    if not _within(options.timeout, ask):
         message = f"the mount {top} did not answer within {options.timeout:g} s"
         hint = f"check its cluster and its store: nokv status; nokv stats {quoted(top)}"
         raise DeadlineExceeded(message, hint=hint)
     options.mount_answers = True
+
+
+def _within(timeout_s: float, ask: Callable[[], None]) -> bool:
+    """Run a call to a mount, which cannot be cancelled. Return whether it ended in time."""
+    asking = threading.Thread(target=ask, daemon=True)
+    asking.start()
+    asking.join(timeout_s)
+    return not asking.is_alive()
 
 
 def has_local_target(text: str) -> bool:
@@ -259,13 +265,21 @@ def _present_directory() -> Path:
         return Path("/")
 
 
-def mounted_as(local: str) -> tuple[str, str]:
-    """Return the mount that has an absolute local path, and the path in the namespace; or empty.
+def mount_with(local: str) -> str:
+    """Return the mount that has an absolute local path, or an empty string. It is not touched."""
+    return _mount_of(Path(local)).top
 
-    Unlike `find`, it does not touch the mount.
-    """
-    top, _, subdir, _ = _mount_of(Path(local))
-    return top, top and str(Path("/", subdir, Path(local).relative_to(top)))
+
+def path_if_known(local: str) -> str:
+    """Return the path of `find`; empty if there is none, or if the mount does not answer soon."""
+    found: list[Place | None] = [None]
+
+    def ask() -> None:
+        with suppress(OSError):
+            found.append(find(local))
+
+    _within(GLANCE_S, ask)
+    return found[-1].path if found[-1] else ""
 
 
 def mounts_of(addresses: str) -> list[str]:
@@ -287,8 +301,8 @@ def _mount_of(local: Path) -> _Mount:
     for top in map(str, (local, *local.parents)):
         if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:
-                addresses, _, subdir = mounted.source.removeprefix("nokv:").partition("/")
-                return _Mount(top, addresses, subdir, mounted.is_read_only)
+                addresses = mounted.source.removeprefix("nokv:").partition("/")[0]
+                return _Mount(top, addresses, mounted.is_read_only)
             break
     return _Mount()
 
