@@ -30,7 +30,9 @@ WAITING_MAX: Final = 1024
 class Digests:
     """The shard's end of the channel to the worker."""
 
-    def __init__(self, port: MachinePort, end: socket.socket, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, port: MachinePort, end: socket.socket | None, now_s: Callable[[], float]
+    ) -> None:
         self._port = port
         self._end = end
         self._now_s = now_s
@@ -43,7 +45,8 @@ class Digests:
         self._waiting: list[tuple[int, Call]] = []
         self.made_total = 0
         self.missed_total = 0
-        channel.send(end, channel.ShardStarted())
+        if end is not None:
+            channel.send(end, channel.ShardStarted())
 
     @property
     def latest(self) -> int:
@@ -52,7 +55,7 @@ class Digests:
 
     def reached(self, number: int, applied_index: int, version: int) -> None:
         """Notify the worker of a committed checkpoint and postpone the next commit."""
-        if not self._worker_listens:
+        if self._end is None or not self._worker_listens:
             self._miss(number, "no worker is connected")
             return
         made = channel.CheckpointMade(number, applied_index, version)
@@ -86,6 +89,7 @@ class Digests:
 
     def readable(self) -> None:
         """Process the worker's messages."""
+        assert self._end is not None, "readable without a channel"
         for message in channel.receive(self._end):
             self._worker_listens = True
             if isinstance(message, channel.WorkerReady):

@@ -125,7 +125,7 @@ class Shard:
     def __init__(
         self,
         config: NodeConfig,
-        channel_end: socket.socket,
+        channel_end: socket.socket | None,
         *,
         shard: int = 0,
         on_hosted: Callable[[], None] = lambda: None,
@@ -289,7 +289,8 @@ class Shard:
             self._open_door()
         else:
             address = format_address(*await self.rpc.start(*parse_address(address)))
-        self._loop.add_reader(self._channel_end.fileno(), self._channel_readable)
+        if self._channel_end is not None:
+            self._loop.add_reader(self._channel_end.fileno(), self._channel_readable)
         self._loop.call_soon(self._tick)
         self._loop.call_soon(self._keep_house)
         if reserve_warning(self.config):
@@ -353,7 +354,8 @@ class Shard:
             timer.cancel()
         if self._door is not None:
             self._door.close()
-        self._loop.remove_reader(self._channel_end.fileno())
+        if self._channel_end is not None:
+            self._loop.remove_reader(self._channel_end.fileno())
         self.port.hold_until = None
         self.backups.close_all()
         await self.driver.close()
@@ -523,6 +525,7 @@ class Shard:
             self.membership.hand_over_for_space(status, self.space.reserve_bytes)
 
     def _channel_readable(self) -> None:
+        assert self._channel_end is not None
         try:
             self.digests.readable()
         except (EOFError, OSError, msgspec.DecodeError) as error:
