@@ -426,6 +426,17 @@ def test_a_restore_without_its_directory_names_the_placed_path(run: Run) -> None
     run(work)
 
 
+def test_a_writer_goes_on_after_its_client_has_forgotten_the_way(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        async with fs.open("/data/v/slow", "wb") as file:
+            await file.write(b"kept")
+            fs.core.shards._ways.clear()  # as when it has met too many
+            fs.core.shards._located.clear()
+        assert await fs.read("/data/v/slow") == b"kept"
+
+    run(work)
+
+
 def test_a_deep_tree_is_moved(run: Run) -> None:
     deep = "d/" * (sys.getrecursionlimit() // 3) + "f"
 

@@ -80,7 +80,7 @@ CHANGING_WAYS: Final = (
 """Commands that may change where a path leads, or who may go there."""
 
 WAYS_MAX: Final = 10_000
-"""Maximum number of remembered answers. One more, and the client forgets all."""
+"""Maximum number of remembered answers of each kind. One more, and the client forgets those."""
 
 LISTING_S: Final = 5.0
 """How long a list of all shards' contents waits for one of them. An election takes less."""
@@ -333,6 +333,8 @@ class Shards:
         if not shard and not self._ways:
             return message
         places = self._known(message, caller) or await self._places(message, caller)
+        if shard and any(number != shard for number, _ in places.values()):
+            places = await self._places(message, caller, ask=True)  # the way may have been dropped
         moved = {}
         for at, (number, there) in places.items():
             if number != shard:
@@ -419,9 +421,9 @@ class Shards:
             message = f"a node answered with {type(reply.value).__name__} instead of Routed"
             raise Unavailable(message)
         routed = reply.value
-        if len(self._ways) + len(self._staying) >= WAYS_MAX:
-            self._ways.clear()
-            self._staying.clear()
+        for known in (self._ways, self._staying):
+            if len(known) >= WAYS_MAX:
+                known.clear()
         start = _start(shard, at, routed.used, caller)
         if not routed.lasting:
             asked_ns = -inf
