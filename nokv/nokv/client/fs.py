@@ -324,8 +324,12 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         try:
             await self._do(op, predicates)
         except CrossesView as error:
-            if exchange or isinstance(error, CrossesShard):
+            if isinstance(error, CrossesShard):
                 raise
+            if exchange:
+                message = f"{shown_path(source)} and {shown_path(target)} are in different views"
+                hint = "clones, workspaces and rolled-back directories are views; swap within one"
+                raise CrossesView(message, hint=hint) from None
             await self._move_across(source, target, predicates, replace=replace)
 
     async def move(self, source: AnyPath, target: AnyPath) -> None:

@@ -260,6 +260,7 @@ def _generation_fields(one: Generation) -> dict[str, Any]:
 
 def add_revert(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv revert`."""
+    parser.epilog = "The present contents are lost, unless a snapshot or a copy has them."
     parser.add_argument("path", type=Existing, metavar="PATH", help="a regular file")
     parser.add_argument(
         "--generation",
