@@ -8,6 +8,7 @@ import io
 import logging
 import os
 import sys
+import threading
 import warnings
 import weakref
 from collections import deque
@@ -229,6 +230,8 @@ class WriterFile(PublishingFile):
         self._epoch = owner.epoch
         self._file = file
         self._buffer = bytearray()
+        self._writing = threading.RLock()
+        """Keeps the bytes of each `write` together."""
         self._report_lost = weakref.finalize(self, _report_lost, self.name, os.getpid())
         """Also runs at exit, where Python may never collect the file."""
 
@@ -246,12 +249,14 @@ class WriterFile(PublishingFile):
         """Append bytes and return their number. Raises the errors of `AsyncWriter.write`."""
         self._check()
         view = memoryview(data).cast("B")
-        for start in range(0, len(view), BLOCK_BYTES):  # a large write is never copied as a whole
-            part = view[start : start + BLOCK_BYTES]
-            self._buffer += part
-            self._written += len(part)
-            if len(self._buffer) >= WRITE_BUFFER_BYTES:
-                self._pass_on()
+        with self._writing:
+            self._check()  # another thread may have closed it meanwhile
+            for start in range(0, len(view), BLOCK_BYTES):  # a large write is not copied as a whole
+                part = view[start : start + BLOCK_BYTES]
+                self._buffer += part
+                self._written += len(part)
+                if len(self._buffer) >= WRITE_BUFFER_BYTES:
+                    self._pass_on()
         return len(view)
 
     def flush(self) -> None:
@@ -270,8 +275,10 @@ class WriterFile(PublishingFile):
         self._report_lost.detach()
         try:
             self._check()
-            self._pass_on()
-            self._owner.run(self._file.close())
+            with self._writing:
+                super().close()  # for other threads
+                self._pass_on()
+                self._owner.run(self._file.close())
         finally:
             super().close()
 
@@ -298,8 +305,15 @@ class WriterFile(PublishingFile):
 
     def _pass_on(self) -> None:
         if self._buffer:
+            start = self._file.tell()
             data, self._buffer = self._buffer, bytearray()
-            self._owner.run(self._file.write(data))
+            try:
+                self._owner.run(self._file.write(data))
+            except BaseException:  # after a signal the program may go on, so nothing may be lost
+                with suppress(OSError, ValueError):  # the file or the client has ended
+                    self._owner.run(self._file.write(b""))  # returns after the cancelled one
+                self._buffer = data[self._file.tell() - start :]
+                raise
 
     def _check(self) -> None:
         if self.closed:
@@ -327,6 +341,11 @@ class TextWriterFile(io.TextIOWrapper):
         """Return the file."""
         self._below.__enter__()
         return super().__enter__()
+
+    @property
+    def info(self) -> FileInfo | None:
+        """The result of the publish; None until the file is closed, or if it is compressed."""
+        return self._below.info if isinstance(self._below, WriterFile) else None
 
     def abort(self) -> None:
         """Discard the written text; the file is unchanged."""

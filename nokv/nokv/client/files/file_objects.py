@@ -81,6 +81,8 @@ class AsyncReader:
         self._buffer_at = 0
         self._next = -1
         """The offset at which the next read continues the last one."""
+        self._lining = asyncio.Lock()
+        """Lets concurrent calls of `readline` take turns, because each reads beyond its line."""
         self._closed = False
 
     @property
@@ -188,19 +190,17 @@ class AsyncReader:
 
     async def readline(self, size: Offset = -1) -> bytes:
         """Return the bytes up to and including the next newline, at most `size`; -1: no limit."""
-        line = bytearray()
-        while size < 0 or len(line) < size:
-            wanted = 8192 if size < 0 else min(8192, size - len(line))
-            data = await self.read(wanted)
-            if not data:
-                break
-            cut = data.find(b"\n") + 1
-            if cut:
-                line += data[:cut]
-                self._position -= len(data) - cut
-                break
-            line += data
-        return bytes(line)
+        async with self._lining:
+            line, start = bytearray(), self._position
+            while size < 0 or len(line) < size:
+                wanted = 8192 if size < 0 else min(8192, size - len(line))
+                data = await self.pread(start + len(line), wanted)
+                cut = data.find(b"\n") + 1
+                line += data[:cut] if cut else data
+                if cut or not data:
+                    break
+            self._position = start + len(line)
+            return bytes(line)
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the rest of the file in pieces of up to 4 MiB, fetched ahead."""
@@ -263,6 +263,8 @@ class AsyncWriter:
         self._buffer = bytearray()
         self._queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUED_BLOCKS)
         self._storing: asyncio.Task[None] | None = None
+        self._writing = asyncio.Lock()
+        """Keeps the bytes of each `write` together, and lets `close` wait for them."""
         self._position = 0
         self._closed = False
 
@@ -290,32 +292,36 @@ class AsyncWriter:
     async def write(self, data: bytes | bytearray | memoryview) -> int:
         """Append bytes and return their number.
 
+        Concurrent calls take turns. A cancelled one may have appended a part, as `tell` shows.
+
         Raises:
             UploadFailed: a block could not be stored; the file is unchanged.
         """
-        self._check()
-        view = memoryview(data).cast("B")
-        rest = view
-        while rest:  # a large write is never copied as a whole
-            part = rest[: BLOCK_BYTES - len(self._buffer)]
-            rest = rest[len(part) :]
-            self._buffer += part
-            self._position += len(part)
-            if len(self._buffer) == BLOCK_BYTES:
-                block = bytes(self._buffer)
-                self._buffer.clear()
-                await self._put(block)
+        rest = view = memoryview(data).cast("B")
+        async with self._writing:
+            self._check()
+            while rest:  # a large write is never copied as a whole
+                part = rest[: BLOCK_BYTES - len(self._buffer)]
+                rest = rest[len(part) :]
+                self._buffer += part
+                self._position += len(part)
+                if len(self._buffer) == BLOCK_BYTES:
+                    await self._put()
         return len(view)
 
-    async def _put(self, block: bytes) -> None:
+    async def _put(self) -> None:
+        """Queue the buffer as a block. If this is cancelled first, the buffer keeps its bytes."""
         if self._storing is None:
             self._storing = asyncio.get_running_loop().create_task(
                 self._upload.upload(self._blocks())
             )
-        putting = asyncio.ensure_future(self._queue.put(block))
-        await asyncio.wait([putting, self._storing], return_when=asyncio.FIRST_COMPLETED)
+        putting = asyncio.ensure_future(self._queue.put(bytes(self._buffer)))
+        try:
+            await asyncio.wait([putting, self._storing], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            if not putting.cancel():
+                self._buffer.clear()
         if self._storing.done():
-            putting.cancel()
             self._closed = True
             await self._storing  # raises: without an error it would wait for the empty last block
 
@@ -331,16 +337,17 @@ class AsyncWriter:
             AlreadyExists: in mode `xb`, the name is taken.
             DeadlineExceeded: the file may still become visible.
         """
-        if self._closed:
-            return
-        self._closed = True
+        async with self._writing:
+            if self._closed:
+                return
+            self._closed = True
         try:
             if self._storing is None:
                 await self._upload.upload(bytes(self._buffer))
             else:
                 if self._buffer:
-                    await self._put(bytes(self._buffer))
-                await self._put(b"")
+                    await self._put()
+                await self._put()  # an empty block is the last one
                 await self._storing
             self._buffer.clear()
             self.info = await self._publish(self._upload)

@@ -51,7 +51,10 @@ _owners = count(1)
 
 
 class AsyncLock:
-    """A lock made by `fs.lock`: use it with `async with`, or call `acquire` and `release`."""
+    """A lock made by `fs.lock`: use it with `async with`, or call `acquire` and `release`.
+
+    It has one holder at a time, so each task or thread needs its own.
+    """
 
     def __init__(
         self,
@@ -75,6 +78,7 @@ class AsyncLock:
         self._session: Session | None = None
         self._file: tuple[int, int] | None = None
         """(view, inode) of the locked file."""
+        self._is_acquiring = False
         self._replaced = False
         self._following: asyncio.Task[object] | None = None
 
@@ -103,14 +107,22 @@ class AsyncLock:
         """Wait for the lock.
 
         Raises:
+            InvalidArgument: this object holds the lock, or already waits for it.
             LockHeld: another owner held the lock until the timeout.
             LockDeadlock: waiting for this lock would deadlock.
             LockLimit: the file or session has too many locks or waiting requests.
             DeadlineExceeded, Unavailable: no answer came. If the lock was granted, it is released.
         """
-        if self._session is not None:
-            message = "the lock is already acquired"
-            raise InvalidArgument(message)
+        if self._session is not None or self._is_acquiring:
+            message = "the lock is already acquired, or being acquired"
+            raise InvalidArgument(message, hint="call fs.lock(path) in each task or thread")
+        self._is_acquiring = True
+        try:
+            await self._acquire()
+        finally:
+            self._is_acquiring = False
+
+    async def _acquire(self) -> None:
         for _ in range(2):
             attr = await self._look(self._at)
             self._core = await self._core.shards.core(shard_of(attr.view, attr.inode))
