@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Callable
 from typing import Final, Self
 
 from msgspec.structs import replace
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, find_snapshot, snapshot_address
-from nokv.client.paths import AnyPath, Components, at, components, join
+from nokv.client.entries import Entry
+from nokv.client.paths import AnyPath, Components, at, components, decode_name, join
 from nokv.client.reads import ReadHandle, shown_path
-from nokv.errors import NotFound, ReadOnly, SnapshotGone
+from nokv.errors import NokvError, NotFound, ReadOnly, SnapshotGone
 from nokv.types.reads import PRESENT
-from nokv.types.values import At
+from nokv.types.values import At, FileType
 from nokv.types.views import SnapshotReply
 
 CHANGES: Final = (
@@ -157,6 +159,19 @@ class SnapshotView(ReadOnlyHandle):
             self._options = options._replace(at_version=found.version)
             self._found = found
         return self._found
+
+    async def _children(
+        self, base: str, skip: Callable[[NokvError, str], None]
+    ) -> AsyncIterator[Entry]:
+        """Let patterns pass the directories above that of the snapshot, which cannot be listed."""
+        await self.info()
+        parts = components(base or "/")
+        if len(parts) < len(self._base) and parts == self._base[: len(parts)]:
+            name = decode_name(self._base[len(parts)])
+            yield Entry(name, f"{base}/{name}", FileType.DIRECTORY, 0, None)
+            return
+        async for entry in super()._children(base, skip):
+            yield entry
 
     async def _at(self, path: AnyPath, *, follow: bool = True) -> At:
         found = self._found or await self.info()

@@ -57,6 +57,13 @@ def test_text_and_relative_paths_are_taken_as_they_are(fs: nokv.Client) -> None:
     assert fs.read("/d/a/b") == b"\xe4"
 
 
+@pytest.mark.parametrize("pattern", ["/*/*/f", "/**/f", "/a/*/f", "/?/b/*"])
+def test_a_pattern_finds_the_same_in_a_snapshot(fs: nokv.Client, pattern: str) -> None:
+    fs.publish("/a", {"b/f": b""})
+    fs.snapshots.create("/a/b", "s")
+    assert list(fs.at("s").glob(pattern)) == list(fs.glob(pattern)) == ["/a/b/f"]
+
+
 def test_a_pinned_view_cannot_be_pickled(fs: nokv.Client) -> None:
     with fs.pinned() as view, pytest.raises(TypeError, match="snapshot"):
         pickle.dumps(view)
