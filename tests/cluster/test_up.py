@@ -127,6 +127,16 @@ def test_up_forgets_removed_nodes(nokv: Nokv, default: Path) -> None:
     assert not default.exists()
 
 
+def test_down_does_not_remove_another_cluster_than_the_named_one(
+    nokv: Nokv, default: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = create(default, [NodePorts(1, *free_ports(3))])
+    monkeypatch.setenv("NOKV_CLUSTER", "127.0.0.1:1")
+    assert (nokv("down", "--remove").code, default.exists()) == (2, True)
+    monkeypatch.setenv("NOKV_CLUSTER", folder.addresses.replace("127.0.0.1", "localhost"))
+    assert (nokv("down", "--remove").code, default.exists()) == (0, False)
+
+
 def test_the_store_of_a_restored_cluster_is_not_removed(
     nokv: Nokv, default: Path, tmp_path
 ) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import fcntl
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -523,10 +524,21 @@ def add_down(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_down)
 
 
+def _refuse_other_cluster(folder: ClusterFolder) -> None:
+    """Raise UsageError if NOKV_CLUSTER names none of the ports of the cluster in a folder."""
+    named = os.environ.get("NOKV_CLUSTER", "")
+    ours, theirs = (set(re.findall(r":(\d+)", one)) for one in (folder.addresses, named))
+    if theirs and not ours & theirs:
+        message = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
+        raise UsageError(message, hint="name the one to delete with --dir")
+
+
 def _down(options: argparse.Namespace) -> int:
     from nokv.local.folder import ClusterFolder
 
     folder = ClusterFolder(options.dir or default_folder())
+    if options.remove and not options.dir:
+        _refuse_other_cluster(folder)
     stopped = folder.stop()
     for member in folder.members:
         _reap(folder, member.node)
