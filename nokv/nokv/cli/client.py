@@ -466,18 +466,23 @@ def _resolve_named(options: argparse.Namespace) -> None:
 
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:
     """Replace the patterns among the options with the matching paths."""
+    is_needed = not getattr(options, "force", False)
     for name, value in vars(options).items():
         first = value[0] if isinstance(value, list) and value else value
         if isinstance(first, Named) or (name in {"path", "target"} and isinstance(first, str)):
             await note_mounted(fs, first)
         if isinstance(value, Existing):
-            found = await _matches(fs, value, skipped)
+            found = await _matches(fs, value, skipped, is_needed=is_needed)
             if len(found) > 1:
                 message = f"{value} matches {len(found)} paths, but only one is allowed"
                 raise UsageError(message, hint="give one of them")
             setattr(options, name, found[0])
         elif isinstance(value, list) and any(isinstance(one, Existing) for one in value):
-            found = [path for one in value for path in await _matches(fs, one, skipped)]
+            found = [
+                path
+                for one in value
+                for path in await _matches(fs, one, skipped, is_needed=is_needed)
+            ]
             setattr(options, name, found)
 
 
@@ -502,7 +507,7 @@ async def note_mounted(fs: ReadHandle, path: str) -> None:
     output.note(text)
 
 
-async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:
+async def _matches(fs: ReadHandle, path: str, skipped: Skipped, *, is_needed: bool) -> list[str]:
     """Return the paths that match a pattern. Return the path itself if it exists or none match.
 
     Brackets alone do not make a pattern: a repeated `rm -f /log[1]` must not remove `/log1`.
@@ -516,6 +521,8 @@ async def _matches(fs: ReadHandle, path: str, skipped: Skipped) -> list[str]:
                 f"{path} matches more than {MATCHES_MAX} paths", hint="use a narrower pattern"
             )
         found.append(one)
+    if not found and is_needed and re.search(r"[*?].*/[^/]", path, re.DOTALL):
+        output.note(f"nothing matches {path}")  # the error would name only the first wildcard
     return found or [str(path)]
 
 

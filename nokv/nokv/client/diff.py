@@ -115,7 +115,8 @@ class Difference(NamedTuple):
     after: Seen | None
     """The new state; None for D."""
     what: Changed
-    """What changed: `data`, `attributes`, `xattrs`; empty for a plain rename."""
+    """Flags of `nokv.types.diffs.Changed`: `DATA`, `ATTRIBUTES`, `XATTRS`; none for a plain rename.
+    Test one with `Changed.DATA in change.what`."""
 
 
 class Generation(NamedTuple):

@@ -102,7 +102,7 @@ class Runs(Part):
         attr = await self._plain(original)
         if self._core.caller.uid not in (0, attr.uid):
             message = f"{shown_path(path)} belongs to uid {attr.uid}"
-            raise NotPermitted(message, hint="copy it yourself: nokv clone")
+            raise NotPermitted(message, hint="make a copy of your own first: nokv cp -r")
         if not await self._core.speaks(RUNS_FORMAT):
             message = "this cluster is too old for private copies"
             raise NotSupported(message, hint="upgrade all nodes")
