@@ -123,8 +123,8 @@ class Roots:
 
     def way(self, at: At) -> frozenset[Place]:
         """Return the directories and symbolic links that a path passes, without its last inode."""
-        found: list[Place] = []
         here = at.view, at.inode
+        found = [here]
         for name in at.path:
             for follow in (False, True):
                 _, reply = self._machine.read(Caller(), Access(At(*here, (name,), follow), 0))
