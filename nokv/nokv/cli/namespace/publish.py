@@ -67,7 +67,8 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     trash = options.replace and not options.no_trash and await fs.core.speaks(TRASH_FORMAT)
     if count and options.replace and not (trash or options.no_trash):
         await _keep_as_snapshot(fs, options)
-    async with awaiting_change(options.path) if options.replace else nullcontext():
+    is_relative = getattr(options, "mount_answers", False)  # or the present mount may hang
+    async with awaiting_change(options.path) if options.replace and is_relative else nullcontext():
         with output.progress(f"publish {options.path}", total) as done:
             published = await fs.publish_tree(
                 local,
