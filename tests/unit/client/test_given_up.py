@@ -17,7 +17,7 @@ from nokv.client.cluster import command_stream, session
 from nokv.client.cluster.session import Session
 from nokv.client.files import publish, segments
 from nokv.client.files.file_objects import AsyncWriter
-from nokv.errors import SessionExpired, WindowFull
+from nokv.errors import DeadlineExceeded, NotReady, SessionExpired, WindowFull
 from nokv.state.ops.session import load_session
 from nokv.types.commands import (
     Atomic,
@@ -424,3 +424,24 @@ def test_an_upload_that_runs_while_the_client_is_closed_is_told_so() -> None:
                 assert not await fs.exists("/f")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("how", ["write", "publish"])
+def test_the_first_upload_obeys_a_short_deadline(how: str) -> None:
+    async def test() -> None:
+        async with cluster(1) as running, running.connect() as fs:
+            await fs.session_id()
+            running.refuse = lambda command: (
+                NotReady() if isinstance(command.op, LeaseUploads) else None
+            )
+            hurried, data = fs.within(0.2), bytes(200_000)
+            with pytest.raises(DeadlineExceeded, match=r"0\.2 s"):
+                await (
+                    hurried.write_bytes("/f", data)
+                    if how == "write"
+                    else hurried.publish("/d", {"f": data})
+                )
+            running.refuse = lambda _: None
+            assert (await fs.write_bytes("/f", data)).size == len(data)
+
+    asyncio.run(test())

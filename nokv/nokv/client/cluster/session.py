@@ -24,6 +24,7 @@ from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.cluster.routing import Router, backoff_s
 from nokv.client.cluster.upload_numbers import UploadNumbers
 from nokv.errors import (
+    DeadlineExceeded,
     InvalidArgument,
     NokvError,
     SessionExpired,
@@ -227,7 +228,7 @@ class Session:
 
     # ------------------------------------------------------------ uploads
 
-    async def take_upload(self) -> int:
+    async def take_upload(self, deadline_s: float | None = None) -> int:
         """Return a new upload number, which is in flight until `uploads.settled`.
 
         Raises:
@@ -235,7 +236,14 @@ class Session:
             NokvError: the errors of LeaseUploads.
         """
         self.check()
-        return await self.uploads.take()
+        if deadline_s is None or deadline_s >= _LEASE_TIMEOUT_S:
+            return await self.uploads.take()
+        try:
+            async with asyncio.timeout(deadline_s):
+                return await self.uploads.take()
+        except TimeoutError:
+            message = f"the upload could not begin within {deadline_s:g} s; nothing was changed"
+            raise DeadlineExceeded(message, hint="check the nodes: nokv status") from None
 
     async def _lease_uploads(self, count: int) -> None:
         attempt = 0

@@ -31,9 +31,11 @@ PACK_FILES_MAX: Final = 256
 class Bundle:
     """Files that one upload stores and one command publishes: a single file, or a pack."""
 
-    def __init__(self, core: Core, session: Session, files: Sequence[PlannedFile]) -> None:
+    def __init__(
+        self, core: Core, session: Session, files: Sequence[PlannedFile], deadline_s: float
+    ) -> None:
         self.files: Final = files
-        self.upload: Final = BodyUpload(core, session)
+        self.upload: Final = BodyUpload(core, session, deadline_s)
         self._packed: SmallFiles | None = None
         if len(files) > 1:
             self._packed = SmallFiles([_small(file) for file in files])

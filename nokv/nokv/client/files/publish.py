@@ -173,7 +173,9 @@ async def publish_files(
         message = "two of the files have the same path"
         raise InvalidArgument(message, hint="give each file its own path")
     session = await core.session(options.deadline_s)
-    stored = [Bundle(core, session, one) for one in await bundles.arrange(core, files)]
+    stored = [
+        Bundle(core, session, one, options.deadline_s) for one in await bundles.arrange(core, files)
+    ]
     try:
         await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
         op, uploads = Atomic(tuple(_file_ops(At(), stored, mode))), _uploads(stored)
@@ -412,7 +414,9 @@ class _Job:
         return stored
 
     def _bundles(self, session: Session) -> list[Bundle]:
-        return [Bundle(self._core, session, files) for files in self.groups]
+        return [
+            Bundle(self._core, session, files, self._options.deadline_s) for files in self.groups
+        ]
 
     async def _store(self, bundle: Bundle) -> None:
         await bundle.store(self._progress)

@@ -41,8 +41,9 @@ class BodyUpload:
     sent.
     """
 
-    def __init__(self, core: Core, session: Session) -> None:
+    def __init__(self, core: Core, session: Session, deadline_s: float | None = None) -> None:
         self.session: Final = session
+        self._deadline_s = deadline_s
         self.body: UploadedBody | None = None
         """The uploaded contents, once `upload` has succeeded."""
         self.kept = False
@@ -61,7 +62,7 @@ class BodyUpload:
         return self._number
 
     async def _lease(self) -> int:
-        self._number = await self.session.take_upload()
+        self._number = await self.session.take_upload(self._deadline_s)
         return self._number
 
     async def upload(
@@ -206,7 +207,7 @@ async def begin_upload(core: Core, deadline_s: float) -> BodyUpload:
         Unavailable, DeadlineExceeded: no session could be opened.
     """
     core.check_open()
-    return BodyUpload(core, await core.session(deadline_s))
+    return BodyUpload(core, await core.session(deadline_s), deadline_s)
 
 
 class Carried(Protocol):
