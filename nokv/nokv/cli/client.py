@@ -207,6 +207,9 @@ def cluster_token(options: argparse.Namespace) -> str:
     try:
         return read_identity(Path(load(path).data_dir)).cluster.worker_token
     except DataDirectoryError as error:
+        if isinstance(error.__cause__, PermissionError):
+            hint = "this command needs the cluster's token: run it as root, or as the node's user"
+            raise DataDirectoryError(error.message, hint=hint) from None
         if path != OWN_CONFIG:
             raise
         message = f"./node.toml: {error.message}"

@@ -215,7 +215,9 @@ RULES: Final[Mapping[str, Rule]] = {
     ),
     "str | os.PathLike[str]": Rule(_local, "the path of a local file or directory"),
     "str | bytes": Rule(lambda value: isinstance(value, (str, bytes)), "text or bytes", _NAMES),
-    "tuple[Predicate, ...]": Rule(_predicates, "Exists, Absent, VersionIs ... in a tuple"),
+    "tuple[Predicate, ...]": Rule(
+        _predicates, "a tuple such as (Exists(at),); `at` is fs.locate(path)[0]"
+    ),
     "tuple[int, int]": Rule(
         lambda value: isinstance(value, tuple) and len(value) == 2 and all(map(_count, value)),
         "(first byte, length), whole numbers",

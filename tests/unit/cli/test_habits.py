@@ -503,3 +503,11 @@ def test_replacing_a_workspace_gives_a_note(nokv, tmp_path: Path) -> None:
     nokv("mkdir", "/space/inside")
     assert not nokv("publish", "--replace", tmp_path, "/space/inside").err
     assert nokv("publish", "--replace", tmp_path, "/space").err
+
+
+def test_a_restored_file_does_not_replace_the_directory_of_to(nokv) -> None:
+    nokv("mkdir", "/whole")
+    nokv("put", __file__, "/whole/f")
+    nokv("rm", "--trash", "/whole/f")
+    done = nokv("trash", "restore", "/whole/f", "--to", "/whole", "--exchange")
+    assert (done.code, done.err.split()[-2:]) == (1, ["--to", "/whole/f"])

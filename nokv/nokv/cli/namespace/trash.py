@@ -9,10 +9,10 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.client import Named, duration_ns, each, warning_if_partial, with_client
+from nokv.cli.client import Named, duration_ns, each, is_link, join, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import is_same
-from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError
+from nokv.errors import AlreadyExists, IsADirectory, NokvError, NotFound, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -155,6 +155,11 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     async def one(name: str) -> None:
         row, replaced = await _find(fs, rows, name), None
         path = options.to or _path(row)
+        is_file = output.TYPES.get(row.file_type) != "directory"
+        if options.to and is_file and await fs.is_dir(path) and not await is_link(fs, path):
+            inside = join(path, posixpath.basename(_path(row)))
+            hint = f"give the whole path of the file: --to {quoted(inside)}"
+            raise IsADirectory(f"{path} is a directory", hint=hint)
         where = output.shown(path)
         try:
             if options.exchange:

@@ -35,8 +35,8 @@ def add_watch(parser: argparse.ArgumentParser) -> None:
         "--types",
         default="",
         metavar="TYPE,...",
-        help="show only these types: create, remove, rename, moved_in, moved_out, publish, setattr"
-        " and others",
+        help="show only these types: create, remove, rename, moved_in, moved_out, publish (of a"
+        " file), move_in (a directory is replaced or restored), setattr and others",
     )
     parser.add_argument(
         "-n", "--count", type=count, default=0, metavar="N",
