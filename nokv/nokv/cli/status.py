@@ -22,6 +22,9 @@ PROBE_S = 2.0
 STALE_MS_MAX = 3_600_000
 """An old list of shards is better than none, if shard 0 has no majority."""
 
+SLOW_DISK = "the log's disk is slow"
+"""Begins the last part of a node's problem, which the commands report in their own words."""
+
 
 def add_status(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv status`."""
@@ -62,9 +65,9 @@ class Seen(NamedTuple):
     @property
     def warning(self) -> str:
         """A problem that a ready node reports, such as a member with lost data; or empty."""
-        if self.status is None or self.trouble or self.status.slow_disk:
-            return ""  # the caller reports a slow disk itself
-        return self.status.problem
+        if self.status is None or self.trouble:
+            return ""
+        return self.status.problem.partition(SLOW_DISK)[0].removesuffix("; ")
 
     @property
     def lacks_space(self) -> str:

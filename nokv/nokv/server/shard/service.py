@@ -670,7 +670,7 @@ class Service:
             members=self._membership.members(),
             format_max=STATE_FORMAT,
             not_ready=self.not_ready(),
-            problem=naming_nodes(status.problem) or self._store_problem,
+            problem="; ".join(filter(None, (self._store_problem, naming_nodes(status.problem)))),
             reserve_bytes=self._space.reserve_bytes,
             refuses_growth=status.leads and self._space.low,
             sharded=self.is_sharded,
