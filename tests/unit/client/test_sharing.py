@@ -74,6 +74,25 @@ def test_an_interrupted_write_loses_no_earlier_one(tmp_path: Path, monkeypatch, 
         assert file.info.size == file.buffer.tell()
 
 
+def test_a_lost_lock_is_acquired_again_and_ends_with_its_client(monkeypatch) -> None:
+    monkeypatch.setattr("nokv.client.files.locks.LOOK_S", 0.01)
+
+    async def test() -> None:
+        async with client(1) as (running, _):
+            async with running.connect() as fs:
+                await fs.create("/f")
+                await (lock := fs.lock("/f")).acquire()
+                await fs.create("/new")
+                await fs.rename("/new", "/f")
+                await lock._following
+                assert not lock.held
+                await lock.acquire()
+                assert lock.held
+            assert lock._following.done()
+
+    asyncio.run(test())
+
+
 def test_a_lock_has_one_holder() -> None:
     async def test() -> None:
         async with client(1) as (_, fs):

@@ -174,6 +174,7 @@ class Core:
         self._unanswered: deque[bytes] = deque(maxlen=UNANSWERED_MAX)
         """Tokens of requests for a session that had no answer in time."""
         self._retired: dict[Session, asyncio.Task[None]] = {}
+        self._endless: set[asyncio.Task[object]] = set()
         self._background: set[asyncio.Task[object]] = set()
         self._closed = False
 
@@ -188,6 +189,9 @@ class Core:
         if self.compacting:  # or a file would grow that each program appends to once
             await asyncio.wait(set(self.compacting.values()), timeout=5.0)
         self._closed = True
+        for endless in self._endless:
+            endless.cancel()
+        await asyncio.gather(*self._endless, return_exceptions=True)
         if self._background:
             await asyncio.wait(set(self._background), timeout=5.0)
         for task in [*self._background, *self._retired.values()]:
@@ -224,6 +228,11 @@ class Core:
         self._background.add(task)
         task.add_done_callback(self._finished)
         return task
+
+    def cancel_at_close(self, task: asyncio.Task[object]) -> None:
+        """Cancel a task that has no end of its own when the client closes."""
+        self._endless.add(task)
+        task.add_done_callback(self._endless.discard)
 
     def _finished(self, task: asyncio.Task[object]) -> None:
         self._background.discard(task)

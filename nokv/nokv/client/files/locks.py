@@ -113,6 +113,8 @@ class AsyncLock:
             LockLimit: the file or session has too many locks or waiting requests.
             DeadlineExceeded, Unavailable: no answer came. If the lock was granted, it is released.
         """
+        if self._session is not None and not self.held:
+            await self.release()  # it was lost
         if self._session is not None or self._is_acquiring:
             message = "the lock is already acquired, or being acquired"
             raise InvalidArgument(message, hint="call fs.lock(path) in each task or thread")
@@ -165,6 +167,7 @@ class AsyncLock:
             raise
         self._session, self._file, self._replaced = session, (view, ino), False
         self._following = asyncio.create_task(self._follow(session, (view, ino)))
+        self._core.cancel_at_close(self._following)
         return True
 
     async def _follow(self, session: Session, file: tuple[int, int]) -> None:
