@@ -437,6 +437,17 @@ def test_a_writer_goes_on_after_its_client_has_forgotten_the_way(run: Run) -> No
     run(work)
 
 
+def test_a_rollback_keeps_the_entries_of_a_shard(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        before = (await fs.shards.list())[1].entries
+        await fs.publish("/data/v/counted", {"a": b"", "b": b""})
+        await fs.snapshots.create("/data/v/counted", "counted")
+        await fs.rollback("/data/v/counted", "counted")
+        assert (await fs.shards.list())[1].entries == before + 3
+
+    run(work)
+
+
 def test_a_deep_tree_is_moved(run: Run) -> None:
     deep = "d/" * (sys.getrecursionlimit() // 3) + "f"
 

@@ -32,7 +32,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Create, Rmdir, Unlink
-from nokv.types.reads import DirPage, GetAttr, Lookup, ReadDir, StatFs, StatFsReply
+from nokv.types.reads import DirPage, GetAttr, GetUsage, Lookup, ReadDir, UsageReply
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -119,7 +119,7 @@ class ShardSet(Part):
         try:
             core = await self._core.shards.core(number)
             status = await core.router.leader_status(self._options.deadline_s)
-            entries = expect(await core.read(StatFs()), StatFsReply).files
+            entries = expect(await core.read(GetUsage(At())), UsageReply).entries
         except (Unavailable, DeadlineExceeded, NotReady):
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output
 from nokv.cli.client import Existing, count, new_path, with_client
 from nokv.cli.main import add_cluster
-from nokv.errors import NokvError, NotFound, UsageError
+from nokv.errors import CrossesShard, NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.diff import Difference, Generation
@@ -82,12 +82,16 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
         await _note_part(fs, options)
     totals = Totals()
     changes = fs.diff(options.left, options.right, options.path, expand=not options.shallow)
-    async for change in changes:
-        totals.add(change)
-        if options.json:
-            output.line(fields_of(change))
-        else:
-            print(line_of(change, sizes=options.stat))
+    try:
+        async for change in changes:
+            totals.add(change)
+            if options.json:
+                output.line(fields_of(change))
+            else:
+                print(line_of(change, sizes=options.stat))
+    except CrossesShard as error:
+        hint = "to compare across shards, use diff -r in a mount"
+        raise CrossesShard(error.message, hint=hint) from None
     if options.stat and not options.json:
         print(totals.text(sizes=not options.shallow))
     return 0
