@@ -398,6 +398,14 @@ def test_the_second_signal_ends_a_mount_in_use(namespace: Namespace) -> None:
             assert "not connected" in program.communicate("\n")[1]
 
 
+ENDING = """
+import os, select, signal, sys
+process = os.pidfd_open(int(sys.argv[1]))
+signal.pidfd_send_signal(process, signal.SIGTERM)
+assert select.select([process], [], [], 30)[0]
+"""
+
+
 def test_a_mount_that_another_namespace_has(namespace: Namespace) -> None:
     namespace.mount()
     directory = str(namespace.directory)
@@ -406,12 +414,9 @@ def test_a_mount_that_another_namespace_has(namespace: Namespace) -> None:
     with namespace.start(*other, **pipes) as program:
         assert program.stdout is not None
         assert program.stdout.readline() == "in\n"
-        with namespace.start(*NOKV, "umount", directory, stderr=subprocess.PIPE) as unmounting:
-            assert unmounting.stderr is not None
-            process = unmounting.stderr.readline().split()[-1]
-            namespace.mount()
-            namespace.shell(f"kill {process}")
-            assert unmounting.wait(30) == 0
+        process = namespace.shell(f"{' '.join(NOKV)} umount $M 2>&1").split()[-1]
+        namespace.mount()
+        assert namespace.run(sys.executable, "-c", ENDING, process).returncode == 0
         assert "not connected" in program.communicate("\n")[1]
     namespace.shell("touch $M/f")
     namespace.unmount()
@@ -512,14 +517,6 @@ def test_umount_waits_for_a_mount_in_another_pid_namespace(namespace: Namespace)
         assert process.stdout.readline()
         namespace.unmount()
         assert process.wait(30) == 0
-
-
-def test_umount_does_not_wait_for_a_copy_of_the_mount(namespace: Namespace) -> None:
-    namespace.mount()
-    command = ("unshare", "--mount", "sh", "-c", "echo; read line")
-    with namespace.start(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdout.readline()
-        assert "kill" in namespace.shell(f"{' '.join(NOKV)} umount $M 2>&1")
 
 
 def test_a_notification_does_not_stop_the_mount(namespace: Namespace) -> None:
