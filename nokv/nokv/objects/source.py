@@ -65,7 +65,7 @@ class Source(Protocol):
 
 
 class BytesSource:
-    """Bytes in memory. The caller must not change them before the upload ends."""
+    """Bytes in memory. Pieces of mutable ones are copied, so that they match their checksums."""
 
     label: str = "bytes"
     sparse = False
@@ -73,6 +73,7 @@ class BytesSource:
     def __init__(self, data: Data) -> None:
         view = memoryview(data)
         self._view = view.cast("B") if view.nbytes else memoryview(b"")
+        self._is_fixed = isinstance(view.obj, bytes)
         self._left = self._view.nbytes
 
     @property
@@ -81,13 +82,13 @@ class BytesSource:
         return self._left
 
     async def read(self, n_bytes: int) -> Data:
-        """Return a view of the next bytes."""
+        """Return the next bytes."""
         data, self._view = self._view[:n_bytes], self._view[n_bytes:]
         self._left -= len(data)
-        return data
+        return data if self._is_fixed else bytes(data)
 
     async def finish(self) -> None:
-        """Do nothing: memory does not change."""
+        """Do nothing: a change of memory cannot be noticed."""
 
     async def close(self) -> None:
         """Do nothing: views of the data may still be in use."""
@@ -341,7 +342,7 @@ class SmallFiles:
             if isinstance(source, os.PathLike):
                 data: Data = FileSource(source, None, before).read_small()
             else:
-                data = memoryview(source).cast("B")
+                data = bytes(source)  # a copy if it can change, so that it matches its digest
             if len(data) != size:
                 raise SourceChanged(f"contents of {size} bytes changed during the upload")
             found.append(data)
