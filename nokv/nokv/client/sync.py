@@ -22,6 +22,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
+from concurrent.futures import CancelledError
 from contextlib import contextmanager
 from itertools import islice
 from operator import attrgetter, methodcaller
@@ -64,6 +65,9 @@ ITEMS: Final = 256
 
 PATHS: Final = 1024
 """Paths that `read_many` takes from an iterator at a time."""
+
+CANCEL_S: Final = 5.0
+"""How long `close` waits for the calls that it has cancelled."""
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
 _abandoned: list[object] = []
@@ -134,6 +138,10 @@ class Owner:
         done = asyncio.run_coroutine_threadsafe(work, loop)
         try:
             return done.result()
+        except CancelledError:
+            if self.closed:
+                raise Unavailable("the client is closed", hint="connect again") from None
+            raise
         except BaseException:
             done.cancel()
             raise
@@ -215,6 +223,7 @@ class Owner:
         self._loop = self._thread = None
         if loop is None or thread is None:
             return
+        asyncio.run_coroutine_threadsafe(_cancel_others(), loop).result()
         asyncio.run_coroutine_threadsafe(loop.shutdown_asyncgens(), loop).result()
         self._helpers.shutdown()  # the loop would need a new thread for this, which atexit forbids
         loop.call_soon_threadsafe(loop.stop)
@@ -235,6 +244,15 @@ def _forget_parents() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_parents)
+
+
+async def _cancel_others() -> None:
+    """End the calls of other threads, which would wait for a stopped loop for ever."""
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    if others:
+        await asyncio.wait(others, timeout=CANCEL_S)
 
 
 async def _awaited(make: Callable[[], Awaitable[T]]) -> T:

@@ -165,8 +165,8 @@ class Watch:
             raise InvalidArgument(message, hint=hint)
         self.cursor: int | None = since
         """The position after the last returned change; None until a new watch is open."""
-        self.behind = 0
-        """Versions that the node had not sent yet at its last frame."""
+        self._version = 0
+        """The node's version at its last frame."""
         self.oldest = 0
         """The oldest cursor that worked at the last frame."""
         self._core = core
@@ -187,6 +187,12 @@ class Watch:
         self._wake: asyncio.Future[None] | None = None
         self._changes: deque[Change] = deque()
         self._closed = False
+
+    @property
+    def behind(self) -> int:
+        """Versions that were not returned yet, as of the node's last message."""
+        is_waiting = self._changes or any(frame.events for frame, _ in self._frames)
+        return max(0, self._version - ((self.cursor or 0) if is_waiting else self._received))
 
     # ------------------------------------------------------------ life
 
@@ -314,7 +320,7 @@ class Watch:
         if isinstance(body, WatchFrame):
             assert body.cursor >= self._received, "a node repeated events"
             self._received = body.cursor
-            self.behind = max(0, body.version - body.cursor)
+            self._version = body.version
             self.oldest = body.oldest
             if self._frames and not body.events and not self._frames[-1][0].events:
                 self._frames.pop()  # only the newest bookmark counts

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
+from nokv.errors import Unavailable
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -21,6 +23,8 @@ class Threads(ThreadPoolExecutor):
         try:
             return super().submit(fn, *args, **kwargs)
         except RuntimeError as error:
+            if "after shutdown" in str(error):
+                raise Unavailable("the client is closed", hint="connect again") from None
             if "interpreter shutdown" not in str(error):
                 raise
         done: Future[T] = Future()

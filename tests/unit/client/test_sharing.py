@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,7 +13,7 @@ from tests.unit.client.loopback import client, served
 
 import nokv
 from nokv.client.files.file_objects import AsyncWriter
-from nokv.errors import InvalidArgument
+from nokv.errors import InvalidArgument, Unavailable
 from nokv.types.limits import BLOCK_BYTES
 
 LINES = [b"%03d" % number * 40_000 + b"\n" for number in range(100)]
@@ -89,6 +91,48 @@ def test_a_lost_lock_is_acquired_again_and_ends_with_its_client(monkeypatch) -> 
                 await lock.acquire()
                 assert lock.held
             assert lock._following.done()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("size", [10_000, 2 * BLOCK_BYTES])
+def test_a_buffer_that_changes_gives_a_readable_file(size: int) -> None:
+    async def test() -> None:
+        weights = bytearray(b"w" * size)
+        async with client(1) as (_, fs):
+            saving = asyncio.create_task(fs.publish("/d", {"a": weights, "b": memoryview(weights)}))
+            while not saving.done():
+                weights[0] = weights[-1] = (weights[0] + 1) % 256
+                await asyncio.sleep(0)
+            for name, info in saving.result().files.items():
+                assert hashlib.sha256(await fs.read(f"/d/{name}")).hexdigest() == info.sha256
+
+    asyncio.run(test())
+
+
+def test_close_ends_the_call_of_another_thread(tmp_path: Path) -> None:
+    begun = threading.Event()
+
+    async def endless():
+        begun.set()
+        yield await asyncio.Future()
+
+    with served(tmp_path) as address, ThreadPoolExecutor(1) as threads:
+        with nokv.connect_sync(address) as fs:
+            writing = threads.submit(fs.write_bytes, "/f", endless())
+            begun.wait()
+        assert isinstance(writing.exception(30), Unavailable)
+
+
+def test_a_watch_is_behind_by_what_was_not_taken() -> None:
+    async def test() -> None:
+        async with client(1) as (_, fs):
+            cursor = (await fs.mkdir("/d")).version
+            for name in "abc":
+                await fs.create(f"/d/{name}")
+            async with fs.watch("/d", since=cursor) as watch:
+                behind = [(await anext(watch), watch.behind)[1] for _ in range(3)]
+            assert behind == [2, 1, 0]
 
     asyncio.run(test())
 
