@@ -29,6 +29,7 @@ from nokv.errors import (
     Stale,
     Unavailable,
 )
+from nokv.types.events import EventKind
 from nokv.types.values import At
 from nokv.types.watch import (
     BOOKMARK_MS_MAX,
@@ -191,7 +192,8 @@ class Watch:
     @property
     def behind(self) -> int:
         """Versions that were not returned yet, as of the node's last message."""
-        is_waiting = self._changes or any(frame.events for frame, _ in self._frames)
+        frames = self._frames.copy()  # the synchronous watch asks from another thread
+        is_waiting = not self._closed and (self._changes or any(one.events for one, _ in frames))
         return max(0, self._version - ((self.cursor or 0) if is_waiting else self._received))
 
     # ------------------------------------------------------------ life
@@ -321,6 +323,9 @@ class Watch:
             assert body.cursor >= self._received, "a node repeated events"
             self._received = body.cursor
             self._version = body.version
+            for event in body.events:
+                if event.kind == EventKind.MOVE_IN and not event.chain:  # the root has new contents
+                    self._root = At(event.inode_view, event.inode)
             self.oldest = body.oldest
             if self._frames and not body.events and not self._frames[-1][0].events:
                 self._frames.pop()  # only the newest bookmark counts

@@ -166,6 +166,20 @@ def test_a_resumed_watch_reports_that_its_path_leads_elsewhere(how: str) -> None
     asyncio.run(test())
 
 
+def test_a_watch_of_a_replaced_directory_goes_on_at_another_node() -> None:
+    async def test() -> None:
+        async with client() as (running, fs):
+            await fs.publish("/latest", {"a": b""})
+            async with fs.watch("/latest") as watch:
+                for _ in range(2):
+                    await fs.publish("/latest", {"a": b""}, "replace")
+                    assert shown(await taken(watch, 1)) == [("move_in", "/latest", None)]
+                    for node in running.nodes:
+                        node.watches.end_all(NotReady())
+
+    asyncio.run(test())
+
+
 def test_a_cut_connection_loses_and_doubles_nothing() -> None:
     async def main() -> None:
         async with client() as (running, fs):
