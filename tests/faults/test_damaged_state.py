@@ -7,6 +7,7 @@ import json
 import pytest
 
 import nokv
+import nokv.errors
 from nokv.backup.replicas import outvoted
 from nokv.cli.admin.gc import EXIT_DAMAGED
 from nokv.cli.main import main
@@ -47,6 +48,8 @@ def test_no_reader_and_no_backup_gets_the_changed_bytes(tmp_path, capfd) -> None
         assert run("member", "transfer", str(victim)) == 0
         with nokv.connect_sync(cluster.addresses) as fs:
             assert fs.read_bytes("/small") == RIGHT
+            with pytest.raises(nokv.errors.NokvError):  # it may have lost its leadership before
+                fs.within(2).reading_from(victim).read_bytes("/small")
         assert cluster.wait_exit(victim) != 0
 
 

@@ -32,7 +32,16 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Create, Rmdir, Unlink
-from nokv.types.reads import DirPage, GetAttr, GetUsage, Lookup, ReadDir, UsageReply
+from nokv.types.reads import (
+    DirPage,
+    GetAttr,
+    GetUsage,
+    Lookup,
+    ReadDir,
+    StatFs,
+    StatFsReply,
+    UsageReply,
+)
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -119,7 +128,10 @@ class ShardSet(Part):
         try:
             core = await self._core.shards.core(number)
             status = await core.router.leader_status(self._options.deadline_s)
-            entries = expect(await core.read(GetUsage(At())), UsageReply).entries
+            if root:  # a confined client cannot name the shard's root
+                entries = expect(await core.read(StatFs()), StatFsReply).files
+            else:
+                entries = expect(await core.read(GetUsage(At())), UsageReply).entries
         except (Unavailable, DeadlineExceeded, NotReady):
             return ShardInfo(number, (), 0, 0, paths)
         nodes = tuple([member.node for member in status.members])
