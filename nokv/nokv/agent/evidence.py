@@ -242,11 +242,13 @@ async def _appends(context: Context, cited: Citation, inode: int) -> tuple[int, 
     while more:
         page = await context.client.read_events(cursor, EVENTS, join(above))
         for event in page.events:
-            kept = {EventKind.PUBLISH: event.kept_bytes, EventKind.SETATTR: event.size}
-            if event.kind in kept and (event.inode_view, event.inode) == (first.inode_view, inode):
-                if kept[EventKind(event.kind)] < first.size:
-                    return first.size, grown
-                grown.append(event.generation)
+            is_change = event.kind in (EventKind.PUBLISH, EventKind.SETATTR)
+            if not is_change or (event.inode_view, event.inode) != (first.inode_view, inode):
+                continue
+            kept_bytes = event.kept_bytes if event.kind == EventKind.PUBLISH else event.size
+            if kept_bytes < first.size:
+                return first.size, grown
+            grown.append(event.generation)
         cursor, more = page.cursor, page.more
     return first.size, grown
 

@@ -271,7 +271,10 @@ def mount_with(local: str) -> str:
 
 
 def path_if_known(local: str) -> str:
-    """Return the path of `find`; empty if there is none, or if the mount does not answer soon."""
+    """Return the namespace path of a local path.
+
+    Return an empty string if it has no such path, or if the mount does not answer in time.
+    """
     found: list[Place | None] = [None]
 
     def ask() -> None:

@@ -106,8 +106,7 @@ class Owner:
             return client
         with self._lock:
             if self.closed:
-                message = "the client is closed"
-                raise Unavailable(message, hint="connect again")
+                raise _closed()
             if self._client is None:
                 self._start()
                 try:
@@ -127,7 +126,7 @@ class Owner:
         loop = self._loop
         if loop is None:
             work.close()
-            raise Unavailable("the client is closed", hint="connect again")
+            raise _closed()
         if sys.is_finalizing():  # the thread no longer runs
             work.close()
             raise Unavailable("Python is shutting down", hint="make the call before the exit")
@@ -140,7 +139,7 @@ class Owner:
             return done.result()
         except CancelledError:
             if self.closed:
-                raise Unavailable("the client is closed", hint="connect again") from None
+                raise _closed() from None
             raise
         except BaseException:
             done.cancel()
@@ -236,6 +235,10 @@ class Owner:
         self._lock = threading.Lock()
         self._loop = self._thread = self._client = None
         self.epoch += 1
+
+
+def _closed() -> Unavailable:
+    return Unavailable("the client is closed", hint="connect again")
 
 
 def _forget_parents() -> None:

@@ -101,9 +101,10 @@ async def _note_part(fs: AsyncClient, options: argparse.Namespace) -> None:
     """Print a note if a whole snapshot is compared with a directory that is only a part of it."""
     if options.left.startswith("/") or not (options.right or "").startswith("/") or options.path:
         return
-    top = (await fs.at(options.left).info()).path_text.rstrip("/")
+    snapshot = fs.at(options.left)
+    top = (await snapshot.info()).path_text.rstrip("/")
     part = options.right.removeprefix(f"{top}/")
-    if part not in {"", options.right} and await fs.at(options.left).is_dir(options.right):
+    if part not in {"", options.right} and await snapshot.is_dir(options.right):
         command = output.command(options, "diff", options.left, top or "/", part)
         text = f"this compares all of {top or '/'} with its part {options.right}"
         output.note(text, f"for the changes in that part: {command}")

@@ -98,10 +98,8 @@ def tell(
             if not (scope.way and _brings_root(event, scope)):
                 continue
             view, inode = max(scope.roots)
-            one = WatchEvent(
-                event.version, EventKind.MOVE_IN.value, view, (), b"", b"", view, inode
-            )
-            one = msgspec.structs.replace(one, wall_ns=record.wall_ns)
+            kind, wall_ns = EventKind.MOVE_IN.value, record.wall_ns
+            one = WatchEvent(event.version, kind, view, (), b"", b"", view, inode, wall_ns=wall_ns)
         else:
             one = _told(event, at, to, record.wall_ns, name_in)
         if not kinds or one.kind in kinds:
