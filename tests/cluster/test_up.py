@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import shutil
 import signal
 import socket
@@ -137,8 +138,9 @@ def test_down_does_not_remove_another_cluster_than_the_named_one(
     assert (nokv("down", "--remove").code, default.exists()) == (0, False)
 
 
-def test_the_store_of_a_restored_cluster_is_not_removed(
-    nokv: Nokv, default: Path, tmp_path
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_the_store_remains_while_a_restored_cluster_exists(
+    nokv: Nokv, default: Path, tmp_path, is_gone
 ) -> None:
     default.mkdir(parents=True)
     (default / "join.json").write_text("mine")
@@ -149,10 +151,16 @@ def test_the_store_of_a_restored_cluster_is_not_removed(
     config.write_text(f'data_dir = "restored"\n{listen}')
     assert nokv("up", "--nodes=1", "--free-ports").code == 0
     assert nokv("put", tmp_path / "weights", "/").code == 0
-    assert nokv("backup", "create", "--to", f"file:{tmp_path}/backup").code == 0
+    assert nokv("backup", "create", "--name=b", "--to", f"file:{tmp_path}/backup").code == 0
     assert nokv("backup", "restore", f"file:{tmp_path}/backup", "--config", config).code == 0
+    if is_gone:
+        restored = json.loads((tmp_path / "restored/node.json").read_text())["cluster"]["cluster"]
+        assert nokv("backup", "delete", "b", "--gone", restored).code == 0
     before = set((default / "store").rglob("*"))
     assert nokv("down", "--remove").code == 0
+    if is_gone:
+        assert {path.name for path in default.iterdir()} == {"join.json"}
+        return
     assert any("blocks" in path.parts for path in before)
     assert {path for path in before if "blocks" in path.parts} <= set(default.rglob("*"))
     assert {path.name for path in default.iterdir()} == {"join.json", "store"}

@@ -23,7 +23,7 @@ from nokv._signals import heeded
 from nokv.cli import output
 from nokv.cli.main import complain, one_line
 from nokv.cli.relative import mounts_of
-from nokv.default_cluster import default_folder
+from nokv.default_cluster import default_folder, find
 from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError
 
 if TYPE_CHECKING:
@@ -498,8 +498,10 @@ def _watch(cluster: LocalCluster, parent: int) -> None:
 
 
 def _exit_of(folder: ClusterFolder, node: int) -> str:
-    """Return that a node has exited, with the last lines of its log."""
-    return " | ".join([f"node {node} exited", *folder.log_tail(node, 3).splitlines()])
+    """Return that a node has exited, with its error or else the last lines of its log."""
+    lines = folder.log_tail(node, 3).splitlines()
+    errors = [number for number, line in enumerate(lines) if line.startswith("nokv: ")]
+    return " | ".join([f"node {node} exited", *lines[max(errors, default=0) :]])
 
 
 def _on_signals(handler: Callable[[int, FrameType | None], None] | signal.Handlers) -> None:
@@ -574,24 +576,33 @@ def _stopped(stopped: int, nodes: int, path: Path) -> str:
     return f"stopped {output.plural(stopped, 'node')} in {path}{rest}"
 
 
-def _is_shared(store: Path) -> bool:
-    """Return whether a cluster was restored from a local store, or has adopted it."""
+def _is_shared(folder: ClusterFolder) -> bool:
+    """Return whether another cluster, not declared gone, may need the store in a folder."""
     from nokv.backup.format import MARK
     from nokv.backup.gone import GONE
     from nokv.backup.manage import BACKUPS
 
-    return any(store.glob(f"{BACKUPS}**/{MARK}*")) or any(store.glob(f"{GONE}*/*"))
+    store = folder.path / "store"
+    restored = {path.stem.removeprefix(MARK) for path in store.glob(f"{BACKUPS}**/{MARK}*")}
+    gone = {path.stem for path in store.glob(f"{GONE}*/*")}
+    try:
+        own = find(folder.path) if gone else None
+    except ConfigError:
+        own = None
+    may_be_adopted = bool(gone) and (own is None or own.cluster_id in gone)
+    return may_be_adopted or bool(restored - gone)
 
 
 def remove(folder: ClusterFolder) -> None:
     """Delete a cluster's files, and its folder if nothing else is in it."""
     import shutil
 
+    is_shared = folder.owns_store and _is_shared(folder)
     started = [lock.parent for lock in folder.path.glob("node-*/running")]  # also removed nodes
     for path in {*started, *(folder.node_path(member.node) for member in folder.members)}:
         shutil.rmtree(path, ignore_errors=True)
     store = folder.path / "store"
-    if folder.owns_store and _is_shared(store):
+    if is_shared:
         text = f"{store} remains, because a restored cluster keeps its file contents there"
         output.note(text, "delete it only if all restored clusters are gone")
     elif folder.owns_store:
