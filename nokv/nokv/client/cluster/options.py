@@ -173,6 +173,11 @@ async def query(core: Core, options: Options, read: Read) -> tuple[int, ReadValu
             options.deadline_s,
             node,
         )
+    except NotFound as error:
+        if not options.snapshot:
+            raise
+        message = f"{error.message} in snapshot {options.snapshot!r}"
+        raise NotFound(message, hint=error.own_hint) from None
     except VersionNotPinned as error:
         if not options.snapshot:
             raise

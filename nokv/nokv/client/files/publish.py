@@ -475,7 +475,12 @@ class _Job:
                 ):
                     if limit:
                         limits.append(f"the quota of {where} allows {limit} {unit} ({used} used)")
-        message = f"the files do not fit into {self._shown()}: {'; '.join(limits) or 'a quota'}"
+        plan = self._plan
+        entries = len(plan.directories) + len(plan.links) + len(plan.files)
+        sizes = [one.size for one in plan.files if one.size is not None]
+        n_bytes = f" with {sum(sizes)} bytes" if len(sizes) == len(plan.files) else ""
+        message = f"{entries} entries{n_bytes} do not fit into {self._shown()}"
+        message += f": {'; '.join(limits) or 'a quota'}"
         return QuotaExceeded(message, hint="publish less, delete something, or raise the quota")
 
     async def _fill(self, session: Session, base: At, stored: Sequence[Bundle] | None) -> None:
