@@ -398,6 +398,13 @@ def filled(text: str) -> str:
     return text
 
 
+def _addresses(text: str) -> str:
+    """Argument type: refuse empty addresses, which would select the default cluster."""
+    if not text:
+        raise argparse.ArgumentTypeError("the addresses are empty")
+    return text
+
+
 def _seconds(text: str) -> float:
     try:
         number = float(text.removesuffix("s"))
@@ -412,6 +419,7 @@ def add_cluster(parser: argparse.ArgumentParser, default: str | None = argparse.
     """Add the options that select a cluster. They may stand before or after the command's name."""
     parser.add_argument(
         "--cluster",
+        type=_addresses,
         metavar="ADDRESSES",
         default=default,
         help="addresses of nodes, as host:port,host:port (default: NOKV_CLUSTER)",

@@ -170,6 +170,12 @@ def _mount(options: argparse.Namespace) -> int:
         _read_environment(options.environment)
     check()
     directory = _free(options.directory)
+    if options.addresses.startswith("/"):
+        hint = f"to mount a part of the namespace: --subdir {quoted(options.addresses)}"
+        raise UsageError(f"{options.addresses} is not the address of a node", hint=hint)
+    with suppress(OSError):
+        if any(Path(directory).iterdir()):
+            output.note(f"the mount hides the local files in {directory} until it ends")
     options.cluster = options.addresses or options.cluster
     # Each request names its own caller. This one publishes what programs have written.
     wait_s = options.wait or FOREVER_S

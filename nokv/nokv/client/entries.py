@@ -78,6 +78,26 @@ def matcher(part: str) -> re.Pattern[str]:
     return re.compile(fnmatch.translate(_SET.sub(as_in_shells, part)))
 
 
+def matches(pattern: str, path: str) -> bool:
+    """Return whether `glob` would find a path with this pattern, if the path existed."""
+    names = path.strip("/").split("/")
+    ends = {0}
+    """How many names the components so far can match."""
+    for part in pattern.strip("/").split("/"):
+        if part == "**":
+            for at, name in enumerate(names):
+                if at in ends and not name.startswith("."):
+                    ends.add(at + 1)
+            continue
+        rule = matcher(part)
+        ends = {
+            at + 1
+            for at, name in enumerate(names)
+            if at in ends and rule.match(name) and (part[:1] == "." or name[:1] != ".")
+        }
+    return len(names) in ends
+
+
 def copied_mode(mode: int, owner: tuple[int, int], new_owner: tuple[int, int]) -> int:
     """Return the permission bits for the copy of a file. Owners are (uid, gid).
 

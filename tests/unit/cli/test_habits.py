@@ -511,3 +511,44 @@ def test_a_restored_file_does_not_replace_the_directory_of_to(nokv) -> None:
     nokv("rm", "--trash", "/whole/f")
     done = nokv("trash", "restore", "/whole/f", "--to", "/whole", "--exchange")
     assert (done.code, done.err.split()[-2:]) == (1, ["--to", "/whole/f"])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "restored"),
+    [
+        ("*.pt", ["a.pt"]),
+        ("**/*.pt", ["a.pt", "d/b.pt"]),
+        ("*/*", ["d/b.pt", "d/c.txt"]),
+        ("*/.*", ["d/.e.pt"]),
+    ],
+)
+def test_a_pattern_restores_what_it_removes(nokv, tmp_path, pattern, restored) -> None:
+    top, names = f"/{tmp_path.name}", ["a.pt", "d/.e.pt", "d/b.pt", "d/c.txt"]
+    (tmp_path / "d").mkdir()
+    for name in names:
+        (tmp_path / name).write_text(name)
+    nokv("publish", tmp_path, top)
+    assert nokv("ls", "-d", f"{top}/{pattern}").out.split() == [f"{top}/{one}" for one in restored]
+    assert nokv("rm", "--trash", *(f"{top}/{name}" for name in names)).code == 0
+    assert nokv("trash", "restore", f"{top}/{pattern}").code == 0
+    left = {row["path"] for row in nokv("trash", "list", "--json", top).json()}
+    assert left == {f"{top}/{name}" for name in names if name not in restored}
+
+
+@pytest.mark.parametrize("flag", ["-r", "--trash"])
+def test_a_pattern_may_match_a_directory_and_its_contents(nokv, flag: str) -> None:
+    nokv("mkdir", "-p", "/nested/a/b")
+    assert nokv("rm", flag, "/nested/**") == (0, "", "")
+    assert nokv("stat", "/nested").code == 1
+
+
+def test_empty_addresses_do_not_select_the_default_cluster(nokv) -> None:
+    assert nokv("mkdir", "--cluster", "", "/unaddressed").code == 2
+    assert nokv("stat", "/unaddressed").code == 1
+
+
+def test_flags_of_grep_and_units_of_cat(nokv, tmp_path: Path) -> None:
+    (tmp_path / "f").write_text("." * 1024 + "needle\n")
+    nokv("publish", tmp_path, "/flagged")
+    assert nokv("cat", "--offset", "1K", "/flagged/f").out == "needle\n"
+    assert nokv("grep", "-rnE", "ne+dle", "/flagged").out.endswith("needle\n")

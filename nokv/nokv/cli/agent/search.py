@@ -26,6 +26,10 @@ def add_grep(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-i", "--ignore-case", action="store_true", help="match capital and small letters alike"
     )
+    parser.add_argument(
+        "-r", "-R", "-n", "-E", action="store_true", dest="habit",
+        help="accepted as in grep(1): the search is always recursive, numbered and extended",
+    )  # fmt: skip
     parser.add_argument("--files", metavar="GLOB", help="search only files with such names")
     parser.add_argument(
         "--where", metavar="CONDITION",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.cli.client import add_at, with_client
 from nokv.cli.main import EXIT_FAILED, add_cluster
-from nokv.errors import InvalidArgument, UsageError
+from nokv.errors import InvalidArgument, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -46,7 +46,13 @@ def with_verb(name: str, show: Callable[[Any], None]) -> Callable[[argparse.Name
         except InvalidArgument as error:
             message = re.sub(r"Expected (.*) - at `\$\.(\w+)`", r"\2 must be \1", error.message)
             raise UsageError(message.replace("`int`", "a number")) from None
-        answer = await verbs.perform(verb, wanted)
+        try:
+            answer = await verbs.perform(verb, wanted)
+        except NotFound as error:
+            if re.search(r"[*?]", given.get("path", "")):
+                more = "; choose files with --files '*.log'" if name == "grep" else ""
+                error.hint = f"PATH is no pattern here: give the directory above{more}"
+            raise
         if options.json:
             sys.stdout.write(to_json(answer) + "\n")
         else:

@@ -25,12 +25,12 @@ from nokv.cli.client import (
     Skipped,
     add_at,
     basename,
-    count,
     each,
     is_directory,
     is_link,
     join,
     refuse_same_names,
+    size_bytes,
     with_client,
     with_reader,
 )
@@ -653,13 +653,13 @@ def add_cat(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--offset",
-        type=count,
+        type=size_bytes,
         default=0,
         metavar="BYTES",
-        help="first byte to write (default: 0)",
+        help="first byte to write, such as 4096 or 1MiB (default: 0)",
     )
     parser.add_argument(
-        "--length", type=count, default=-1, metavar="BYTES",
+        "--length", type=size_bytes, default=-1, metavar="BYTES",
         help="number of bytes (default: to the end)",
     )  # fmt: skip
     add_at(parser)

@@ -8,7 +8,7 @@ import posixpath
 import shlex
 import stat
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
@@ -189,9 +189,16 @@ async def _rm(fs: AsyncClient, options: argparse.Namespace) -> int:
                 raise IsADirectory(error.message, hint="remove a directory with -r") from None
             await fs.remove_tree(path, missing_ok=options.force)
 
+    removed: set[str] = set()
+
     async def explained(path: str) -> None:
+        if not removed.isdisjoint(map(str, PurePosixPath(path).parents)) and not await fs.exists(
+            path
+        ):
+            return  # `/d/**` matches a directory and its contents
         try:
             await one(path)
+            removed.add(path.rstrip("/"))
         except CrossesShard as error:
             below = await fs.core.shards.below(os.fsencode(path))
             placed = os.fsdecode(below[0].path) if below else path.rstrip("/")

@@ -31,13 +31,17 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv trash`."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     listing = add_action(actions, "list", "list your entries in the trash; root sees all entries")
+    listing.add_argument(
+        "path", nargs="?", type=Named, default=None, metavar="PATH",
+        help="only entries that were at or below this path",
+    )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
     listing.set_defaults(run=with_client(warning_if_partial(_list), only_reads=True))
     restore = add_action(actions, "restore", "restore entries of the trash")
     restore.add_argument(
         "entries", nargs="+", type=_entry, metavar="ENTRY",
-        help="an id, or the original path: restores its newest entry",
+        help="an id, or an original path or a pattern of such: restores the newest entry of each",
     )  # fmt: skip
     restore.add_argument(
         "--to", type=Named, default=None, metavar="PATH", help="restore one entry to this path"
@@ -74,8 +78,9 @@ def _entry(text: str) -> str:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
+    inside = join(options.path, "") if options.path else ""
     for row in await fs.trash.list():
-        if UNDO_RECORDS.match(row.path):
+        if UNDO_RECORDS.match(row.path) or not f"{_path(row)}/".startswith(inside):
             continue
         if options.json:
             kind = output.TYPES.get(row.file_type, "unknown")
@@ -129,7 +134,7 @@ async def _find(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> Trash
         ]
     if not found:
         message = f"{name} is not in the trash"
-        hint = "give an id or a whole path, without wildcards; list the entries: nokv trash list"
+        hint = "give an id or a whole path; list the entries: nokv trash list"
         if above := [one for one in map(_path, rows) if name.startswith(f"{one}/")]:
             message = f"{name} has no entry of its own in the trash"
             hint = f"the directory {max(above, key=len)} has one, which may contain it"
@@ -148,9 +153,10 @@ async def _is_same_name(fs: AsyncClient, one: str, other: str) -> bool:
 
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
-    if options.to is not None and len(options.entries) > 1:
-        raise UsageError("--to takes one ENTRY")
     rows = await fs.trash.list()
+    names = [path for name in options.entries for path in _matching(rows, name)]
+    if options.to is not None and len(names) > 1:
+        raise UsageError("--to takes one ENTRY")
 
     async def one(name: str) -> None:
         row, replaced = await _find(fs, rows, name), None
@@ -179,7 +185,20 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
         if replaced is not None:
             tell_replaced(options, replaced)
 
-    return await each(options.entries, one)
+    return await each(names, one)
+
+
+def _matching(rows: tuple[TrashRow, ...], name: str) -> list[str]:
+    """Return the original paths that a pattern matches, each directory before its contents.
+
+    Return the name itself if it is such a path, or nothing matches.
+    """
+    from nokv.client.entries import matches
+
+    paths = set(map(_path, rows))
+    if not re.search(r"[*?]", name) or name.rstrip("/") in paths:
+        return [name]
+    return sorted(path for path in paths if matches(name, path)) or [name]
 
 
 async def _is_missing(fs: AsyncClient, path: str) -> bool:

@@ -33,7 +33,7 @@ def run(test: Callable[[AsyncClient], Awaitable[None]], number: int = STATE_FORM
 def parsed(add: Callable[[argparse.ArgumentParser], None], *words: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     add(parser)
-    parser.set_defaults(cluster="")
+    parser.set_defaults(cluster=None)
     return parser.parse_args(words)
 
 
