@@ -429,7 +429,8 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """Return an advisory lock of a file or directory: `async with fs.lock(path):`.
 
         Args:
-            path: an existing file or directory. The lock follows it if it is renamed.
+            path: an existing file or directory. The lock follows it if it is renamed, until
+                another file takes this path.
             shared: allow other shared locks at the same time.
             span: (first byte, length) locks a range, like fcntl(2); length 0 means to the end of
                 the file. None locks the whole file, like flock(2). Locks of one kind do not

@@ -42,6 +42,7 @@ from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr
+from nokv.wire.rpc import Consistency
 
 LOOK_S: Final = 1.0
 """A lock's holder looks so often whether the path still leads to the locked file."""
@@ -67,7 +68,7 @@ class AsyncLock:
         timeout_s: float | None,
     ) -> None:
         self._core = core
-        self._options = options
+        self._options = options._replace(consistency=Consistency.LINEARIZABLE, max_stale_ms=0)
         self._at = at
         self._shared = shared
         self._kind = LockKind.FLOCK if span is None else LockKind.RECORD
@@ -109,6 +110,7 @@ class AsyncLock:
         Raises:
             InvalidArgument: this object holds the lock, or already waits for it.
             LockHeld: another owner held the lock until the timeout.
+            Stale: the file was removed or replaced before the lock was granted.
             LockDeadlock: waiting for this lock would deadlock.
             LockLimit: the file or session has too many locks or waiting requests.
             DeadlineExceeded, Unavailable: no answer came. If the lock was granted, it is released.
@@ -161,9 +163,13 @@ class AsyncLock:
             answer = expect(result.value, LockSet)
             if not answer.granted:
                 await self._wait(session, answer)
+            if await self._is_replaced((view, ino)):  # another owner may hold the new file's lock
+                raise _replaced_meanwhile()
             session.check()
-        except BaseException:
+        except BaseException as error:
             given_up.undo()
+            if isinstance(error, SessionExpired):
+                self._core.check_open()
             raise
         self._session, self._file, self._replaced = session, (view, ino), False
         self._following = asyncio.create_task(self._follow(session, (view, ino)))
@@ -221,8 +227,7 @@ class AsyncLock:
             message = f"the lock was not free within {self._timeout_s:g} s"
             raise LockHeld(message) from None
         if not granted:
-            message = "the file was removed while waiting for its lock"
-            raise Stale(message)
+            raise _replaced_meanwhile()
 
     async def release(self) -> None:
         """Release the lock.
@@ -259,6 +264,11 @@ class AsyncLock:
     ) -> None:
         """Release it."""
         await self.release()
+
+
+def _replaced_meanwhile() -> Stale:
+    message = "the file was removed or replaced while waiting for its lock"
+    return Stale(message, hint="acquire it again; lock a file that nobody replaces")
 
 
 class _Undo:

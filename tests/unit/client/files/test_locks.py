@@ -21,6 +21,7 @@ from nokv.errors import (
     NotFound,
     SessionExpired,
     Stale,
+    Unavailable,
 )
 from nokv.state.check import lock_invariants
 from nokv.state.ops.collect import sessions_of
@@ -338,5 +339,41 @@ def test_the_holder_notices_that_the_path_leads_to_another_file(
             await asyncio.wait({lock._following}, timeout=10)
             with pytest.raises(Stale):
                 lock.check()
+
+    run(test)
+
+
+@pytest.mark.parametrize("how", ["renamed", "trashed", "rolled back"])
+def test_a_waiter_does_not_get_the_lock_of_a_replaced_file(how: str) -> None:
+    async def test(running: Cluster, fs: AsyncClient, other: AsyncClient) -> None:
+        await fs.publish("/d", {"f": b""})
+        await fs.snapshots.create("/d", "before")
+        waiter = other.lock("/d/f")
+        async with fs.lock("/d/f"):
+            waiting = asyncio.create_task(waiter.acquire())
+            await arrived(running, SetLock, 2)
+            if how == "rolled back":
+                await fs.rollback("/d", "before")
+            else:
+                await (fs.rename("/d/f", "/d/old") if how == "renamed" else fs.trash.put("/d/f"))
+                await fs.create("/d/f")
+        with pytest.raises(Stale):
+            await waiting
+        assert not waiter.held
+        async with waiter:
+            waiter.check()
+
+    run(test)
+
+
+def test_a_waiter_learns_that_its_client_was_closed() -> None:
+    async def test(running: Cluster, fs: AsyncClient, other: AsyncClient) -> None:
+        async with fs.lock("/f"):
+            waiting = asyncio.create_task(other.lock("/f").acquire())
+            await arrived(running, SetLock, 2)
+            await other.stat("/f")
+            await other.close()
+            with pytest.raises(Unavailable):
+                await waiting
 
     run(test)
