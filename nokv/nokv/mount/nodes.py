@@ -16,7 +16,8 @@ from msgspec import Struct
 from nokv.client.paths import Components
 from nokv.errors import CrossesView
 from nokv.mount.values import ROOT_NODE, TREE_BITS
-from nokv.types.limits import DEPTH_MAX, PATH_BYTES_MAX, UINT63_MAX
+from nokv.types.limits import DEPTH_MAX, PATH_BYTES_MAX
+from nokv.types.shards import SHARD_BITS
 from nokv.types.values import ROOT_VIEW, At, Attr, FileType
 
 Name = tuple[int, bytes]
@@ -25,9 +26,12 @@ Name = tuple[int, bytes]
 VOLUME: Final = At()
 """The root of the whole namespace."""
 
-NOWHERE: Final = UINT63_MAX
-"""The view of files that only this mount knows, because they had no name yet. The cluster answers
-Stale for it, as for other files without a name."""
+NOWHERE: Final = (1 << SHARD_BITS) - 1
+"""The view of files that only this mount knows, because they had no name yet.
+
+It is the last number of shard 0, which answers Stale for it, as for other files without a name. A
+larger one would wait for a shard that does not exist.
+"""
 
 DIRECTORY: Final = int(FileType.DIRECTORY)
 """A plain number, because comparing with an IntEnum is slow."""

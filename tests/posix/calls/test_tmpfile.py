@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 
 from tests.posix.calls.system import fails, opened, read
@@ -17,6 +18,15 @@ def test_a_file_gets_its_name_later() -> None:
             os.link(f"/proc/self/fd/{fd}", "f", src_dir_fd=here, dst_dir_fd=here)
         assert os.fstat(fd).st_nlink == 1
     assert (read("f"), os.stat("f").st_mode & 0o777) == (b"data", 0o640)
+
+
+def test_a_file_without_a_name_is_locked_and_opened_again() -> None:
+    with opened(".", os.O_RDWR | os.O_TMPFILE, 0o640) as fd:
+        os.write(fd, b"data")
+        for lock in (fcntl.flock, fcntl.lockf):
+            lock(fd, fcntl.LOCK_EX)
+            lock(fd, fcntl.LOCK_UN)
+        assert read(f"/proc/self/fd/{fd}") == b"data"
 
 
 def test_errors() -> None:

@@ -15,7 +15,8 @@ from nokv.client import AsyncClient
 from nokv.errors import AlreadyExists, NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.mount.mounts import PATH_XATTR
 from nokv.mount.operations import Operations
-from nokv.mount.values import Changes
+from nokv.mount.values import Changes, Lock
+from nokv.types.locks import LockKind
 
 MIB = 1 << 20
 
@@ -177,5 +178,19 @@ def test_a_command_sees_what_programs_have_written() -> None:
         assert await other.read_bytes("/f") == b"data"
         await close(fs, opened.handle)
         fs.forget(entry.node, 1)
+
+    run(test)
+
+
+def test_a_file_without_a_name_waits_for_no_shard() -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        del cluster, other
+        entry, opened = await fs.create_unnamed(ROOT, 1, 0o600, 0, os.O_RDWR)
+        await write(fs, opened.handle, 0, b"data")
+        await fs.lock(opened.handle, Lock(LockKind.FLOCK, 7), wait=False)
+        await fs.unlock(opened.handle, Lock(LockKind.FLOCK, 7))
+        again = await fs.open(ROOT, entry.node, os.O_RDONLY)
+        assert await fs.read(again.handle, 0, 10) == b"data"
+        assert not fs.core.router.sharded
 
     run(test)
