@@ -54,6 +54,30 @@ with nokv.connect_sync() as fs, concurrent.futures.ThreadPoolExecutor() as pool:
     print(mapped[:] == contents(0))
 """
 
+SENT = """
+import os, pathlib, sys
+here, there = (pathlib.Path(one, "log") for one in sys.argv[1:])
+
+def send(source, target):
+    return os.sendfile(target, source, None, 1 << 20)
+
+def copy(source, target):
+    return os.copy_file_range(source, target, 1 << 20)
+
+for call in (send, copy):
+    here.write_bytes(b"a" * 1000)
+    here.read_bytes()
+    with there.open("ab") as file:
+        file.write(b"b" * 50_000)
+    source = os.open(here, os.O_RDONLY)  # Python's `open` would ask for the size
+    target = os.open(f"{here}.copy", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    while call(source, target):
+        pass
+    os.close(source)
+    os.close(target)
+    print(pathlib.Path(f"{here}.copy").read_bytes() == b"a" * 1000 + b"b" * 50_000)
+"""
+
 GROWING = """
 import contextlib, pathlib, sys
 here, there = (pathlib.Path(one) for one in sys.argv[1:])
@@ -185,6 +209,8 @@ def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
     mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other --daemon --log {mount.log}.2")
     done = mount.run(sys.executable, "-c", GROWING, str(mount.directory), "/mnt/other")
     assert done.stdout.split() == ["[7000]", "[7000]", "[7000]", "[3]"], done.stderr
+    done = mount.run(sys.executable, "-c", SENT, str(mount.directory), "/mnt/other")
+    assert done.stdout.split() == ["True", "True"], done.stderr
     mount.shell(f"{nokv} umount /mnt/other")
 
 

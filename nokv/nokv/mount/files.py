@@ -359,12 +359,14 @@ class File:
             return True
         return self._read_end is not None and self._read_end < self._size
 
-    async def show_bytes(self) -> None:
+    async def show_bytes(self, *, from_start: bool = False) -> None:
         """Tell the kernel that the file has grown, after it has dropped the page with the old end.
 
         From attributes, it would take over the size first, and programs could read the old page
-        until all pages are dropped.
+        until all pages are dropped. `from_start`: the end that it knows may be anywhere.
         """
+        if from_start and self._size:
+            self._read_end = 0
         while self.hides_bytes:
             last, byte = self._size - 1, b""
             with suppress(OSError):

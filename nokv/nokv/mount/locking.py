@@ -36,7 +36,7 @@ from nokv.types.locks import (
     Unlock,
 )
 from nokv.types.results import Result
-from nokv.types.values import At
+from nokv.types.values import At, Attr
 
 T = TypeVar("T")
 
@@ -103,6 +103,22 @@ class Locking:
         if file.lock_session is None and not file.contents.unnamed:
             file.lock_session = await self._requests.session(file.at)
         file.locks.users.add(handle)
+
+    async def name(self, file: File, directory: At, name: bytes) -> Attr:
+        """Give a file its first name, and set in the cluster the locks that it has here.
+
+        If another machine is faster, the programs that hold them get EIO from then on.
+        """
+        async with file.locking:
+            attr = await file.gain_name(directory, name)
+            for lock in list(file.locks.held):
+                try:
+                    file.lock_session, _ = await self._request(file, lock, wait=False)
+                except OSError:
+                    for handle in file.handles & file.locks.users:
+                        handle.lost_lock = True
+                    break
+        return attr
 
     async def _lock_after_close(self, handle: Handle, lock: Lock, *, wait: bool) -> None:
         """Set a lock in the cluster, but let another machine finish a close before a refusal."""

@@ -348,7 +348,7 @@ class Operations:
         self._new_directories.making(directory.id, name)
         directory.changes += 1
         try:
-            attr = await self._files[node.id].gain_name(directory.at, name)
+            attr = await self._locking.name(self._files[node.id], directory.at, name)
         except FAILURES as error:
             raise io_error(error) from error
         finally:
@@ -659,6 +659,7 @@ class Operations:
                 body.close()
                 raise
         file = self._files.get(node)
+        known = max(found.version, file.contents.attr.version if file is not None else 0)
         if body is None:
             if file is None:
                 raise Stale
@@ -686,13 +687,23 @@ class Operations:
                 found.kept = file.contents.attr, until_s  # the kernel asks for them next
             self._forget_attributes(node)
         opened = self._open(node, file, writes=writes, flags=flags)
+        await self._set_size(who, opened.handle, flags, is_new=file.contents.attr.version > known)
+        return opened
+
+    async def _set_size(self, who: Who, handle: int, flags: int, *, is_new: bool) -> None:
+        """Truncate a file that is being opened, or tell the kernel its size.
+
+        `is_new`: another machine has changed it since the kernel got its attributes.
+        """
+        opened = self._handles[handle]
         if flags & os.O_TRUNC:
             try:
-                await self._truncate(who, file, 0)
+                await self._truncate(who, opened.file, 0)
             except OSError:
-                await self.release(opened.handle, 0)
+                await self.release(handle, 0)
                 raise
-        return opened
+        elif opened.reads:
+            await opened.file.show_bytes(from_start=is_new)
 
     async def create(
         self, who: Who, parent: int, name: bytes, mode: int, umask: int, flags: int

@@ -32,6 +32,7 @@ DIFFERENCES: Final = {
 LACKING: Final = {
     "test_a_default_list_is_inherited": "the kernel applies the umask",
     "test_a_file_gets_its_name_later": "pyfuse3 has no O_TMPFILE",
+    "test_a_lock_remains_when_the_file_gets_its_name": "pyfuse3 has no O_TMPFILE",
     "test_a_file_without_a_name_is_locked_and_opened_again": "pyfuse3 has no O_TMPFILE",
     "test_the_flag_can_change": "only open(2) tells pyfuse3 about O_APPEND",
     "test_the_size_can_stay": "pyfuse3 has no fallocate(2)",

@@ -29,6 +29,16 @@ def test_a_file_without_a_name_is_locked_and_opened_again() -> None:
         assert read(f"/proc/self/fd/{fd}") == b"data"
 
 
+def test_a_lock_remains_when_the_file_gets_its_name() -> None:
+    with opened(".", os.O_RDWR | os.O_TMPFILE, 0o640) as fd, opened(".", os.O_RDONLY) as here:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        os.link(f"/proc/self/fd/{fd}", "f", src_dir_fd=here, dst_dir_fd=here)
+        with opened("f", os.O_RDWR) as other:
+            fails(errno.EAGAIN, fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(fd, fcntl.LOCK_UN)
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
 def test_errors() -> None:
     fails(errno.EINVAL, os.open, ".", os.O_RDONLY | os.O_TMPFILE)
     fails(errno.ENOENT, os.open, "absent", os.O_RDWR | os.O_TMPFILE)
