@@ -23,7 +23,7 @@ from collections.abc import (
     Sequence,
 )
 from concurrent.futures import CancelledError
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from operator import attrgetter, methodcaller
 from types import TracebackType
@@ -74,6 +74,48 @@ _abandoned: list[object] = []
 """Keeps the parent's loops, sockets and threads alive in a forked child, which cannot use them."""
 
 
+class _Call(Generic[T]):
+    """A coroutine that another thread waits for.
+
+    A `concurrent.futures.Future` would do, but a signal can arrive while the waiting thread holds
+    its lock. The event loop would then wait for that lock for ever.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self._work = work
+        self._task: asyncio.Task[T] | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+        self._result: T
+        self._error: BaseException | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._work)
+        self._task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[T]) -> None:
+        self._task = None  # its finalizer could swallow a signal in the caller's thread
+        self._error = CancelledError() if task.cancelled() else task.exception()
+        if self._error is None:
+            self._result = task.result()
+        self._running.release()
+
+    def cancel(self) -> None:
+        if self._task is None:
+            self._work.close()
+        else:
+            self._task.cancel()
+
+    def result(self) -> T:
+        self._running.acquire()
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback leads back here
+
+
 class Owner:
     """A connected client and the thread that runs its event loop."""
 
@@ -116,8 +158,10 @@ class Owner:
                     raise
             return self._client
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, work: Coroutine[Any, Any, T], *, cancel: bool = True) -> T:
         """Run a coroutine in the loop's thread and return its result.
+
+        If the caller is interrupted, the coroutine is cancelled, unless `cancel` is False.
 
         Raises:
             Unavailable: the client was closed.
@@ -134,15 +178,18 @@ class Owner:
             work.close()
             message = "the synchronous client was called by a callback, in its own event loop"
             raise InvalidArgument(message, hint="make the call later, or use a second client")
-        done = asyncio.run_coroutine_threadsafe(work, loop)
+        call = _Call(work)
         try:
-            return done.result()
+            loop.call_soon_threadsafe(call.start)
+            return call.result()
         except CancelledError:
             if self.closed:
                 raise _closed() from None
             raise
         except BaseException:
-            done.cancel()
+            if cancel:
+                with suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(call.cancel)
             raise
 
     async def host(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -183,7 +230,7 @@ class Owner:
         if self._loop is None or sys.is_finalizing() or threading.current_thread() is self._thread:
             self.submit(work)
         else:
-            self.run(work)
+            self.run(work, cancel=False)
 
     def close(self) -> None:
         """Close the client and stop the thread."""

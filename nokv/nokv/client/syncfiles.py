@@ -205,7 +205,8 @@ class PublishingFile(io.BufferedIOBase):
 
     def __del__(self) -> None:
         """Discard a file that was never closed."""
-        self.lose()
+        with suppress(AttributeError):  # a signal has interrupted `__init__`
+            self.lose()
 
 
 def _report_lost(name: str, process: int) -> None:
@@ -364,7 +365,8 @@ class TextWriterFile(io.TextIOWrapper):
 
     def __del__(self) -> None:
         """Discard a file that was never closed."""
-        self._below.lose()
+        with suppress(AttributeError):  # a signal has interrupted `__init__`
+            self._below.lose()
 
 
 def open_file(
@@ -414,6 +416,8 @@ async def _open(handle: ReadHandle, path: AnyPath, mode: str) -> AsyncReader | A
 class SyncLock:
     """An advisory lock for synchronous code: `with fs.lock(path):`."""
 
+    _has_block = False
+
     def __init__(self, owner: Runner, lock: AsyncLock) -> None:
         self._runner = owner
         self._epoch = owner.epoch
@@ -432,7 +436,22 @@ class SyncLock:
     def acquire(self) -> None:
         """Wait for the lock. Raises the errors of `AsyncLock.acquire`."""
         self._check_process()
-        self._runner.run(self._lock.acquire())
+        lock, is_granted = self._lock, False
+
+        async def acquire() -> None:
+            nonlocal is_granted
+            await lock.acquire()
+            is_granted = True
+
+        async def undo() -> None:
+            if is_granted:  # the signal came after the grant
+                await lock.release()
+
+        try:
+            self._runner.run(acquire())
+        except BaseException:
+            self._runner.submit(undo())
+            raise
 
     def release(self) -> None:
         """Release the lock."""
@@ -446,6 +465,7 @@ class SyncLock:
 
     def __enter__(self) -> Self:
         """Acquire it."""
+        self._has_block = True
         self.acquire()
         return self
 
@@ -457,6 +477,17 @@ class SyncLock:
     ) -> None:
         """Release it."""
         self.release()
+        self._has_block = False
+
+    def __del__(self) -> None:
+        """Release the lock of a block whose start or end a signal has interrupted."""
+        if self._has_block and self.held:
+            self._runner.submit(_release(self._lock))
+
+
+async def _release(lock: AsyncLock) -> None:
+    if lock.held:
+        await lock.release()
 
 
 @checked_methods

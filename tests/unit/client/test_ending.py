@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import itertools
 import pickle
 import subprocess
 import sys
@@ -90,3 +92,43 @@ def test_a_lock_is_released_in_the_thread_of_its_client(address: str) -> None:
         assert ended.wait(60)
         with other.lock("/locked", timeout_s=60) as lock:
             assert lock.held
+
+
+def interrupted(work, step: int) -> bool:
+    """Raise KeyboardInterrupt at a call or return within `work`. Return whether it has so many."""
+    steps = itertools.count()
+
+    def profile(frame, event, argument) -> None:
+        del frame, argument
+        if event in {"call", "c_return"} and next(steps) == step:
+            raise KeyboardInterrupt
+
+    gc.disable()  # finalizers ignore exceptions
+    try:
+        sys.setprofile(profile)
+        work()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return False
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")  # a coroutine that was never started
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_signal_at_any_time_leaves_no_lock_behind(address: str) -> None:
+    with connect_sync(address) as fs, connect_sync(address) as other:
+        fs.write_bytes("/signalled", b"")
+
+        def work() -> None:
+            with fs.lock("/signalled"):
+                pass
+
+        step = 0
+        while interrupted(work, step):
+            fs.stat("/")
+            gc.collect(0)
+            with other.lock("/signalled", timeout_s=20):
+                step += 1
+        assert step > 20
