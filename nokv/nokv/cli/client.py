@@ -518,7 +518,7 @@ async def _matches(fs: ReadHandle, path: str, skipped: Skipped, *, is_needed: bo
     if not re.match(r"/.*[*?]", path, re.DOTALL) or await _names_something(fs, path):
         return [str(path)]
     found: list[str] = []
-    async for one in fs.glob(await _literal_where_it_exists(fs, path), onerror=skipped):
+    async for one in fs.glob(await literal_where_it_exists(fs, path), onerror=skipped):
         if len(found) == MATCHES_MAX:
             raise UsageError(
                 f"{path} matches more than {MATCHES_MAX} paths", hint="use a narrower pattern"
@@ -529,7 +529,7 @@ async def _matches(fs: ReadHandle, path: str, skipped: Skipped, *, is_needed: bo
     return found or [str(path)]
 
 
-async def _literal_where_it_exists(fs: ReadHandle, pattern: str) -> str:
+async def literal_where_it_exists(fs: ReadHandle, pattern: str) -> str:
     """Escape the directories at the start of a pattern that exist under these very names.
 
     Otherwise `/run[1]/*` would match the files of `/run1`.

@@ -186,6 +186,7 @@ class DiffHandle(ViewHandle):
 
         Directories without common inodes are compared by name, for example after a publish replaced
         the contents. Files of equal size are then compared by SHA-256, or else by their bytes.
+        Their times and extended attributes are not compared.
 
         Changes below a directory that the caller may not read on one side are left out.
 
@@ -271,6 +272,7 @@ class DiffHandle(ViewHandle):
                 raise
             if are_directories:
                 await self._by_name(one, two, b"", rows, set(), set())
+                rows += _changed(b"", _seen(a), _seen(b), await self._what(one, a, two, b))
             else:
                 was, now = await self._counted(one, a, b), await self._counted(two, b, a)
                 rows += _changed(b"", was, now, await self._what(one, a, two, b))
@@ -337,6 +339,9 @@ class DiffHandle(ViewHandle):
         for path, (old, new) in pairs.items():
             one, two = left.inside(old.before), right.inside(new.after)
             await self._by_name(one, two, path, rows, departed, arrived)
+            was, now = _itself(old.before), _itself(new.after)
+            if (was.mode, was.uid, was.gid) != (now.mode, now.uid, now.gid):
+                _append(rows, DiffRow(DiffKind.MODIFIED, path, was, now, Changed.ATTRIBUTES))
         return rows
 
     async def _by_name(
@@ -395,7 +400,7 @@ class DiffHandle(ViewHandle):
         if file_type(a) != file_type(b):
             return Changed.DATA
         what = 0
-        if (a.mode, a.uid, a.gid) != (b.mode, b.uid, b.gid):
+        if (a.mode, a.uid, a.gid, a.flags, a.acls) != (b.mode, b.uid, b.gid, b.flags, b.acls):
             what |= Changed.ATTRIBUTES
         kind = file_type(a)
         if kind == FileType.SYMLINK:
@@ -573,6 +578,12 @@ def _changed(path: bytes, was: Seen, now: Seen, what: int) -> list[DiffRow]:
     if was.file_type != now.file_type:
         return [DiffRow(DiffKind.TYPE, path, was, now, what, path)]
     return [DiffRow(DiffKind.MODIFIED, path, was, now, what)] if what else []
+
+
+def _itself(directory: Seen | None) -> Seen:
+    """Return the state of an added or deleted directory without the totals of its contents."""
+    assert directory is not None, "a row without this side"
+    return structs.replace(directory, entries=0, size=0)
 
 
 def _append(rows: list[DiffRow], row: DiffRow) -> None:

@@ -78,6 +78,11 @@ def _components_checked(raw: bytes) -> Components:
     return tuple(parts)
 
 
+def without_dots(parts: Components) -> Components:
+    """Return the components that name something, for a path to show or to compare as text."""
+    return tuple(part for part in parts if part != b".")
+
+
 def is_root(path: AnyPath) -> bool:
     """Return whether a path names the root directory. Raises as `components`."""
     return all(name == b"." for name in components(path))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, find_snapshot, snapshot_address
 from nokv.client.entries import Entry
-from nokv.client.paths import AnyPath, Components, at, components, decode_name, join
+from nokv.client.paths import AnyPath, Components, at, components, decode_name, join, without_dots
 from nokv.client.reads import ReadHandle, shown_path
 from nokv.errors import NokvError, NotFound, ReadOnly, SnapshotGone
 from nokv.types.reads import PRESENT
@@ -155,7 +155,7 @@ class SnapshotView(ReadOnlyHandle):
             if options.at_version not in (PRESENT, found.version):
                 message = f"snapshot {options.snapshot!r} was deleted and created again"
                 raise SnapshotGone(message)
-            self._base = _plain(components(found.path))
+            self._base = without_dots(components(found.path))
             self._options = options._replace(at_version=found.version)
             self._found = found
         return self._found
@@ -178,12 +178,8 @@ class SnapshotView(ReadOnlyHandle):
         parts, base = components(path), self._base
         if parts[: len(base)] != base:
             wants_directory = parts[-1:] == (b".",)
-            parts = _plain(parts) + ((b".",) if wants_directory else ())
+            parts = without_dots(parts) + ((b".",) if wants_directory else ())
             if parts[: len(base)] != base:
                 message = f"{shown_path(path)} is not in snapshot {self.name!r}"
                 raise NotFound(message, hint=f"the snapshot is of {shown_path(found.path)}")
         return snapshot_address(self._core, found, parts[len(base) :], follow=follow)
-
-
-def _plain(parts: Components) -> Components:
-    return tuple(part for part in parts if part != b".")

@@ -19,7 +19,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.options import Options, routed
 from nokv.client.cluster.routing import READ_ATTEMPT_S, backoff_s
-from nokv.client.paths import AnyPath, at, components, decode_name, join
+from nokv.client.paths import AnyPath, at, components, decode_name, join, without_dots
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -173,7 +173,7 @@ class Watch:
         self._core = core
         self._options = options
         self._root: At = at(path)
-        self._prefix = decode_name(join(components(path))).rstrip("/")
+        self._prefix = decode_name(join(without_dots(components(path)))).rstrip("/")
         self._recursive = recursive
         self._kinds = kinds_of(types)
         self._window_bytes = window_bytes

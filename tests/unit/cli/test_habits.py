@@ -552,3 +552,29 @@ def test_flags_of_grep_and_units_of_cat(nokv, tmp_path: Path) -> None:
     nokv("publish", tmp_path, "/flagged")
     assert nokv("cat", "--offset", "1K", "/flagged/f").out == "needle\n"
     assert nokv("grep", "-rnE", "ne+dle", "/flagged").out.endswith("needle\n")
+
+
+def test_trash_takes_an_existing_directory_literally(nokv) -> None:
+    for top in ("/lot[1]", "/lot1"):
+        nokv("mkdir", "-p", f"{top}/d")
+        nokv("rm", "--trash", f"{top}/d")
+    assert [one["path"] for one in nokv("trash", "list", "--json", "/lot1/.").json()] == ["/lot1/d"]
+    assert nokv("trash", "restore", "/lot[1]/*").code == 0
+    assert (nokv("ls", "/lot[1]").out, nokv("ls", "/lot1").out) == ("d\n", "")
+
+
+@pytest.mark.parametrize("top", ["/remade", "/remade/keys"])
+def test_diff_shows_the_mode_of_a_directory_that_was_made_again(nokv, top: str) -> None:
+    name = f"remade-{len(top)}"
+    nokv("mkdir", "-p", "/remade/keys")
+    nokv("chmod", "700", "/remade/keys")
+    nokv("snapshot", "create", top, "--name", name)
+    nokv("rmdir", "/remade/keys")
+    nokv("mkdir", "-m", "777", "/remade/keys")
+    assert [line[0] for line in nokv("diff", name).out.splitlines()] == ["M"]
+
+
+def test_a_watch_reports_no_last_slash_of_its_path(nokv) -> None:
+    nokv("mkdir", "-p", "/inbox/job")
+    found = nokv("watch", "/inbox/", "--since", "0", "--types", "create", "-n", "2", "--json")
+    assert [one["path"] for one in found.json()] == ["/inbox", "/inbox/job"]

@@ -9,7 +9,16 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
-from nokv.cli.client import Named, duration_ns, each, is_link, join, warning_if_partial, with_client
+from nokv.cli.client import (
+    Named,
+    duration_ns,
+    each,
+    is_link,
+    join,
+    literal_where_it_exists,
+    warning_if_partial,
+    with_client,
+)
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import is_same
 from nokv.errors import AlreadyExists, IsADirectory, NokvError, NotFound, UsageError, quoted
@@ -78,7 +87,7 @@ def _entry(text: str) -> str:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    inside = join(options.path, "") if options.path else ""
+    inside = join(posixpath.normpath(options.path), "") if options.path else ""
     for row in await fs.trash.list():
         if UNDO_RECORDS.match(row.path) or not f"{_path(row)}/".startswith(inside):
             continue
@@ -154,7 +163,7 @@ async def _is_same_name(fs: AsyncClient, one: str, other: str) -> bool:
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = await fs.trash.list()
-    names = [path for name in options.entries for path in _matching(rows, name)]
+    names = [path for name in options.entries for path in await _matching(fs, rows, name)]
     if options.to is not None and len(names) > 1:
         raise UsageError("--to takes one ENTRY")
 
@@ -188,7 +197,7 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each(names, one)
 
 
-def _matching(rows: tuple[TrashRow, ...], name: str) -> list[str]:
+async def _matching(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> list[str]:
     """Return the original paths that a pattern matches, each directory before its contents.
 
     Return the name itself if it is such a path, or nothing matches.
@@ -196,9 +205,11 @@ def _matching(rows: tuple[TrashRow, ...], name: str) -> list[str]:
     from nokv.client.entries import matches
 
     paths = set(map(_path, rows))
-    if not re.search(r"[*?]", name) or name.rstrip("/") in paths:
+    name = name if _ID.fullmatch(name) else posixpath.normpath(name)
+    if not re.search(r"[*?]", name) or name in paths:
         return [name]
-    return sorted(path for path in paths if matches(name, path)) or [name]
+    pattern = await literal_where_it_exists(fs, name)
+    return sorted(path for path in paths if matches(pattern, path)) or [name]
 
 
 async def _is_missing(fs: AsyncClient, path: str) -> bool:
