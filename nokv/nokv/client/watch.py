@@ -185,6 +185,10 @@ class Watch:
         self._next = 0
         """How many events of the first frame were returned."""
         self._stream: _Stream | None = None
+        self._connecting: asyncio.Task[object] | None = None
+        """Looks for a node, also between two calls of `take` with a short timeout."""
+        self._silent_s = 0.0
+        """How long `take` has waited since the last frame."""
         self._wake: asyncio.Future[None] | None = None
         self._changes: deque[Change] = deque()
         self._closed = False
@@ -228,6 +232,8 @@ class Watch:
     def close(self) -> None:
         """Stop the watch and any iteration over it."""
         self._closed = True
+        if self._connecting is not None:
+            self._connecting.cancel()
         if self._stream is not None:
             self._stream.close()
             self._stream = None
@@ -262,15 +268,29 @@ class Watch:
             if found:
                 return found
             stream = self._stream
-            if stream is None:
-                await self.open()
-                continue
-            if stream.error is not None:
-                await self._connect(stream)
-                continue
-            if not await self._wait(end):
-                return []
+            if self._connecting is None and stream is not None and stream.error is None:
+                if not await self._wait(end):
+                    break
+            elif not await self._reconnect(end):
+                break
         return []
+
+    async def _reconnect(self, end: float | None) -> bool:
+        """Wait for a new stream. Return False if `end` comes first, or the watch is closed."""
+        if self._connecting is None:
+            failed = self._stream
+            if failed is not None:
+                self._give_up(failed)
+            work = self.open() if failed is None else self._connect(failed)
+            self._connecting = asyncio.create_task(work)
+            self._connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        task, now = self._connecting, asyncio.get_running_loop().time()
+        await asyncio.wait([task], timeout=None if end is None else end - now)
+        if not task.done() or self._closed:
+            return False
+        self._connecting, self._silent_s = None, 0.0
+        task.result()
+        return True
 
     def _take_arrived(self, limit: int) -> list[Change]:
         found: list[Change] = []
@@ -296,13 +316,15 @@ class Watch:
         """
         loop = asyncio.get_running_loop()
         silence_s = max(SILENCE_MIN_S, SILENCE_BOOKMARKS * self._bookmark_s)
-        silent_at = loop.time() + silence_s
+        start = loop.time()
+        silent_at = start + silence_s - self._silent_s
         until = silent_at if end is None else min(end, silent_at)
         self._wake = loop.create_future()
         try:
             async with asyncio.timeout_at(until):
                 await self._wake
         except TimeoutError:
+            self._silent_s += loop.time() - start
             if until == end:
                 return False
             stream = self._stream
@@ -322,7 +344,7 @@ class Watch:
         if isinstance(body, WatchFrame):
             assert body.cursor >= self._received, "a node repeated events"
             self._received = body.cursor
-            self._version = body.version
+            self._version, self._silent_s = body.version, 0.0
             for event in body.events:
                 if event.kind == EventKind.MOVE_IN and not event.chain:  # the root has new contents
                     self._root = At(event.inode_view, event.inode)
@@ -338,19 +360,21 @@ class Watch:
 
     # ------------------------------------------------------------ connecting
 
+    def _give_up(self, failed: _Stream) -> None:
+        """Close a stream. Raise its error unless another node can go on."""
+        assert failed.error is not None
+        self._stream = None
+        failed.close()
+        if not isinstance(failed.error, _PASSING):
+            self.close()
+            if isinstance(failed.error, Stale):
+                message = f"{self._prefix or '/'} was removed or replaced"
+                hint = "to follow a name that is replaced, watch the directory above it"
+                raise Stale(message, hint=hint) from failed.error
+            raise failed.error
+
     async def _connect(self, failed: _Stream | None) -> None:
         """Open a stream at any node, continuing where the last one failed."""
-        if failed is not None:
-            assert failed.error is not None
-            self._stream = None
-            failed.close()
-            if not isinstance(failed.error, _PASSING):
-                self.close()
-                if isinstance(failed.error, Stale):
-                    message = f"{self._prefix or '/'} was removed or replaced"
-                    hint = "to follow a name that is replaced, watch the directory above it"
-                    raise Stale(message, hint=hint) from failed.error
-                raise failed.error
         self._core.check_open()
         loop = asyncio.get_running_loop()
         end = loop.time() + self._options.deadline_s

@@ -342,6 +342,39 @@ def test_no_node_is_told_and_one_may_ask_again() -> None:
     asyncio.run(main())
 
 
+def test_a_poll_keeps_its_timeout_without_nodes() -> None:
+    async def main() -> None:
+        config = ClientConfig(deadline_s=1.0)
+        async with client(1, config=config) as (running, fs), fs.watch("/") as watch:
+            await running.nodes[0].stop()
+            polls = []
+
+            async def poll() -> None:
+                while True:
+                    polls.append(await watch.take(timeout_s=0.01))
+
+            with pytest.raises(Unavailable):
+                await poll()
+            assert polls[:2] == [[], []]
+
+    asyncio.run(main())
+
+
+def test_short_polls_notice_a_silent_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.client.watch.SILENCE_MIN_S", 0.1)
+    monkeypatch.setattr("nokv.client.watch.SILENCE_BOOKMARKS", 0)
+
+    async def main() -> None:
+        async with client(1) as (_, fs), fs.watch("/") as watch, asyncio.timeout(60):
+            first = watch._stream
+            while watch._stream is first:
+                assert await watch.take(timeout_s=0.01) == []
+            await fs.create("/a")
+            assert shown(await taken(watch, 1)) == [("create", "/a", None)]
+
+    asyncio.run(main())
+
+
 def test_the_synchronous_form() -> None:
     async def main() -> None:
         async with cluster() as running:
