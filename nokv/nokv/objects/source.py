@@ -14,6 +14,7 @@ from typing import BinaryIO, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from nokv.errors import InvalidArgument, SourceChanged
 from nokv.objects.port import Data
+from nokv.objects.threads import Threads
 
 T = TypeVar("T")
 
@@ -147,14 +148,17 @@ class IteratorSource:
 
 
 class FileObjectSource:
-    """A binary file object that the caller opened and will close. It is read in a thread."""
+    """A binary file object that the caller opened and will close.
+
+    It is read in a thread of its own, because a pipe may be quiet for any time.
+    """
 
     remaining: int | None = None
     sparse = False
 
-    def __init__(self, file: BinaryIO, threads: Executor) -> None:
+    def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._threads = threads
+        self._threads = Threads(1, thread_name_prefix="nokv-source")
         self.label = str(getattr(file, "name", "file object"))
 
     async def read(self, n_bytes: int) -> Data:
@@ -178,7 +182,8 @@ class FileObjectSource:
         """Do nothing: there is no state to compare."""
 
     async def close(self) -> None:
-        """Do nothing: the caller closes the file object."""
+        """End the thread. The caller closes the file object."""
+        self._threads.shutdown(wait=False)
 
 
 class FileSource:
@@ -386,7 +391,7 @@ async def open_source(
 
     Args:
         source: bytes, a `Path` of a local file, a binary file object or an async iterable.
-        threads: runs blocking reads.
+        threads: reads local files.
         before: status of the path when the caller decided to upload it.
 
     Raises:
@@ -412,7 +417,7 @@ async def open_source(
     if isinstance(source, io.BytesIO) and 0 < source.tell() == source.getbuffer().nbytes:
         warnings.warn("a BytesIO is at its end, so nothing is stored: call seek(0)", stacklevel=1)
     if callable(getattr(source, "read", None)):
-        return FileObjectSource(source, threads)
+        return FileObjectSource(source)
     message = f"cannot upload a {type(source).__name__}"
     hint = "pass bytes, a pathlib.Path, a binary file object or an async iterator of bytes"
     raise InvalidArgument(message, hint=hint)

@@ -39,6 +39,11 @@ SETTLE_S_DEFAULT = 1.0
 DISCARD_S = 5.0
 """Limit of one deletion after that. The collector deletes what remains."""
 
+QUIET_S = 0.5
+"""A stream that needs longer for a block gives its share of the budget back until it has it.
+
+Otherwise a few open writers would stop all other uploads."""
+
 HASH_INLINE_BYTES = 128 * 1024
 """Smaller blocks are hashed in the event loop, which is faster than using a thread."""
 
@@ -327,10 +332,9 @@ class _Body:
         remaining = self._source.remaining
         if remaining is not None and remaining <= inline_max:
             n_bytes = remaining  # an inline body may span two blocks
-        await self._uploader.budget.acquire(n_bytes)
-        held = n_bytes
+        data = await self._read(n_bytes)
+        held = n_bytes if data else 0
         try:
-            data = await self._source.read(n_bytes)
             last = len(data) < n_bytes or self._source.remaining == 0
             if last:
                 await self._source.finish()
@@ -372,12 +376,25 @@ class _Body:
         """Read a block. Keep `n_bytes` of the budget for it unless the source is at its end."""
         budget = self._uploader.budget
         await budget.acquire(n_bytes)
+        held, timer = n_bytes, None
+
+        def give_back() -> None:
+            nonlocal held
+            budget.release(held)
+            held = 0
+
+        if self._source.remaining is None:
+            timer = asyncio.get_running_loop().call_later(QUIET_S, give_back)
         data: Data = b""
         try:
             data = await self._source.read(n_bytes)
         finally:
+            if timer is not None:
+                timer.cancel()
             if not data:
-                budget.release(n_bytes)
+                give_back()
+        if data and not held:
+            await budget.acquire(n_bytes)
         return data
 
     async def _wait(self, put: asyncio.Task[None], n_bytes: int) -> None:

@@ -552,3 +552,25 @@ def test_small_files_do_not_take_a_block_of_the_budget(tmp_path: Path) -> None:
         await case.done()
 
     run(body)
+
+
+def test_quiet_pipes_do_not_hold_up_other_uploads(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.objects.upload.QUIET_S", 0.001)
+    (tmp_path / "f").write_bytes(b"x" * 200_000)
+
+    async def body(case: Case) -> None:
+        pipes = [os.pipe() for _ in range(6)]
+        files = [os.fdopen(reading, "rb") for reading, _ in pipes]
+        quiet = [asyncio.create_task(case.attempt().upload(file)) for file in files]
+        try:
+            await asyncio.wait_for(case.attempt().upload(tmp_path / "f"), 60)
+        finally:
+            for _, writing in pipes:
+                os.write(writing, b"late")
+                os.close(writing)
+        assert [one.length for one in await asyncio.gather(*quiet)] == [4] * 6
+        for file in files:
+            file.close()
+        await case.done()
+
+    run(body, budget_bytes=BLOCK_BYTES)
