@@ -85,9 +85,10 @@ class AsyncLock:
 
     @property
     def held(self) -> bool:
-        """Whether the lock is certainly held.
+        """Whether the lock is held: its session is certainly alive, and its file was not replaced.
 
-        If the file is removed, replaced or rolled back, this is noticed within two seconds.
+        A task in the background notices within two seconds that the file was removed, replaced or
+        rolled back. It needs the cluster, and an event loop that is not blocked.
         """
         return self._session is not None and self._session.valid and not self._replaced
 
@@ -107,11 +108,13 @@ class AsyncLock:
     async def acquire(self) -> None:
         """Wait for the lock.
 
+        Each lock is an owner of its own, so no deadlock is detected. Take several locks in a fixed
+        order, or with a timeout.
+
         Raises:
             InvalidArgument: this object holds the lock, or already waits for it.
             LockHeld: another owner held the lock until the timeout.
             Stale: the file was removed or replaced before the lock was granted.
-            LockDeadlock: waiting for this lock would deadlock.
             LockLimit: the file or session has too many locks or waiting requests.
             DeadlineExceeded, Unavailable: no answer came. If the lock was granted, it is released.
         """
