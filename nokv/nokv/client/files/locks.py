@@ -167,12 +167,16 @@ class AsyncLock:
             if not answer.granted:
                 await self._wait(session, answer)
             if await self._is_replaced((view, ino)):  # another owner may hold the new file's lock
-                raise _replaced_meanwhile()
+                raise Stale
             session.check()
         except BaseException as error:
             given_up.undo()
             if isinstance(error, SessionExpired):
                 self._core.check_open()
+            if isinstance(error, Stale):  # the cluster's message names only an inode
+                message = "the file was removed or replaced before its lock was granted"
+                hint = "acquire it again; best lock a file that nobody replaces"
+                raise Stale(message, hint=hint) from None
             raise
         self._session, self._file, self._replaced = session, (view, ino), False
         self._following = asyncio.create_task(self._follow(session, (view, ino)))
@@ -230,7 +234,7 @@ class AsyncLock:
             message = f"the lock was not free within {self._timeout_s:g} s"
             raise LockHeld(message) from None
         if not granted:
-            raise _replaced_meanwhile()
+            raise Stale
 
     async def release(self) -> None:
         """Release the lock.
@@ -267,11 +271,6 @@ class AsyncLock:
     ) -> None:
         """Release it."""
         await self.release()
-
-
-def _replaced_meanwhile() -> Stale:
-    message = "the file was removed or replaced while waiting for its lock"
-    return Stale(message, hint="acquire it again; lock a file that nobody replaces")
 
 
 class _Undo:
