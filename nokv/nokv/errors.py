@@ -318,7 +318,7 @@ class CursorTooOld(NokvError):
     """Events after this cursor are no longer available."""
 
     code, errno_value = 48, errno.ESTALE
-    default_hint = "list the directory again and continue from the version of that listing"
+    default_hint = "start a new watch without a cursor, then list the directory again"
 
     oldest = 0
     """The oldest cursor that still works; 0 if unknown."""

@@ -505,7 +505,8 @@ class SyncWatch:
     @property
     def behind(self) -> int:
         """The number of versions that are not delivered yet."""
-        return self._watch.behind
+        fetched = (self._watch.cursor or 0) - (self.cursor or 0) if self._changes else 0
+        return self._watch.behind + fetched
 
     def open(self) -> Self:
         """Start the watch. Raises the errors of `Watch.open`."""
@@ -515,6 +516,10 @@ class SyncWatch:
 
     def take(self, limit: int = TAKE, timeout_s: float | None = None) -> list[Change]:
         """Wait for changes and return up to `limit` of them, as `Watch.take`."""
+        if self._changes:  # the iterator has fetched them
+            found = [self._changes.popleft() for _ in range(min(limit, len(self._changes)))]
+            self.cursor = found[-1].cursor if found else self.cursor
+            return found
         found = self._owner.run(self._here().take(limit, timeout_s))
         self.cursor = self._watch.cursor
         return found

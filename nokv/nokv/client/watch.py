@@ -56,7 +56,7 @@ WINDOW_BYTES_MAX: Final = WATCH_WINDOW_BYTES_MAX // 2
 """Half of the wire's limit: frames left from a failed node also enlarge the next node's window."""
 
 TAKE: Final = 1024
-"""Changes that the iterator takes at a time."""
+"""Changes that `take` returns by default."""
 
 _PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded)
 _KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
@@ -190,14 +190,13 @@ class Watch:
         self._silent_s = 0.0
         """How long `take` has waited since the last frame."""
         self._wake: asyncio.Future[None] | None = None
-        self._changes: deque[Change] = deque()
         self._closed = False
 
     @property
     def behind(self) -> int:
         """Versions that were not returned yet, as of the node's last message."""
         frames = self._frames.copy()  # the synchronous watch asks from another thread
-        is_waiting = not self._closed and (self._changes or any(one.events for one, _ in frames))
+        is_waiting = not self._closed and any(one.events for one, _ in frames)
         return max(0, self._version - ((self.cursor or 0) if is_waiting else self._received))
 
     # ------------------------------------------------------------ life
@@ -247,13 +246,11 @@ class Watch:
 
     async def __anext__(self) -> Change:
         """Wait for the next change and return it."""
-        if not self._changes:
-            self._changes.extend(await self.take(TAKE))
-            if not self._changes:
-                raise StopAsyncIteration
-        change = self._changes.popleft()
-        self.cursor = change.cursor
-        return change
+        found = [] if self._closed else self._take_arrived(1) or await self.take(1)
+        if not found:
+            raise StopAsyncIteration
+        self.cursor = found[0].cursor
+        return found[0]
 
     @checked
     async def take(self, limit: int = TAKE, timeout_s: float | None = None) -> list[Change]:

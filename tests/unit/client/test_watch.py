@@ -375,6 +375,31 @@ def test_short_polls_notice_a_silent_node(monkeypatch: pytest.MonkeyPatch) -> No
     asyncio.run(main())
 
 
+def test_iterating_and_taking_may_be_mixed() -> None:
+    paths = [f"/{number}" for number in range(20)]
+
+    def use(running) -> None:
+        with connect_sync(running.addresses, store=running.store) as fs:
+            watch = fs.watch("/", since=0)
+            found = [next(watch)]
+            assert watch.behind >= 19
+            while len(found) < 20:
+                found += watch.take(3, 20)
+                assert watch.cursor >= found[-1].cursor
+            assert ([one.path for one in found], watch.behind) == (paths, 0)
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            for path in paths:
+                await fs.create(path)
+            async with fs.watch("/", since=0) as watch, asyncio.timeout(60):
+                found = [await anext(watch), *await taken(watch, 18), await anext(watch)]
+            assert [one.path for one in found] == paths
+            await asyncio.to_thread(use, running)
+
+    asyncio.run(main())
+
+
 def test_the_synchronous_form() -> None:
     async def main() -> None:
         async with cluster() as running:
