@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -227,3 +229,16 @@ def test_a_repository_above_the_copy_is_named(repo: Namespace) -> None:
     repo.shell("mkdir $M/repo/.git")
     told = [repo.shell(f"cd $M/{one}; {RUN} true 2>&1") for one in ("repo", "repo/src")]
     assert ["/repo/.git" in one for one in told] == [False, True]
+
+
+MAPPING = """
+import mmap, subprocess, sys
+with open("b", "r+b") as file, mmap.mmap(file.fileno(), 1) as mapped:
+    mapped[0] = ord("M")
+    subprocess.run([*sys.argv[1:], "cat", "--length", "1", "b"], check=True)
+"""
+
+
+def test_a_command_sees_what_was_written_through_a_mapping(repo: Namespace) -> None:
+    command = shlex.join([sys.executable, "-c", MAPPING, *NOKV])
+    assert repo.shell(f"cd $M/repo; {command}").strip() == "M"

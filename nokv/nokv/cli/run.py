@@ -289,6 +289,9 @@ def _note_repository(copied: Path) -> None:
     if top != copied:
         text = f"{top / '.git'} is outside the copy, so what git changes there cannot be discarded"
         output.note(text, f"to include it, start in {quoted(str(top))}")
+    elif (top / ".git").is_file():  # a linked worktree or a submodule
+        text = ".git names a repository elsewhere, so what git changes there cannot be discarded"
+        output.note(text, "let the command work in a full clone")
 
 
 def _restrictions(directory: str) -> int:

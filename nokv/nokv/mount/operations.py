@@ -580,6 +580,9 @@ class Operations:
         """Return the value of PATH_XATTR."""
         if self._snapshot:
             raise NoAttribute
+        # The kernel sends what was written through mappings when it drops the pages.
+        mappable = {one.node for one in self._handles.values() if one.reads and one.writes}
+        await asyncio.gather(*map(self._invalidate, mappable))
         await self._shared.finish()
         place = (node, ()) if node.is_top else self._nodes.place(node.name)
         if place is None:
