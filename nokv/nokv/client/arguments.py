@@ -106,9 +106,9 @@ def _local(value: object) -> bool:
 
 
 def _body(value: object) -> bool:
-    kinds = (bytes, bytearray, memoryview, os.PathLike, AsyncIterable)
     # Text passes here because the function that reads the body has a better error for it.
-    return isinstance(value, (*kinds, str)) or callable(getattr(value, "read", None))
+    kinds = (os.PathLike, AsyncIterable, str)
+    return _buffer(value) or isinstance(value, kinds) or callable(getattr(value, "read", None))
 
 
 def _buffer(value: object) -> bool:
@@ -192,7 +192,9 @@ RULES: Final[Mapping[str, Rule]] = {
     "Sequence[str]": Rule(
         lambda value: _several(value) and all(map(_text, value)), "a list of str"
     ),
-    "SourceLike": Rule(_body, "bytes, a pathlib.Path, a binary file object or an async iterator"),
+    "SourceLike": Rule(
+        _body, "contiguous bytes, a pathlib.Path, a binary file object or an async iterator"
+    ),
     "Time": Rule(_whole(TIME_NOW, UINT63_MAX), "nanoseconds since 1970, or NOW"),
     "TlsFiles": Rule(lambda value: isinstance(value, TlsFiles), "nokv.TlsFiles(ca, cert, key)"),
     "bool": Rule(lambda value: isinstance(value, bool), "True or False", frozenset({bool})),

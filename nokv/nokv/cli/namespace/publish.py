@@ -153,7 +153,10 @@ def _size_of(local: Path) -> int:
     """
     if not local.is_dir():
         message = f"{local} is not a local directory"
-        raise NotADirectory(message, hint="copy single files with nokv put")
+        hint = "copy single files with nokv put"
+        if not local.exists():
+            hint = "it does not exist; the local directory comes first, then the path in NoKV"
+        raise NotADirectory(message, hint=hint)
     total, leaving = 0, ""
     waiting = [os.fspath(local)]
     while waiting:

@@ -187,6 +187,8 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
             raise AlreadyExists(message, hint=f"{hint} --exchange") from None
         except NotFound as error:
             hint = "create its directory: nokv mkdir -p; or restore it elsewhere: --to PATH"
+            if above := [one for one in map(_path, rows) if path.startswith(f"{one}/")]:
+                hint = f"first restore its directory: nokv trash restore {quoted(min(above))}"
             raise NotFound(error.message, hint=error.own_hint or hint) from None
         if options.to is None and await _is_missing(fs, path):
             where += " into its directory, which has another path now"
