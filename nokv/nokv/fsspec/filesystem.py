@@ -12,6 +12,7 @@ import os
 import posixpath
 import re
 import stat
+import warnings
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -37,7 +38,7 @@ from nokv.client.connect import find_cluster
 from nokv.client.entries import Entry, file_type, has_magic
 from nokv.client.files.segments import SEGMENT_BYTES
 from nokv.client.moving import copy_tree, move_data
-from nokv.client.paths import decode_name
+from nokv.client.paths import components, decode_name
 from nokv.client.reads import ReadHandle
 from nokv.client.sync import Owner
 from nokv.client.syncfiles import ReaderFile, TextWriterFile, open_file
@@ -312,6 +313,27 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         async for found in super()._walk(path, maxdepth=maxdepth, on_error=on_error, **kwargs):
             yield found
 
+    async def _find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, **kwargs: object
+    ) -> dict[str, Info] | list[str]:
+        """Find files, also from above the directory of a snapshot. Warn of links that it skips."""
+        path, detail, reader = self._strip_protocol(path), kwargs.pop("detail", False), self.reader
+        top = decode_name((await reader.info()).path) if isinstance(reader, SnapshotView) else path
+        levels = len(components(top)) - len(components(path))
+        if levels > 0 and top.startswith(f"{path.rstrip('/')}/"):
+            if maxdepth is not None and maxdepth <= levels:
+                only = {top: await self._info(top)} if withdirs and maxdepth == levels else {}
+                return only if detail else list(only)
+            path, maxdepth = top, maxdepth and maxdepth - levels
+        found: dict[str, Info]
+        found = await super()._find(path, maxdepth, withdirs, detail=True, **kwargs)
+        for name, info in found.items() if maxdepth is None else ():
+            if stat.S_ISLNK(info.get("mode", 0)) and await reader.is_dir(name):
+                message = f"{name} is a link to a directory, whose files are left out"
+                warnings.warn(f"{message}; a clone would be included", stacklevel=1)
+                break
+        return found if detail else list(found)
+
     # ------------------------------------------------------------ reading
 
     async def _cat_file(
@@ -539,6 +561,11 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         if len({target for _, target in pairs}) < len(pairs):
             message = f"two of the files would have the same name in {path2}"
             raise InvalidArgument(message, hint="move them one by one")
+        turns = {source: turn for turn, (source, _) in enumerate(pairs)}
+        for turn, (source, target) in enumerate(pairs):
+            if turns.get(target, turn) > turn:
+                message = f"{source} would replace {target} before that is moved"
+                raise InvalidArgument(message, hint="change their order, or use a third name")
         for source, target in pairs:
             if source != target:
                 await self._move(source, target)

@@ -173,6 +173,8 @@ def test_at_reads_a_snapshot(fs: NokvFileSystem, served: str) -> None:
     old = fsspec.filesystem("nokv", at="before")
     try:
         assert old.find("/d") == ["/d/a", "/d/b"]
+        assert old.find("/") == old.glob("/*/*") == old.glob("/**/[ab]") == ["/d/a", "/d/b"]
+        assert (old.glob("/*"), old.du("/")) == (["/d"], 6)
         assert old.cat("/d/a") == b"old"
         assert old.cat(["/d/a", "/d/b"]) == {"/d/a": b"old", "/d/b": b"old"}
         assert fsspec.open("nokv:///d/a", at="before").open().read() == b"old"
@@ -241,7 +243,8 @@ def test_links_are_what_they_lead_to(fs: NokvFileSystem, served: str) -> None:
     found = {one["name"]: (one["type"], one["size"]) for one in fs.ls("/d")}
     assert found["/d/f"] == found["/d/link"] == ("file", 4)
     assert found["/d/loop"][0] == found["/d/dangling"][0] == "other"
-    assert len(fs.find("/d")) == 4
+    with pytest.warns(UserWarning, match="/d/loop"):
+        assert len(fs.find("/d")) == 4
     assert fs.isdir("/d/loop")
     assert not fs.exists("/d/dangling")
 
@@ -539,3 +542,11 @@ def test_other_processes_use_the_same_object(fs: NokvFileSystem, method: str) ->
         child.join()
     assert [child.exitcode for child in children] == [0, 0]
     assert fs.cat(["/d/0", "/d/1"]) == {"/d/0": b"0" * 50_000, "/d/1": b"1" * 50_000}
+
+
+def test_a_move_of_lists_replaces_no_file_that_it_has_yet_to_move(fs: NokvFileSystem) -> None:
+    fs.pipe({"/log": b"new", "/log.1": b"old"})
+    with pytest.raises(errors.InvalidArgument):
+        fs.mv(["/log", "/log.1"], ["/log.1", "/log.2"])
+    fs.mv(["/log.1", "/log"], ["/log.2", "/log.1"])
+    assert fs.cat("/log*") == {"/log.1": b"new", "/log.2": b"old"}
