@@ -272,7 +272,8 @@ class Service:
                 message = "the cluster's token is wrong: it is that of another cluster"
                 hint = (
                     "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
-                    " or DIR/node-1/node.toml after nokv up --dir DIR"
+                    " or DIR/node-1/node.toml after nokv up --dir DIR; to reach the cluster of"
+                    " --config instead, unset NOKV_CLUSTER"
                 )
                 raise Forbidden(message, hint=hint)
         return HelloReply(
