@@ -26,6 +26,7 @@ from nokv.client.reads import ReadHandle
 from nokv.client.watch import TAKE, Change, Watch
 from nokv.errors import InvalidArgument, Stale
 from nokv.objects.read import READ_BYTES_MAX
+from nokv.objects.source import bytes_of
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Attr
 
@@ -249,7 +250,7 @@ class WriterFile(PublishingFile):
     def write(self, data: Any, /) -> int:  # noqa: ANN401  any bytes-like object
         """Append bytes and return their number. Raises the errors of `AsyncWriter.write`."""
         self._check()
-        view = memoryview(data).cast("B")
+        view = bytes_of(data)
         with self._writing:
             self._check()  # another thread may have closed it meanwhile
             for start in range(0, len(view), BLOCK_BYTES):  # a large write is not copied as a whole

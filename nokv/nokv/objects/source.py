@@ -65,6 +65,12 @@ class Source(Protocol):
         ...
 
 
+def bytes_of(data: Data) -> memoryview:
+    """Return a buffer of any shape and type as a view of its bytes."""
+    view = memoryview(data)
+    return view.cast("B") if view.nbytes else memoryview(bytearray())  # `cast` refuses it
+
+
 class BytesSource:
     """Bytes in memory. Pieces of mutable ones are copied, so that they match their checksums."""
 
@@ -72,9 +78,8 @@ class BytesSource:
     sparse = False
 
     def __init__(self, data: Data) -> None:
-        view = memoryview(data)
-        self._view = view.cast("B") if view.nbytes else memoryview(b"")
-        self._is_fixed = isinstance(view.obj, bytes)
+        self._view = bytes_of(data)
+        self._is_fixed = isinstance(self._view.obj, bytes)
         self._left = self._view.nbytes
 
     @property

@@ -550,3 +550,9 @@ def test_a_move_of_lists_replaces_no_file_that_it_has_yet_to_move(fs: NokvFileSy
         fs.mv(["/log", "/log.1"], ["/log.1", "/log.2"])
     fs.mv(["/log.1", "/log"], ["/log.2", "/log.1"])
     assert fs.cat("/log*") == {"/log.1": b"new", "/log.2": b"old"}
+
+
+def test_an_empty_matrix_is_written_as_no_bytes(fs: NokvFileSystem) -> None:
+    with fs.open("/batches", "wb") as file:
+        assert file.write(memoryview(bytes(6)).cast("B", (2, 3))[:0]) == 0
+    assert fs.cat("/batches") == b""

@@ -14,6 +14,7 @@ from nokv.client.files.bodies import OpenBody
 from nokv.client.files.upload import BodyUpload, FileInfo
 from nokv.client.unawaited import Unawaited
 from nokv.errors import InvalidArgument, NotSupported
+from nokv.objects.source import bytes_of
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Attr
 
@@ -180,7 +181,7 @@ class AsyncReader:
     async def readinto(self, buffer: bytearray | memoryview) -> int:
         """Read into `buffer` and return the number of bytes. Raises the errors of `read`."""
         self._check()
-        out = memoryview(buffer).cast("B")
+        out = bytes_of(buffer)
         if len(out) < READ_AHEAD_BYTES:
             data = await self.read(len(out))
             out[: len(data)] = data
@@ -297,7 +298,7 @@ class AsyncWriter:
         Raises:
             UploadFailed: a block could not be stored; the file is unchanged.
         """
-        rest = view = memoryview(data).cast("B")
+        rest = view = bytes_of(data)
         async with self._writing:
             self._check()
             while rest:  # a large write is never copied as a whole
