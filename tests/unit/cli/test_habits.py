@@ -17,7 +17,7 @@ from tests.unit.frame import source
 from nokv._guard import EXTRAS
 from nokv.cli import hints
 from nokv.cli.main import COMMANDS, main
-from nokv.cli.namespace import listing
+from nokv.cli.namespace import files, listing
 
 ADMINISTRATION = [
     "init --node 1 --store local:/x",
@@ -578,3 +578,17 @@ def test_a_watch_reports_no_last_slash_of_its_path(nokv) -> None:
     nokv("mkdir", "-p", "/inbox/job")
     found = nokv("watch", "/inbox/", "--since", "0", "--types", "create", "-n", "2", "--json")
     assert [one["path"] for one in found.json()] == ["/inbox", "/inbox/job"]
+
+
+def test_get_fails_if_a_publish_replaces_its_tree(nokv, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "w").write_text("old")
+    nokv("publish", tmp_path, "/flipped")
+    download = files._download
+
+    async def late(fs, *arguments) -> int:
+        await fs.publish("/flipped", {"w": b"new"}, "replace")
+        return await download(fs, *arguments)
+
+    assert nokv("get", "-r", "/flipped", tmp_path / "calm").code == 0
+    monkeypatch.setattr(files, "_download", late)
+    assert nokv("get", "-r", "/flipped", tmp_path / "mixed").code == 1

@@ -205,7 +205,8 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv history`."""
     parser.epilog = (
         "The columns are the generation, its time and size, the file's owner, the session that"
-        " wrote it, and what keeps it."
+        " wrote it, and what keeps it. If the time of its publish is not known, the line has the"
+        " file's mtime instead, says so, and lacks the session."
     )
     parser.add_argument("path", type=Existing, metavar="PATH", help="a regular file")
     _json(parser)
@@ -229,6 +230,8 @@ async def _history(fs: AsyncClient, options: argparse.Namespace) -> int:
             names += [_holder(holder) for holder in one.holders]
             if not one.revertible:
                 names.append("not revertible")
+            if not one.published_ns:
+                names.append("time is mtime")
             print(f"{one.generation:>8}  {when}  {one.size:>12}  {who}  {', '.join(names)}")
     return 0
 

@@ -31,11 +31,12 @@ from nokv.cli.client import (
     join,
     refuse_same_names,
     size_bytes,
+    stat_or_none,
     with_client,
     with_reader,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain, filled
-from nokv.cli.namespace.names import is_target_directory, replace_name
+from nokv.cli.namespace.names import is_same, is_target_directory, replace_name
 from nokv.errors import (
     AlreadyExists,
     DeadlineExceeded,
@@ -48,6 +49,7 @@ from nokv.errors import (
     ObjectStoreDenied,
     ObjectStoreUnavailable,
     OutcomeUnknown,
+    Stale,
     Unavailable,
     UploadFailed,
     UsageError,
@@ -332,6 +334,8 @@ async def _make_tree(fs: AsyncClient, local: _Local, target: str, *, replace: bo
             else:
                 await put_link(fs, made, path, replace=replace)
         except NokvError as error:
+            if isinstance(error, NotFound):
+                error.hint = error.hint or "create missing directories with --parents"
             complain(error, about=path)
             failed.add(below)
     return failed
@@ -505,6 +509,11 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
         # Inner directories first, because writing into a directory changes its times.
         for directory in reversed(tree.directories):
             _finish(directory, tree)
+    for path, before in tree.tops.items():
+        now = await stat_or_none(fs, path)
+        if now is not None and not is_same(before, now):
+            message = f"{path} was replaced meanwhile, so the copy may mix old and new files"
+            tree.fail(Stale(message, hint="get it again into a new directory, or use --at"))
     return code or tree.code
 
 
@@ -515,6 +524,8 @@ class _Tree:
     downloads: list[_Download]
     directories: list[_Directory]
     code: int
+    tops: dict[str, Attr] = dataclasses.field(default_factory=dict)
+    """The directories that the user has named, as they were at the start."""
 
     def fail(self, error: OSError) -> None:
         """Report an error and continue with the rest."""
@@ -543,6 +554,7 @@ async def _look(
     elif not recursive:
         raise IsADirectory(f"{path} is a directory", hint="copy it with -r")
     else:
+        tree.tops[path] = attr
         await _take_tree(fs, path, local, attr, tree)
 
 

@@ -167,8 +167,10 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.to is not None and len(names) > 1:
         raise UsageError("--to takes one ENTRY")
 
+    newest = {_path(row): row for row in sorted(rows, key=lambda row: row.trash)}
+
     async def one(name: str) -> None:
-        row, replaced = await _find(fs, rows, name), None
+        row, replaced = newest.get(name) or await _find(fs, rows, name), None
         path = options.to or _path(row)
         is_file = output.TYPES.get(row.file_type) != "directory"
         if options.to and is_file and await fs.is_dir(path) and not await is_link(fs, path):

@@ -13,7 +13,7 @@ from nokv.cli import output, relative
 from nokv.cli.client import Existing, Named, duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
-from nokv.errors import NotFound, UsageError
+from nokv.errors import InvalidArgument, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -232,6 +232,9 @@ def _run_rollback(options: argparse.Namespace) -> int:
 
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     keep_s = options.keep / 1e9
+    if not options.path.strip("/"):
+        copy = output.command(options, "cp", "-r", "--at", options.snapshot, "/NAME", "/")
+        raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
     try:
         async with relative.awaiting_change(options.path) as is_shown:
             undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
