@@ -18,14 +18,22 @@ class Threads(ThreadPoolExecutor):
     Python stops all pools then, although other threads and `atexit` may still save files.
     """
 
+    _is_closed = False
+    """Whether its owner has stopped it. The base class raises the same at the program's end."""
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
+        """Stop the threads, and refuse further calls."""
+        self._is_closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Return the future of a call."""
         try:
             return super().submit(fn, *args, **kwargs)
         except RuntimeError as error:
-            if "after shutdown" in str(error):
+            if self._is_closed:
                 raise Unavailable("the client is closed", hint="connect again") from None
-            if "interpreter shutdown" not in str(error):
+            if "shutdown" not in str(error):
                 raise
         done: Future[T] = Future()
         try:

@@ -42,7 +42,10 @@ fs = nokv.connect_sync(sys.argv[1])
 
 def save(path):
     fs.write_bytes(path, bytes(5_000_000))
+    fs.publish(f"{path}.d", {"w": bytes(1_000_000), "epoch": b"1"}, "replace")
     assert fs.read_bytes(path) == bytes(5_000_000)
+
+save("/early")  # starts the threads, which Python stops at the end
 
 threading.Thread(target=lambda: (threading.main_thread().join(), save("/thread"))).start()
 atexit.register(fs.close)
