@@ -5,8 +5,9 @@ The leader proposes this in bounded steps. No step changes anything that a reade
 - Walk the current view from its root and from its trash. Copy inherited records as if they had
   always belonged to the view: born with it. An inode whose name moves meanwhile is walked again,
   because the walk may have passed its new place.
-- Walk each older pinned version. Records that the view inherited there and has changed since become
-  history, from the view's birth to the change.
+- Walk each older pinned version, from the root and from trees in the trash that were cloned then.
+  Records that the view inherited there and has changed since become history, from the view's birth
+  to the change.
 - Release the origin through the drop queue (`Drop.flat`), because earlier versions of the view may
   still have readers.
 - Delete the remaining whiteouts, which hide nothing any more, and the `changed` rows.
@@ -24,7 +25,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument
-from nokv.state.context import JOB_ORPHAN, Context, is_directory, local, names_inside, upwards
+from nokv.state.context import (
+    JOB_ORPHAN,
+    Context,
+    is_directory,
+    local,
+    names_inside,
+    upwards,
+    view_of,
+)
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, VERSIONED, page_at
 from nokv.state.store.families import Family
@@ -210,10 +219,9 @@ class _Step:
         for version in ctx.txn.pins(self.number):
             if version < state.live and version not in state.pins:
                 self._save(replace(state, at=version))
-                view = ctx.txn.view(self.number)
-                assert view is not None
-                self._push(view.root, FlattenTodo())
-                self.count += 1
+                for root in self._roots_at(version):
+                    self._push(root, FlattenTodo())
+                    self.count += 1
                 return True
         self._save(replace(state, at=0))
         if _is_reaping(ctx.txn, self.number):
@@ -226,6 +234,18 @@ class _Step:
         row = Drop(self.number, view.root, 0, view.created, ctx.version, ctx.cluster_ns, flat=True)
         ctx.add_drop(row)
         return False
+
+    def _roots_at(self, version: int) -> list[int]:
+        """Return the view's root, and the trees in its trash that were cloned at a version."""
+        txn = self.ctx.txn
+        root, then = view_of(txn, self.number).root, PinnedSource(txn, version, leased=True)
+        if self.ctx.counters.format == FIRST_STATE_FORMAT:  # it cannot clone from the trash
+            return [root]
+        prefix = keys.pack2(self.number, version)
+        pins = txn.own_scan(Family.PIN, prefix, keys.after_prefix(prefix))
+        clones = filter(None, (decode_pin(value).clone for _, value in pins))
+        tops = sorted({view_of(txn, clone).root for clone in clones})
+        return [root, *(top for top in tops if list(upwards(then, self.number, top))[-1] != root)]
 
     # ------------------------------------------------------------------ walking
 

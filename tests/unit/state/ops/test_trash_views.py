@@ -10,7 +10,7 @@ from tests.unit.state.viewing import Views, tree
 from nokv.errors import Stale
 from nokv.state.ops import move_to_trash
 from nokv.state.views import flatten, lifecycle
-from nokv.types.commands import Atomic, CreateBackup, Mkdir, PinView, Reap, RemoveTree, Unlink
+from nokv.types.commands import Atomic, CreateBackup, Link, Mkdir, PinView, Reap, RemoveTree, Unlink
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Reaped
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, ListTrash, Trash, TrashPage
@@ -143,3 +143,28 @@ def test_a_step_ends_so_many_views(monkeypatch: pytest.MonkeyPatch) -> None:
     assert shard.internal(ExpireTrash(10)) == Reaped(1, more=False)
     shard.settle()
     assert not shard.views()
+
+
+@pytest.mark.parametrize("limit", [1, 100])
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_a_copy_from_the_trash_survives_the_flattening_of_its_origin(limit, is_emptied) -> None:
+    shard = tree()
+    shard.mkdir("a/d/e")
+    shard.publish("a/d/e/z", stored(1000))
+    shard.do(Link(at("a/d/e/z"), at("a/d"), b"twin"))
+    shard.do(Link(at("a/d/e/z"), at("a"), b"outside"))
+    origin = shard.clone("a", "c").view
+    entry = shard.do(Trash(at("c"), b"d"))
+    copy = shard.do(CloneFirst(At(origin, 0, (b"%016x" % entry.trash,)), at(), b"back")).view
+    if is_emptied:  # as a restore to another view does
+        shard.do(EmptyTrash(((origin, entry.trash),)))
+    shard.do(RemoveTree(at(), b"a"))
+    shard.do(Unlink(at("c"), b"outside"))
+    for view in (origin, copy):
+        for _ in range(3):
+            shard.settle()
+            while shard.internal(Flatten(view, limit)).more:
+                shard.check()
+        assert shard.views()[view].origin == -1
+        assert shard.attr(at("back/y")).size == 0
+        assert (shard.attr(at("back/e/z")).size, shard.attr(at("back/twin")).nlink) == (1000, 2)
