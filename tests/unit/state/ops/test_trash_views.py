@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from tests.unit.state.files import stored
 from tests.unit.state.shard import at
@@ -168,3 +170,42 @@ def test_a_copy_from_the_trash_survives_the_flattening_of_its_origin(limit, is_e
         assert shard.views()[view].origin == -1
         assert shard.attr(at("back/y")).size == 0
         assert (shard.attr(at("back/e/z")).size, shard.attr(at("back/twin")).nlink) == (1000, 2)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_trees_keep_their_files_between_trashes_and_flattenings(seed: int) -> None:
+    """Move trees through the trashes of clones, while background work runs at any time."""
+    shard, rng = tree(), random.Random(seed)
+    shard.mkdir("a/d/e")
+    shard.publish("a/d/e/z", stored(1000))
+    shard.do(Link(at("a/d/e/z"), at("a/d"), b"twin"))
+    live = {"a": {"", "/x", "/d", "/d/y", "/d/e", "/d/e/z", "/d/twin"}}
+    trashed = []
+    for step in range(40):
+        top, new = rng.choice(sorted(live)), f"n{step}"
+        inner = rng.choice(sorted(one for one in live[top] if one[-2:] in {"", "/d", "/e"}))
+        below = {one[len(inner) :] for one in live[top] if f"{one}/".startswith(f"{inner}/")}
+        kind = rng.choice(["clone", "clone", "trash", "trash", "restore", "remove", "work", "work"])
+        if kind == "clone":
+            shard.clone(top + inner, new)
+            live[new] = below
+        elif kind in {"trash", "remove"} and (inner or len(live) > 1):
+            parent, _, name = (top + inner).rpartition("/")
+            done = shard.do((Trash if kind == "trash" else RemoveTree)(at(parent), name.encode()))
+            trashed += [(done, below)] if kind == "trash" else []
+            live[top] -= {inner + one for one in below}
+            live = {name: paths for name, paths in live.items() if paths}
+        elif kind == "restore" and trashed:
+            entry, live[new] = trashed.pop(rng.randrange(len(trashed)))
+            shard.do(CloneFirst(At(entry.view, 0, (b"%016x" % entry.trash,)), at(), new.encode()))
+            shard.do(EmptyTrash(((entry.view, entry.trash),)))
+        elif kind == "work" and shard.views():
+            view = rng.choice(sorted(shard.views()))
+            for _ in range(rng.randrange(1, 4)):
+                shard.internal(Flatten(view, rng.choice([1, 3, 100])))
+                if rng.random() < 0.7:
+                    shard.settle()
+        shard.check()
+        for name, paths in live.items():
+            sizes = {one: shard.attr(at(name + one)).size for one in paths}
+            assert all(size == 1000 for one, size in sizes.items() if one.endswith(("z", "twin")))
