@@ -103,6 +103,11 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
             *(_ask(address, cluster_id, tls, shard) for address in sorted(waiting))
         ):
             seen[found.address] = found
+        clusters = {one.hello.cluster: one.address for one in seen.values() if one.hello}
+        if len(clusters) > 1:
+            message = f"{' and '.join(clusters.values())} belong to different clusters"
+            raise ConfigError(message, hint="list the nodes of one cluster")
+        cluster_id = next(iter(clusters), "")  # another one may have the address of a member
         numbers = {one.status.node for one in seen.values() if one.status is not None}
         waiting = {
             other.address
@@ -111,10 +116,6 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
             for other in one.hello.nodes
             if other.node not in numbers and other.address not in seen
         }
-    clusters = {one.hello.cluster: one.address for one in seen.values() if one.hello is not None}
-    if len(clusters) > 1:
-        message = f"{' and '.join(clusters.values())} belong to different clusters"
-        raise ConfigError(message, hint="list the nodes of one cluster")
     nodes = sorted(seen.values(), key=_order)
     return [one._replace(trouble=trouble(one, nodes)) for one in nodes]
 

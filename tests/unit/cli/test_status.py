@@ -11,7 +11,7 @@ from nokv.cli.cluster_checks import _backups, _disks, _lags, _node
 from nokv.cli.status import SLOW_DISK, Seen, _row, look, trouble
 from nokv.errors import ConfigError
 from nokv.types.reads import BackupRow, VolumeReply
-from nokv.wire.rpc import PROTOCOL, HelloReply, PeerStatus, StatusReply
+from nokv.wire.rpc import PROTOCOL, HelloReply, NodeAddress, PeerStatus, StatusReply
 
 VOLUME = VolumeReply("v", "local", "/store", "", "", "", 0, 0, 0)
 
@@ -134,6 +134,21 @@ def test_old_backups_are_told_of_where_a_schedule_is_known() -> None:
 
 def backup_row(backup: int, created_ns: int, *, complete: bool = True) -> BackupRow:
     return BackupRow(backup, "b", "c", 1, "bucket", 1, created_ns, 0, complete, 0, 0, b"", 0)
+
+
+def test_the_members_are_asked_as_nodes_of_their_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = {}
+
+    async def ask(address: str, cluster_id: str, *_) -> Seen:
+        asked[address] = cluster_id
+        if cluster_id:
+            return Seen(address, None, None, "it is of another cluster")
+        nodes = (NodeAddress(2, "127.0.0.1:2"),)
+        return Seen(address, HelloReply(PROTOCOL, "old", 1, "", nodes, VOLUME), None)
+
+    monkeypatch.setattr("nokv.cli.status._ask", ask)
+    assert len(asyncio.run(look("127.0.0.1:1"))) == 2
+    assert asked == {"127.0.0.1:1": "", "127.0.0.1:2": "old"}
 
 
 def test_nodes_of_two_clusters_are_not_shown_as_one(monkeypatch: pytest.MonkeyPatch) -> None:

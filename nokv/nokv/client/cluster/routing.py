@@ -184,11 +184,15 @@ class Router:
         end = began + timeout_s
         attempt = 0
         errors: dict[str, NokvError] = {}
+        given = [node.address for node in self.nodes]
         while True:
             # The last round may be too short for an answer: keep each node's last reason.
             left_s = max(0.05, end - loop.time())
             errors |= await self._connect_all(min(CONNECT_TIMEOUT_S, left_s))
             if self.volume is None:
+                for error in map(errors.get, given):
+                    if isinstance(error, WrongCluster | BadRequest | Forbidden):
+                        raise error
                 await self._ask_for_volume()
             if self.volume is not None:
                 return
@@ -367,11 +371,7 @@ class Router:
             task.cancel()
         results = await all_ended
         ended = zip(nodes, results, strict=True)
-        errors = {node.address: error for node, error in ended if isinstance(error, NokvError)}
-        for error in errors.values():
-            if isinstance(error, WrongCluster | BadRequest | Forbidden) and self.volume is None:
-                raise error
-        return errors
+        return {node.address: error for node, error in ended if isinstance(error, NokvError)}
 
     async def _ask_for_volume(self) -> None:
         """Ask nodes for the volume record that did not have it when they were connected."""
