@@ -26,7 +26,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_cluster
-from nokv.cli.relative import await_mount, has_local_target, present_cluster
+from nokv.cli.relative import await_mount, has_local_target
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -291,8 +291,7 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 hint = "compare the two, and remove one of them"
                 raise AlreadyExists(message, hint=hint) from None
             await move_data(fs, source, target, replace=replace)
-            if present_cluster():
-                output.note(f"{target} is a copy in another view: programs must reopen its files")
+            output.note(f"{target} is a copy in another view: programs must reopen its files")
 
     return await each(options.sources, one, target=options.target)
 
