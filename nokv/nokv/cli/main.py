@@ -143,6 +143,9 @@ COMMANDS: Final = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
     refuse_optimised()
+    if argv is None and sys.getfilesystemencoding() != "utf-8":
+        # Otherwise Python converts names, and they would change on their way in and out.
+        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606
     arguments = list(sys.argv[1:] if argv is None else argv)
     if sys.stderr is None:
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115

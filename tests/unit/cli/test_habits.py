@@ -592,3 +592,11 @@ def test_get_fails_if_a_publish_replaces_its_tree(nokv, tmp_path: Path, monkeypa
     assert nokv("get", "-r", "/flipped", tmp_path / "calm").code == 0
     monkeypatch.setattr(files, "_download", late)
     assert nokv("get", "-r", "/flipped", tmp_path / "mixed").code == 1
+
+
+def test_names_keep_their_bytes_in_another_locale(nokv, tmp_path: Path) -> None:
+    (tmp_path / "größe-実験").write_text("x")
+    nokv("publish", tmp_path, "/local")
+    command = [sys.executable, "-m", "nokv", "get", "-r", "/local", tmp_path / "out"]
+    subprocess.run(command, env=os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0"}, check=True)
+    assert (tmp_path / "out/größe-実験").read_text() == "x"

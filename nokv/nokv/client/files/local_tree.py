@@ -50,7 +50,7 @@ def scan(local: str, *, skip_special: bool) -> Plan:
     """
     root = os.fsencode(local)
     try:
-        found = Path(decode_name(root)).stat()
+        found = Path(local).stat()
     except NotADirectoryError:
         raise NotADirectory(f"{local!r} is not a local directory") from None
     if not stat.S_ISDIR(found.st_mode):
@@ -90,7 +90,7 @@ def _scan_one(
             below.append(path)
         elif stat.S_ISREG(info.st_mode):
             mode = mode_of(info)
-            source = Path(decode_name(full))
+            source = Path(os.fsdecode(full))
             if not os.access(full, os.R_OK, effective_ids=EFFECTIVE):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(source))
             plan.files.append(PlannedFile(path, source, info.st_size, mode, mtime_ns, info))
