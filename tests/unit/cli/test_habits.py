@@ -600,3 +600,13 @@ def test_names_keep_their_bytes_in_another_locale(nokv, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "nokv", "get", "-r", "/local", tmp_path / "out"]
     subprocess.run(command, env=os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0"}, check=True)
     assert (tmp_path / "out/größe-実験").read_text() == "x"
+
+
+def test_a_restore_does_not_claim_the_path_of_another_file(nokv, tmp_path: Path) -> None:
+    (tmp_path / "f").write_text("one")
+    nokv("publish", "-p", tmp_path, "/rotated/latest")
+    nokv("rm", "--trash", "/rotated/latest/f")
+    nokv("mv", "/rotated/latest", "/rotated/old")
+    nokv("publish", tmp_path, "/rotated/latest")
+    nokv("put", tmp_path / "f", "/rotated/old/f")
+    assert "/rotated/old/f" in nokv("trash", "restore", "--exchange", "/rotated/latest/f").out

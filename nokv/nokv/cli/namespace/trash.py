@@ -26,6 +26,7 @@ from nokv.errors import AlreadyExists, IsADirectory, NokvError, NotFound, UsageE
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.types.trash import Replaced, TrashRow
+    from nokv.types.values import Attr
 
 _ID = re.compile(r"(\d{1,19})-(\d{1,19})")
 
@@ -48,6 +49,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     add_cluster(listing)
     listing.set_defaults(run=with_client(warning_if_partial(_list), only_reads=True))
     restore = add_action(actions, "restore", "restore entries of the trash")
+    restore.epilog = "Without --to, an entry returns to its directory, even if that was renamed."
     restore.add_argument(
         "entries", nargs="+", type=_entry, metavar="ENTRY",
         help="an id, or an original path or a pattern of such: restores the newest entry of each",
@@ -177,7 +179,7 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
             inside = join(path, posixpath.basename(_path(row)))
             hint = f"give the whole path of the file: --to {quoted(inside)}"
             raise IsADirectory(f"{path} is a directory", hint=hint)
-        where = output.shown(path)
+        where, before = output.shown(path), await _lstat(fs, path)
         try:
             if options.exchange:
                 replaced = await fs.trash.exchange(row, options.to)
@@ -186,14 +188,20 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
         except AlreadyExists:
             hint = "restore it elsewhere: --to PATH; or move what is there to the trash:"
             message = f"{path} already exists"
+            if before is None:
+                message = f"the directory of {path} has another path now, and this name is taken"
             raise AlreadyExists(message, hint=f"{hint} --exchange") from None
         except NotFound as error:
             hint = "create its directory: nokv mkdir -p; or restore it elsewhere: --to PATH"
             if above := [one for one in map(_path, rows) if path.startswith(f"{one}/")]:
                 hint = f"first restore its directory: nokv trash restore {quoted(min(above))}"
             raise NotFound(error.message, hint=error.own_hint or hint) from None
-        if options.to is None and await _is_missing(fs, path):
+        after = await _lstat(fs, path)
+        if options.to is None and (after is None or (before and is_same(before, after))):
             where += " into its directory, which has another path now"
+            if replaced is not None and replaced.trash:
+                other = await _find(fs, await fs.trash.list(), _id(replaced))
+                where += f", as {output.shown(_path(other))}"
         print(f"restored {where}, removed at {_when(row)}: {_contents(row)}")
         if replaced is not None:
             tell_replaced(options, replaced)
@@ -216,12 +224,11 @@ async def _matching(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> l
     return sorted(path for path in paths if matches(pattern, path)) or [name]
 
 
-async def _is_missing(fs: AsyncClient, path: str) -> bool:
+async def _lstat(fs: AsyncClient, path: str) -> Attr | None:
     try:
-        await fs.lstat(path)
+        return await fs.lstat(path)
     except NokvError:
-        return True
-    return False
+        return None
 
 
 def tell_replaced(options: argparse.Namespace, replaced: Replaced) -> None:
