@@ -126,7 +126,8 @@ def test_a_tree_again(nokv: Nokv, base: str, tmp_path: Path) -> None:
     assert not [one for one in nokv("ls", f"{base}/source").out.split() if one.startswith(".")]
     done = nokv("put", "-r", source, f"{base}/no/where")
     missing = f"{base}/no: no such file or directory\n"
-    assert (done.code, done.err) == (1, f"nokv: {base}/no/where: {missing}")
+    hint = "hint: create missing directories with --parents\n"
+    assert (done.code, done.err) == (1, f"nokv: {base}/no/where: {missing}{hint}")
 
 
 def test_get_goes_on_past_a_name_in_the_way(nokv: Nokv, base: str, tmp_path: Path) -> None:
