@@ -30,6 +30,7 @@ from typing import Any, BinaryIO, Final, TypeGuard, TypeVar, cast
 from fsspec.asyn import AsyncFileSystem, mirror_sync_methods
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import is_exception
 
 from nokv.client import AsyncClient, ClientConfig, SnapshotView, TlsFiles, connect
@@ -379,9 +380,13 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     contents[name] = data
         return contents
 
-    async def _get(self, rpath: Any, lpath: Any, *args: Any, **kwargs: Any) -> None:
+    async def _get(
+        self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
         refuse_same_names(rpath, lpath)
-        await super()._get(rpath, lpath, *args, **kwargs)
+        if recursive and is_flattened(rpath, lpath):
+            refuse_same_names(await self._expand_path(rpath, recursive=True), lpath)
+        await super()._get(rpath, lpath, recursive, *args, **kwargs)
 
     async def _get_file(
         self,
@@ -459,9 +464,14 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         path = self._strip_protocol(path)
         await self.writer.write_bytes(path, value, if_absent=mode == "create")
 
-    async def _put(self, lpath: Any, rpath: Any, *args: Any, **kwargs: Any) -> None:
+    async def _put(
+        self, lpath: Any, rpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
         refuse_same_names(lpath, rpath)
-        await super()._put(lpath, rpath, *args, **kwargs)
+        if recursive and is_flattened(lpath, rpath):
+            found = await asyncio.to_thread(LocalFileSystem().expand_path, lpath, recursive=True)
+            refuse_same_names(found, rpath)
+        await super()._put(lpath, rpath, recursive, *args, **kwargs)
 
     async def _put_file(
         self,
@@ -526,6 +536,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **kwargs: Any,
     ) -> None:
         refuse_same_names(path1, path2)
+        if recursive and is_flattened(path1, path2):
+            refuse_same_names(await self._expand_path(path1, recursive=True), path2)
         if recursive and maxdepth is None and is_plain(path1) and isinstance(path2, str):
             source, target = self._strip_protocol(path1), await self._target(path1, path2)
             if await self.writer.is_dir(source) and not await self.writer.exists(target):
@@ -674,9 +686,14 @@ def outermost(paths: Iterable[str]) -> list[str]:
     return found
 
 
+def is_flattened(sources: str | list[str], target: str | list[str]) -> bool:
+    """Return whether fsspec puts all files directly into the target, also those of directories."""
+    return isinstance(sources, list) and bool(sources) and isinstance(target, str)
+
+
 def refuse_same_names(sources: str | list[str], target: str | list[str]) -> None:
     """Refuse a list of files that fsspec would place at the same path in the target."""
-    if isinstance(sources, list) and isinstance(target, str):
+    if is_flattened(sources, target):
         names = [source.rstrip("/").rpartition("/")[2] for source in sources]
         if len(set(names)) < len(names):
             message = f"two of the files would have the same name in {target}"

@@ -556,3 +556,16 @@ def test_an_empty_matrix_is_written_as_no_bytes(fs: NokvFileSystem) -> None:
     with fs.open("/batches", "wb") as file:
         assert file.write(memoryview(bytes(6)).cast("B", (2, 3))[:0]) == 0
     assert fs.cat("/batches") == b""
+
+
+def test_a_list_of_directories_loses_no_file(fs: NokvFileSystem, tmp_path) -> None:
+    fs.pipe({"/runs/1/w": b"1", "/runs/2/w": b"2"})
+    fs.get("/runs/", str(tmp_path), recursive=True)
+    for call, top, target in (
+        (fs.get, "/runs", f"{tmp_path}/flat/"),
+        (fs.copy, "/runs", "/flat/"),
+        (fs.put, tmp_path, "/flat/"),
+    ):
+        with pytest.raises(errors.InvalidArgument):
+            call([f"{top}/1", f"{top}/2"], target, recursive=True)
+    assert not fs.exists("/flat")
