@@ -206,8 +206,10 @@ class PublishingFile(io.BufferedIOBase):
 
     def __del__(self) -> None:
         """Discard a file that was never closed."""
-        with suppress(AttributeError):  # a signal has interrupted `__init__`
+        try:  # noqa: SIM105 - at exit, the names of this module may be None
             self.lose()
+        except AttributeError:  # a signal has interrupted `__init__`
+            pass
 
 
 def _report_lost(name: str, process: int) -> None:
@@ -366,7 +368,7 @@ class TextWriterFile(io.TextIOWrapper):
 
     def __del__(self) -> None:
         """Discard a file that was never closed."""
-        with suppress(AttributeError):  # a signal has interrupted `__init__`
+        if hasattr(self, "_below"):  # a signal may have interrupted `__init__`
             self._below.lose()
 
 

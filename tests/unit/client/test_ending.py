@@ -14,6 +14,7 @@ import pytest
 from tests.unit.client.loopback import served
 
 from nokv import connect_sync
+from nokv.client import syncfiles
 from nokv.errors import CursorTooOld
 
 SUSPENDED = """
@@ -135,3 +136,13 @@ def test_a_signal_at_any_time_leaves_no_lock_behind(address: str) -> None:
             with other.lock("/signalled", timeout_s=20):
                 step += 1
         assert step > 20
+
+
+@pytest.mark.parametrize("mode", ["w", "wb"])
+def test_a_closed_writer_is_collected_after_its_module(address: str, mode, monkeypatch) -> None:
+    with connect_sync(address) as fs, fs.open("/collected", mode) as file:
+        pass
+    for name in [one for one in vars(syncfiles) if not one.startswith("__")]:
+        monkeypatch.setattr(syncfiles, name, None)  # as Python does at exit
+    file.__del__()
+    assert file.closed
