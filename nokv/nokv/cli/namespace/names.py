@@ -192,9 +192,8 @@ async def _rm(fs: AsyncClient, options: argparse.Namespace) -> int:
     removed: set[str] = set()
 
     async def explained(path: str) -> None:
-        if not removed.isdisjoint(map(str, PurePosixPath(path).parents)) and not await fs.exists(
-            path
-        ):
+        is_inside = any(str(above) in removed for above in PurePosixPath(path).parents)
+        if is_inside and not await fs.exists(path):
             return  # `/d/**` matches a directory and its contents
         try:
             await one(path)

@@ -6,6 +6,7 @@ import argparse
 import posixpath
 import re
 import time
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
@@ -165,11 +166,10 @@ async def _is_same_name(fs: AsyncClient, one: str, other: str) -> bool:
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = await fs.trash.list()
-    names = [path for name in options.entries for path in await _matching(fs, rows, name)]
+    newest = {_path(row): row for row in sorted(rows, key=lambda row: row.trash)}
+    names = [path for name in options.entries for path in await _matching(fs, newest, name)]
     if options.to is not None and len(names) > 1:
         raise UsageError("--to takes one ENTRY")
-
-    newest = {_path(row): row for row in sorted(rows, key=lambda row: row.trash)}
 
     async def one(name: str) -> None:
         row, replaced = newest.get(name) or await _find(fs, rows, name), None
@@ -209,14 +209,13 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each(names, one)
 
 
-async def _matching(fs: AsyncClient, rows: tuple[TrashRow, ...], name: str) -> list[str]:
+async def _matching(fs: AsyncClient, paths: Collection[str], name: str) -> list[str]:
     """Return the original paths that a pattern matches, each directory before its contents.
 
     Return the name itself if it is such a path, or nothing matches.
     """
     from nokv.client.entries import matches
 
-    paths = set(map(_path, rows))
     name = name if _ID.fullmatch(name) else posixpath.normpath(name)
     if not re.search(r"[*?]", name) or name in paths:
         return [name]
