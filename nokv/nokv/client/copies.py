@@ -31,7 +31,9 @@ from nokv.errors import (
     GenerationMismatch,
     InvalidArgument,
     IsADirectory,
+    NotADirectory,
     NotFound,
+    PermissionDenied,
     PredicateFailed,
     QuotaExceeded,
     SessionExpired,
@@ -85,7 +87,7 @@ from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import CloneFirst
 
 ROOM_BYTES: Final = 16 * 1024 * 1024
-"""Uploads of at least this size check the quotas first."""
+"""Uploads of at least this size check their target and its quotas first."""
 
 TRIES: Final = 8
 """Attempts of a move between views if the source or target changes meanwhile."""
@@ -220,11 +222,13 @@ class CopyHandle(ViewHandle):
         await self._do(op)
 
 
-async def check_room(core: Core, options: Options, path: AnyPath, n_bytes: int) -> None:
-    """Raise QuotaExceeded early if a body would not fit into a quota above its path.
+async def check_room(
+    core: Core, options: Options, path: AnyPath, n_bytes: int, *, is_new: bool
+) -> None:
+    """Raise early if a path cannot get a body, or a quota above it has no room for one.
 
-    This saves a useless upload. The publish checks again, because usage and quotas may change and
-    some are not checked here: those deeper than EARLY_LEVELS, or above a symbolic link's target.
+    This saves a useless upload. The publish checks again, because all this may change. Some quotas
+    are not checked here: those deeper than EARLY_LEVELS, or above a symbolic link's target.
     """
     parts = components(path)
     places = [At(0, 1, parts[:depth]) for depth in range(min(len(parts), EARLY_LEVELS))]
@@ -233,8 +237,17 @@ async def check_room(core: Core, options: Options, path: AnyPath, n_bytes: int) 
         *(query(core, options, read) for read in reads), return_exceptions=True
     )
     freed = 0
-    if not isinstance(attr, BaseException):
-        freed = expect(attr[1], AttrReply).attr.size
+    if isinstance(attr, NotFound):
+        await query(core, options, GetAttr(At(0, 1, parts[:-1])))
+    elif isinstance(attr, (NotADirectory, PermissionDenied)):
+        raise attr
+    elif not isinstance(attr, BaseException):
+        there = expect(attr[1], AttrReply).attr
+        if is_new:
+            raise AlreadyExists(f"{shown_path(path)} already exists")
+        if file_type(there) == FileType.DIRECTORY:
+            raise IsADirectory(f"{shown_path(path)} is a directory")
+        freed = there.size
     for place, found in zip(places, quotas, strict=True):
         if isinstance(found, BaseException):
             continue

@@ -480,7 +480,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         if isinstance(data, os.PathLike):
             found = await asyncio.to_thread(local_tree.check_file, os.fspath(data))
             if found.st_size >= ROOM_BYTES:
-                await check_room(self._core, self._options, path, found.st_size)
+                await check_room(self._core, self._options, path, found.st_size, is_new=if_absent)
             if found.st_size > segments.SEGMENT_BYTES:
                 if if_generation is not None:
                     predicates = (*predicates, GenerationIs(at(path), if_generation))
@@ -497,7 +497,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
                     progress=progress,
                 )
         elif isinstance(data, bytes) and len(data) >= ROOM_BYTES:
-            await check_room(self._core, self._options, path, len(data))
+            await check_room(self._core, self._options, path, len(data), is_new=if_absent)
 
         async def write() -> FileInfo:
             upload = await begin_upload(self._core, self._options.deadline_s)
@@ -700,7 +700,11 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
     @on_its_shard(first=True)
     async def append(self, path: AnyPath, data: SourceLike) -> FileInfo:
         """Append bytes to an existing file. `FileInfo.offset` is the position of the first one."""
-        return await self._write_part(path, data, PublishMode.APPEND, 0)
+        try:
+            return await self._write_part(path, data, PublishMode.APPEND, 0)
+        except NotFound as error:
+            error.hint = error.hint or "create the file first, or open it with mode 'ab'"
+            raise
 
     @on_its_shard(first=True)
     async def patch(self, path: AnyPath, offset: int, data: SourceLike) -> FileInfo:

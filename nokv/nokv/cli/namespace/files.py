@@ -80,6 +80,11 @@ STOPPED: Final = "nokv: stopped, because the others would fail too\n"
 PIECE_BYTES: Final = 4 * 1024 * 1024
 PIPE_BYTES: Final = 256 * 1024
 
+LOOKUPS: Final = 64
+"""Targets looked up in parallel."""
+
+UPDATE_HELP: Final = "skip files whose copy is newer, or has the same time and size"
+
 STANDARD: Final = "-"
 """The path that means standard input or output."""
 
@@ -89,6 +94,7 @@ STANDARD: Final = "-"
 
 def add_put(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv put`."""
+    parser.epilog = "To resume or update a copy of a directory: nokv put -ru DIR/. PATH."
     parser.add_argument(
         "sources", nargs="+", type=filled, metavar="LOCAL",
         help="a local file or directory, or - for standard input",
@@ -100,7 +106,11 @@ def add_put(parser: argparse.ArgumentParser) -> None:
         "-r", "-R", "--recursive", action="store_true",
         help="copy directories too, in several steps; `nokv publish` makes one atomic change",
     )  # fmt: skip
-    parser.add_argument("-n", "--no-replace", action="store_true", help="fail for files that exist")
+    existing = parser.add_mutually_exclusive_group()
+    existing.add_argument(
+        "-n", "--no-replace", action="store_true", help="fail for files that exist"
+    )
+    existing.add_argument("-u", "--update", action="store_true", help=UPDATE_HELP)
     parser.add_argument(
         "-p", "--keep-times", action="store_true", help="keep the files' modification times"
     )
@@ -117,6 +127,8 @@ def _run_put(options: argparse.Namespace) -> int:
             raise UsageError("standard input must be the only source")
         if sys.stdin is None:
             raise UsageError("standard input is closed")
+        if options.update:
+            raise UsageError("standard input has no modification time", hint="omit --update")
     refuse_same_names(options.sources)
     return with_client(_put)(options)
 
@@ -212,6 +224,9 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             for below, path, st in local.files
             if not _is_in(below, failed)
         ]
+    if options.update or options.no_replace:
+        uploads, refused = await _needed(fs, uploads, update=options.update)
+        code = code or refused
     total = sum(upload.found.st_size for upload in uploads)
     with output.progress(f"put {output.plural(len(uploads), 'file')}", total) as done:
 
@@ -239,13 +254,42 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         return await in_parallel(_batches(uploads), store, _title) or code
 
 
+async def _needed(
+    fs: AsyncClient, uploads: list[_Upload], *, update: bool
+) -> tuple[list[_Upload], int]:
+    """Return the files without a copy and, with `update`, those with an old one; and an exit code.
+
+    Without `update`, report each copy as an error.
+    """
+    from nokv.client.files.local_tree import mtime_of
+
+    needed: set[str] = set()
+
+    async def one(upload: _Upload) -> None:
+        there = await stat_or_none(fs, upload.path)
+        if there is not None and not update:
+            raise AlreadyExists("file exists", hint="replace it without -n, or skip it with -u")
+        source = mtime_of(upload.found), upload.found.st_size
+        is_file = there is not None and stat.S_ISREG(there.mode)
+        if not (there and is_file and _is_current((there.mtime_ns, there.size), source)):
+            needed.add(upload.path)
+
+    code = await in_parallel(uploads, one, lambda upload: upload.path, LOOKUPS)
+    return [upload for upload in uploads if upload.path in needed], code
+
+
+def _is_current(copy: tuple[int, int], source: tuple[int, int]) -> bool:
+    """Return whether `--update` skips a file. Both pairs are a modification time and a size."""
+    return copy == source or copy[0] > source[0]
+
+
 async def _put_one(
     fs: AsyncClient, upload: _Upload, options: argparse.Namespace, done: Progress
 ) -> None:
     if not stat.S_ISREG(upload.found.st_mode):
         message = f"{upload.local} is not a regular file"
         hint = f"to store what a command writes: COMMAND | nokv put - {quoted(upload.path)}"
-        raise NotSupported(message, hint=hint)
+        raise NotSupported(message, hint="it was skipped" if upload.in_tree else hint)
     if upload.in_tree and not options.no_replace and await is_link(fs, upload.path):
         raise _link_in_the_way(upload.path)
     try:
@@ -449,6 +493,7 @@ async def in_parallel(
 
 def add_get(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv get`."""
+    parser.epilog = "To resume or update a copy of a directory: nokv get -ru PATH/. DIR."
     parser.add_argument(
         "paths", nargs="+", type=Existing, metavar="PATH", help="a file or directory to copy"
     )
@@ -459,6 +504,7 @@ def add_get(parser: argparse.ArgumentParser) -> None:
         " standard output",
     ).required = False  # fmt: skip
     parser.add_argument("-r", "-R", "--recursive", action="store_true", help="copy directories too")
+    parser.add_argument("-u", "--update", action="store_true", help=UPDATE_HELP)
     add_at(parser)
     add_cluster(parser)
     parser.set_defaults(run=with_reader(_get))
@@ -467,7 +513,7 @@ def add_get(parser: argparse.ArgumentParser) -> None:
 class _Download(NamedTuple):
     path: str
     local: Path
-    n_bytes: int
+    attr: Attr
 
 
 class _Directory(NamedTuple):
@@ -502,7 +548,9 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
             except (NokvError, OSError) as error:
                 complain(error, about=path)
                 tree.code = EXIT_FAILED
-        total = sum(download.n_bytes for download in tree.downloads)
+        if options.update:
+            tree.downloads = [one for one in tree.downloads if not _is_fetched(one)]
+        total = sum(download.attr.size for download in tree.downloads)
         with output.progress(f"get {output.plural(len(tree.downloads), 'file')}", total) as done:
             code = await _download(fs, tree.downloads, done)
     finally:
@@ -533,6 +581,15 @@ class _Tree:
         self.code = EXIT_FAILED
 
 
+def _is_fetched(download: _Download) -> bool:
+    try:
+        found = download.local.stat()
+    except OSError:  # the download names the cause
+        return False
+    source = download.attr.mtime_ns, download.attr.size
+    return stat.S_ISREG(found.st_mode) and _is_current((found.st_mtime_ns, found.st_size), source)
+
+
 def _finish(directory: _Directory, tree: _Tree) -> None:
     """Set the mode and times of a directory after it was filled."""
     try:
@@ -550,7 +607,7 @@ async def _look(
     if not is_directory(attr):
         if new:
             raise NotADirectory(f"{path} is a file, and {local}/ is not a local directory")
-        tree.downloads.append(_Download(path, local, attr.size))
+        tree.downloads.append(_Download(path, local, attr))
     elif not recursive:
         raise IsADirectory(f"{path} is a directory", hint="copy it with -r")
     else:
@@ -648,7 +705,7 @@ async def _take(fs: ReadHandle, entry: Entry, local: Path, downloads: list[_Down
         assert entry.attr is not None
         if os.path.islink(local):  # noqa: ASYNC240, PTH114 - never raises
             raise _link_in_the_way(local)
-        downloads.append(_Download(entry.path, local, entry.attr.size))
+        downloads.append(_Download(entry.path, local, entry.attr))
     else:
         message = f"{entry.path} is a device, FIFO or socket"
         raise NotSupported(message, hint="it was skipped")

@@ -16,9 +16,10 @@ from pathlib import Path
 import pytest
 from tests.unit.cli.conftest import Done
 
-from nokv import connect_sync
+from nokv import connect_sync, errors
 from nokv.cli.namespace import files
 from nokv.cli.namespace.files import _read_pipe, _scan
+from nokv.client.copies import ROOM_BYTES
 from nokv.client.files import bundles
 from nokv.client.files.local_tree import CLAMPED
 from nokv.errors import InvalidArgument, NotFound, ObjectStoreDenied, UploadFailed
@@ -572,3 +573,53 @@ def test_a_text_has_one_byte_order_mark(loopback: str, encoding: str) -> None:
             with fs.open(f"/{encoding}", mode, encoding=encoding, newline="") as file:
                 file.write("1\r\n")
         assert fs.read_bytes(f"/{encoding}") == "1\r\n1\r\n".encode(encoding)
+
+
+def test_update_copies_only_what_is_missing_or_newer(nokv, tmp_path: Path) -> None:
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    source.mkdir()
+
+    def write(path: Path, text: str, time_s: int) -> None:
+        path.write_text(text)
+        os.utime(path, (time_s, time_s))
+
+    for name in ("same", "older", "newer", "longer"):
+        write(source / name, "1", 100)
+    assert nokv("put", "-rup", f"{source}/.", "/update") == (0, "", "")
+    assert nokv("get", "-ru", "/update/.", copy) == (0, "", "")
+    changes = {"same": 100, "older": 99, "newer": 101, "longer": 100, "missing": 1}
+    for name, time_s in changes.items():
+        write(source / name, "22" if name == "longer" else "2", time_s)
+    assert nokv("put", "-rup", f"{source}/.", "/update") == (0, "", "")
+    assert [nokv("cat", f"/update/{name}").out for name in changes] == ["1", "1", "2", "22", "2"]
+    write(copy / "same", "3", 100)
+    write(copy / "older", "3", 101)
+    assert nokv("get", "-ru", "/update/.", copy) == (0, "", "")
+    assert [(copy / name).read_text() for name in changes] == ["3", "3", "2", "22", "2"]
+
+
+@pytest.mark.parametrize(
+    ("target", "error"),
+    [
+        ("/early/file", "AlreadyExists"),
+        ("/early/missing/file", "NotFound"),
+        ("/early/file/file", "NotADirectory"),
+        ("/early", "IsADirectory"),
+    ],
+)
+def test_a_large_file_is_refused_before_its_upload(nokv, tmp_path, target, error) -> None:
+    (large := tmp_path / "large").write_bytes(b"x" * ROOM_BYTES)
+    stored: list[int] = []
+    assert nokv("mkdir", "-p", "/early").code == 0
+    with connect_sync(os.environ["NOKV_CLUSTER"]) as fs:
+        fs.write_bytes("/early/file", b"")
+        with pytest.raises(getattr(errors, error)):
+            fs.put_file(large, target, if_absent=error == "AlreadyExists", progress=stored.append)
+    assert not stored
+
+
+def test_no_replace_uploads_no_file_that_exists(nokv, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "once").write_bytes(b"x" * 100_000)
+    assert nokv("put", "-n", tmp_path / "once", "/").code == 0
+    monkeypatch.setattr(files, "_put_one", None)
+    assert nokv("put", "-n", tmp_path / "once", "/").code == 1
