@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import fcntl
 import json
+import math
 import os
 import re
 import signal
@@ -39,6 +40,8 @@ NODES: Final = 3
 
 PARENT_POLL_S: Final = 0.25
 UPGRADE_S: Final = 10.0
+SLOW_S: Final = 30.0
+"""After this time `up` says what it waits for."""
 """How long to wait for the newest state format. It normally takes a second after all connect."""
 EXITED_S: Final = 10.0
 """How long to wait for another node to report that an exited one was removed."""
@@ -370,6 +373,7 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
     from nokv.local.cluster import POLL_S, READY_S, ROUND_PROBE_S, members_if_ready, probe
 
     start_s = running_s = time.monotonic()
+    note_s = start_s + SLOW_S
     left = present = folder.present or list(folder.members)
     while True:
         check_interrupt()
@@ -395,9 +399,26 @@ def _wait_ready(folder: ClusterFolder, check_interrupt: Callable[[], None]) -> N
             raise NotReady(reason, hint="the nodes run, for nokv volume reclaim; or: nokv down")
         if time.monotonic() > start_s + READY_S:
             message = f"node {left[0].node} is not ready after {READY_S:g} s: {reason or 'silent'}"
-            hint = f"see nokv status, and its log: {folder.log_path(left[0].node)}"
-            raise DeadlineExceeded(message, hint=hint)
+            raise DeadlineExceeded(message, hint=_hint_if_slow(folder, left[0].node))
+        if time.monotonic() > note_s:
+            note_s = math.inf
+            text = f"node {left[0].node} is not ready yet: {reason or 'silent'}"
+            output.note(text, _hint_if_slow(folder, left[0].node))
         time.sleep(POLL_S)
+
+
+def _hint_if_slow(folder: ClusterFolder, node: int) -> str:
+    """Return where to look for the reason why a node is not ready."""
+    import shutil
+
+    from nokv.server.config import load
+
+    hint = f"see nokv status, and its log: {folder.log_path(node)}"
+    with suppress(OSError):
+        reserve_bytes = load(folder.node_path(node) / "node.toml", {}).disk.reserve_bytes
+        if shutil.disk_usage(folder.path).free < reserve_bytes:
+            hint = f"nodes need {output.size(reserve_bytes)} of free disk space; {hint}"
+    return hint
 
 
 def _forget(folder: ClusterFolder, node: int) -> None:

@@ -610,3 +610,21 @@ def test_a_restore_does_not_claim_the_path_of_another_file(nokv, tmp_path: Path)
     nokv("publish", tmp_path, "/rotated/latest")
     nokv("put", tmp_path / "f", "/rotated/old/f")
     assert "/rotated/old/f" in nokv("trash", "restore", "--exchange", "/rotated/latest/f").out
+
+
+def test_ls_shows_a_link_before_the_contents_of_directories(nokv) -> None:
+    assert nokv("mkdir", "-p", "/heading/a/inner").code == 0
+    assert nokv("ln", "-s", "a", "/heading/b").code == 0
+    lines = nokv("ls", "-l", "/heading/a", "/heading/b").out.splitlines()
+    assert [line.split()[-1] for line in lines] == ["a", "/heading/a:", "inner"]
+
+
+def test_the_hint_of_a_rollback_restores_a_part_of_a_snapshot(nokv) -> None:
+    assert nokv("mkdir", "-p", "/entire/part/old").code == 0
+    assert nokv("snapshot", "create", "/entire", "--name", "entire").code == 0
+    assert nokv("mv", "/entire/part/old", "/entire/part/new").code == 0
+    refused = nokv("rollback", "/entire/part", "entire")
+    assert refused.code == 1
+    for command in refused.err.rpartition(": ")[2].split("&&"):
+        assert nokv(*command.split()[1:]).code == 0
+    assert nokv("ls", "/entire/part").out == "old\n"

@@ -509,4 +509,6 @@ def _print_report(report: Report, *, deep: bool) -> None:
             print(f"{output.plural(number, 'object')} {what}")
     if report.repaired:
         print(f"{output.plural(report.repaired, 'leaked object')} deleted")
+    if report.damaged and report.counts.keys() == {"leaked"}:
+        print("leaked objects only take space: delete them with nokv fsck --deep --repair")
     print("damaged" if report.damaged else "clean" if not report.repaired else "repaired")

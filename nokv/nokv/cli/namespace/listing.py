@@ -15,7 +15,6 @@ from nokv.cli.client import (
     count,
     each,
     is_directory,
-    stat_or_none,
     top,
     with_reader,
 )
@@ -24,6 +23,7 @@ from nokv.errors import (
     NameTooLong,
     NokvError,
     NotADirectory,
+    NotFound,
     PermissionDenied,
     ResultTooLarge,
     TooManyLinks,
@@ -111,7 +111,8 @@ async def _ls(fs: ReadHandle, options: argparse.Namespace) -> int:
 
     paths = options.paths or [await top(fs)]
     if len(paths) > 1:
-        found = [(path, await _attr_or_none(fs, path)) for path in paths]
+        follow = not (options.long or options.directory)
+        found = [(path, await _attr_or_none(fs, path, follow=follow)) for path in paths]
         paths = _sorted(options, found)
         directories = {path for path, attr in found if attr is not None and is_directory(attr)}
         if not options.directory:  # files come first, because the contents of directories follow
@@ -119,11 +120,11 @@ async def _ls(fs: ReadHandle, options: argparse.Namespace) -> int:
     return await each(paths, one) or code
 
 
-async def _attr_or_none(fs: ReadHandle, path: str) -> Attr | None:
+async def _attr_or_none(fs: ReadHandle, path: str, *, follow: bool) -> Attr | None:
     """Return the attributes to sort a path by. Its errors are reported when it is listed."""
     try:
-        return await stat_or_none(fs, path)
-    except (PermissionDenied, TooManyLinks, NameTooLong):
+        return await (fs.stat(path) if follow else fs.lstat(path))
+    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks, NameTooLong):
         return None
 
 

@@ -149,7 +149,7 @@ def _hint(options: argparse.Namespace, count: int) -> str:
 def _size_of(local: Path) -> int:
     """Return the total size of all regular files below. Files that disappear do not count.
 
-    Print a note if a relative link leads out of the directory, as in a cache of Hugging Face.
+    Print a note if a link leads out of the directory, as in a cache of Hugging Face.
     """
     if not local.is_dir():
         message = f"{local} is not a local directory"
@@ -174,4 +174,6 @@ def _size_of(local: Path) -> int:
 
 
 def _leads_out(link: Path, top: Path) -> bool:
-    return os.path.normpath(link.parent.relative_to(top) / link.readlink()).split("/")[0] == ".."
+    """Return whether a link is absolute, and so leads to this machine, or climbs above `top`."""
+    target = link.parent.relative_to(top) / link.readlink()
+    return target.is_absolute() or os.path.normpath(target).split("/")[0] == ".."

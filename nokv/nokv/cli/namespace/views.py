@@ -13,7 +13,7 @@ from nokv.cli import output, relative
 from nokv.cli.client import Existing, Named, duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
-from nokv.errors import InvalidArgument, NotFound, UsageError
+from nokv.errors import InvalidArgument, NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -238,6 +238,9 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     try:
         async with relative.awaiting_change(options.path) as is_shown:
             undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
+    except InvalidArgument as error:
+        error.hint = await _hint_for_a_part(fs, options) or error.hint
+        raise
     except NotFound as error:
         if await fs.exists(options.path):
             raise
@@ -261,3 +264,18 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     if is_shown:
         print("programs that work in it must enter it again: cd .")
     return 0
+
+
+async def _hint_for_a_part(fs: AsyncClient, options: argparse.Namespace) -> str:
+    """Return how to restore a directory from a snapshot of one above it; empty in other cases."""
+    path, snapshot = options.path.rstrip("/"), options.snapshot
+    try:
+        past = fs.at(snapshot)
+        above = (await past.info()).path_text.rstrip("/")
+        if not path.startswith(f"{above}/") or not await past.is_dir(path):
+            return ""
+    except NokvError:
+        return ""
+    remove = output.command(options, "rm", "-r", "--trash", path)
+    copy = output.command(options, "cp", "-r", "--at", snapshot, path, path)
+    return f"to get only its files back, with new times and as their owner: {remove} && {copy}"
