@@ -70,7 +70,8 @@ class Change(NamedTuple):
     `snapshot`, `clone` or `rollback`; `moved_in` and `moved_out` if a name enters or leaves the
     watched directory. After move_in, moved_in, clone and rollback of a directory, list it."""
     path: str | None
-    """The changed path; the directory of a bulk create. None if it is no longer known."""
+    """The changed path; the directory of a bulk create. None if it is not known: the file has
+    gone from there, or it ever had hard links and its directory is large."""
     to_path: str | None
     """The new path of a rename or exchange, if it is inside the watched directory."""
     names: tuple[str, ...]

@@ -528,8 +528,11 @@ def name_of(source: Source, view: int, directory: int) -> bytes:
     return b"" if value is None else decode_inode(body_of(value)).name
 
 
-def name_in(source: Source, place: tuple[int, int], directory: tuple[int, int]) -> bytes:
-    """Return the name of (view, inode) in a directory, or b"" unless it has exactly one there."""
+def name_in(source: Source, place: tuple[int, int], directory: tuple[int, int]) -> bytes | None:
+    """Return the name of (view, inode) in a directory, or b"" if it has no name there.
+
+    Return None for a file that ever had several names: only a search of the directory can tell.
+    """
     view, ino = place
     record = source.view(view) if view else None
     if record is not None and ino == record.root:
@@ -537,7 +540,19 @@ def name_in(source: Source, place: tuple[int, int], directory: tuple[int, int]) 
         return holder[2] if holder is not None and holder[:2] == directory else b""
     value = source.get(_INODE, keys.inode(view, ino)) if view == directory[0] else None
     inode = None if value is None else decode_inode(body_of(value))
+    if inode is not None and inode.parent and not inode.name:
+        return None
     return inode.name if inode is not None and inode.parent == directory[1] else b""
+
+
+def entries_of(source: Source, directory: tuple[int, int], limit: int) -> list[tuple[int, bytes]]:
+    """Return (inode, name) of the entries of a directory; nothing if it has over `limit`."""
+    inode, prefix = load_inode(source, *directory), keys.inode(*directory)
+    if inode is None or inode.children > limit:
+        return []
+    rows = source.scan(Family.DENTRY, prefix, keys.after_prefix(prefix))
+    entries = ((key[len(prefix) :], decode_dentry(body_of(value))) for key, value in rows)
+    return [(dentry.inode, name) for name, dentry in entries if dentry.view is None]
 
 
 def names_inside(source: Source, view: int, ino: int) -> list[tuple[int, int]]:

@@ -20,6 +20,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.server.net import rpc
+from nokv.server.shard import watches
 from nokv.types.commands import TrimEvents
 from nokv.types.values import Caller
 from nokv.types.watch import WATCH_WINDOW_BYTES_MIN
@@ -432,5 +433,22 @@ def test_the_port_counts_streams_apart_from_requests() -> None:
             assert connection.streams == 1
             assert server.requests == 0
             assert isinstance(connection, rpc.Connection)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("entries", "path"), [(2, "/jobs/job"), (1, None)])
+def test_a_file_that_had_hard_links_has_its_path(monkeypatch, entries, path) -> None:
+    monkeypatch.setattr(watches, "SEARCH_ENTRIES", entries)
+
+    async def main() -> None:
+        async with client() as (_, fs):
+            await fs.publish("/jobs", {"new": b"1", "other": b""})
+            await fs.link("/jobs/new", "/jobs/job")
+            await fs.unlink("/jobs/new")
+            async with fs.watch("/jobs") as watch:
+                await fs.append("/jobs/job", b"2")
+                await fs.chmod("/jobs/job", 0o600)
+                assert [one.path for one in await taken(watch, 2)] == [path, path]
 
     asyncio.run(main())

@@ -74,6 +74,9 @@ DECODED_BYTES: Final = 1024 * 1024
 SEARCH_BYTES: Final = 1024 * 1024
 """Stored events searched for the replacement of a watched directory while a client was away."""
 
+SEARCH_ENTRIES: Final = 4096
+"""Directory entries that one slice reads to find the names of files with hard links."""
+
 REPLACED_MAX: Final = 1024
 """Maximum number of replacements of a watched directory since a client's cursor."""
 
@@ -207,6 +210,9 @@ class Watches:
         """Cache of `_name_in` for one slice, during which the state does not change."""
         self._hidden: dict[tuple[Caller, int, Chain], bool] = {}
         """The same of `_is_hidden`."""
+        self._searched: dict[Place, dict[int, bytes]] = {}
+        """The same of `_search`."""
+        self._search_left = SEARCH_ENTRIES
         self._pump_due = False
         self._pushes = 0
         """Frames sent in this turn."""
@@ -440,6 +446,8 @@ class Watches:
             return  # `applied` schedules it again
         self._names.clear()
         self._hidden.clear()
+        self._searched.clear()
+        self._search_left = SEARCH_ENTRIES
         self._pushes = 0
         try:
             more = self._broadcast()
@@ -466,8 +474,19 @@ class Watches:
         key = (place, directory)
         name = self._names.get(key)
         if name is None:
-            name = self._names[key] = self._machine.name_in(place, directory)
+            name = self._machine.name_in(place, directory)
+            if name is None:
+                name = self._search(directory).get(place[1], b"")
+            self._names[key] = name
         return name
+
+    def _search(self, directory: Place) -> dict[int, bytes]:
+        names = self._searched.get(directory)
+        if names is None:
+            entries = self._machine.entries_of(directory, self._search_left)
+            names = self._searched[directory] = dict(entries)
+            self._search_left -= len(entries)
+        return names
 
     def reserved(self) -> Place | None:
         """Return the directory that watches of `/` leave out."""

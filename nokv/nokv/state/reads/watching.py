@@ -24,7 +24,7 @@ Place = tuple[int, int]
 """(view, inode)."""
 
 NameIn = Callable[[Place, Place], bytes]
-"""Returns the name of an inode in a directory; b"" unless it has exactly one there now."""
+"""Returns the name of an inode in a directory; b"" if it has none there now, or it is unknown."""
 
 IsHidden = Callable[[Caller, int, Chain], bool]
 """Returns whether the caller may not learn of events with these ancestors from a view up."""
