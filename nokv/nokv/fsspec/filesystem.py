@@ -564,9 +564,11 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             pairs = [(self._strip_protocol(path1), await self._target(path1, path2))]
         else:
             into = self._strip_protocol(path2).rstrip("/")
-            found = outermost(await self._expand_path(path1))
+            # As in a copy, `d/**` means the contents of `d`, although it also matches `d`.
+            pattern, matches = self._strip_protocol(path1), await self._expand_path(path1)
+            found = outermost(one for one in matches if f"{one}/**" != pattern)
             above = [posixpath.dirname(one) for one in found]
-            if isinstance(path1, str):  # as in a copy, a pattern keeps the structure of its matches
+            if found and isinstance(path1, str):  # a pattern keeps the structure of its matches
                 above = [posixpath.commonpath(above)] * len(found)
             below = map(posixpath.relpath, found, above)
             pairs = [(one, f"{into}/{name}") for one, name in zip(found, below, strict=True)]

@@ -569,3 +569,12 @@ def test_a_list_of_directories_loses_no_file(fs: NokvFileSystem, tmp_path) -> No
         with pytest.raises(errors.InvalidArgument):
             call([f"{top}/1", f"{top}/2"], target, recursive=True)
     assert not fs.exists("/flat")
+
+
+def test_two_stars_move_what_they_would_copy(fs) -> None:
+    fs.pipe({"/stars/a": b"", "/stars/sub/b": b""})
+    fs.cp("/stars/**", "/copied", recursive=True)
+    fs.mv("/stars/**", "/moved", recursive=True)
+    for top in ("/copied", "/moved"):
+        assert fs.find(top) == [f"{top}/a", f"{top}/sub/b"]
+    assert fs.ls("/stars") == []
