@@ -46,6 +46,7 @@ class Copier:
         self.source = source
         """The view's contents at that version."""
         self.created = view.created
+        self._is_newer = ctx.counters.format > FIRST_STATE_FORMAT
         self._born = view.created.to_bytes(BORN_BYTES, "big")
 
     def _has(self, family: Family, key: bytes) -> bool:
@@ -109,11 +110,11 @@ class Copier:
             usage = source.get(Family.USAGE, key)
             if usage is not None:
                 self.record(Family.USAGE, key, usage)
-        elif inode.nlink > 1:
-            names = names_inside(source, view, ino)
-            directories = [one for one, _ in names]
-            inode = local(source, view, ino, inode)
-            rows, rewrite = self._backlinks(key, {one for one, _ in names}, inode.nlink)
+        elif inode.nlink > 1 or self._is_newer:
+            if inode.nlink > 1:
+                directories = [one for one, _ in names_inside(source, view, ino)]
+                inode = local(source, view, ino, inode)
+            rows, rewrite = self._backlinks(key, set(directories), inode.nlink)
             count += rows
         if inode.xattr_bytes:
             for row, one in list(source.scan(Family.XATTR, key, keys.after_prefix(key))):
@@ -134,15 +135,22 @@ class Copier:
 
         Returns how many rows there were, and whether the inode must be written at this version. Its
         own record may count names whose backlinks are hidden now, which the reaper cannot subtract.
+
+        A file with one name needs no backlink. But pins keep the one that they show, because a copy
+        of the view may have given the file a second name, and counts on it.
         """
         rows = list(self.source.scan(Family.BACKLINK, key, keys.after_prefix(key)))
         hidden = False
         pinned = self._pin_may_show({int.from_bytes(row[-8:], "big") for row, _ in rows} - inside)
+        has_pins = self._is_newer and bool(rows and self.ctx.txn.pins(self.number))
         for row, value in rows:
-            if nlink > 1 and int.from_bytes(row[-8:], "big") in inside:
+            is_needed = nlink > 1 and int.from_bytes(row[-8:], "big") in inside
+            is_kept = has_pins and int.from_bytes(row[-8:], "big") in inside
+            is_own = self._has(Family.BACKLINK, row)
+            if is_needed or is_kept:
                 self.record(Family.BACKLINK, row, value)
-            elif self.version is None and not self._has(Family.BACKLINK, row):
-                if pinned:
+            if self.version is None and not (is_needed or is_own):
+                if pinned or is_kept:
                     self.ctx.txn.delete(Family.BACKLINK, row)
                 else:
                     self.ctx.txn.set_row(Family.BACKLINK, row, whiteout(self.created))
@@ -155,7 +163,7 @@ class Copier:
         Names in it must then end at this version, not at the view's birth.
         """
         txn, view = self.ctx.txn, self.number
-        if self.version or self.ctx.counters.format == FIRST_STATE_FORMAT or not txn.pins(view):
+        if self.version or not self._is_newer or not txn.pins(view):
             return False
         tops = (list(upwards(txn, view, one))[-1] for one in sorted(directories))
         return any(self._has(_INODE, keys.inode(view, top)) for top in tops)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import islice, pairwise, permutations
 
 import pytest
 from tests.unit.state.files import Files, Name, inline, stored
 from tests.unit.state.shard import at
+from tests.unit.state.viewing import tree
 
 from nokv.errors import InvalidArgument, NokvError
 from nokv.state.store import keys
@@ -374,3 +375,27 @@ def test_odd_requests(files: Files) -> None:
         with pytest.raises(InvalidArgument):
             files.internal(Flatten(1, limit))
     assert issubclass(InvalidArgument, NokvError)
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_link_in_a_copy_survives_the_flattening_of_its_origins(order, is_changed) -> None:
+    """The file's second name lies outside of all copies, until the last one gives it another."""
+    shard = tree()
+    shard.do(Link(at("a/x"), at(), b"outside"))
+    views = []
+    for source, name in pairwise("abcd"):
+        views.append(shard.clone(source, name).view)
+        shard.mkdir(f"{name}/own-{name}")
+    shard.do(Link(at("d/x"), at("d/own-d"), b"twin"))
+    if is_changed:
+        shard.do(SetAttr(at("b/x"), mode=0o600))
+    for number in order:
+        for _ in range(3):
+            shard.settle()
+            while shard.internal(Flatten(views[number], 3)).more:
+                shard.check()
+        assert [shard.attr(at(f"{name}/x")).nlink for name in "abcd"] == [2, 1, 1, 2]
+    shard.do(Unlink(at("d"), b"x"))
+    shard.settle()
+    assert shard.attr(at("d/own-d/twin")).nlink == 1
