@@ -209,7 +209,8 @@ def _method(owner: str, name: str, member: object) -> str:
     assert inspect.isfunction(member)
     if member.__name__ != name:
         doc = f"Another name of `{owner}.{member.__name__}`.\n"
-    return f"\n### {owner}.{name}\n\n    {owner}.{name}{_signature(member)}\n\n{doc}"
+    call = "await " * inspect.iscoroutinefunction(member) + f"{owner}.{name}{_signature(member)}"
+    return f"\n### {owner}.{name}\n\n    {call}\n\n{doc}"
 
 
 def _signature(function: Callable[..., Any]) -> str:

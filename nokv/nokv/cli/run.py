@@ -326,7 +326,12 @@ def _place(on: str, here: relative.Place | None) -> Place:
     if here is None:
         message = "there is no mount to show the copy in"
         raise UsageError(message, hint="name a directory for it: --on DIR")
-    whole = find(here.directory)
+    try:
+        whole = find(here.directory)
+    except UsageError:  # only a private copy hides the top of its mount
+        message = "nokv run cannot start inside a private copy"
+        hint = "run the command by itself, which changes only this copy; or start outside of it"
+        raise UsageError(message, hint=hint) from None
     assert whole is not None, "a mount that has just been there"
     return Place(here.directory, whole.path, cwd)
 

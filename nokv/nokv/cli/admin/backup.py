@@ -240,7 +240,9 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         age_h = max(0, time.time_ns() - row.created_wall_ns) / 3.6e12
         size = output.size(row.size_bytes)
         what = f"{row.name}  {state}  version {row.version}"
-        print(f"{what}  {size}  {age_h:.1f} h old  {output.shown(row.where)}")
+        left_s = (row.until_cluster_ns - reply.cluster_ns) / 1e9
+        left = f"  {output.duration(left_s)} left" if state == "complete" else ""
+        print(f"{what}  {size}  {age_h:.1f} h old  {output.shown(row.where)}{left}")
     return 0
 
 
@@ -375,7 +377,8 @@ async def _verified(options: argparse.Namespace) -> int:
         return 0
     shards = f"{len(head.images)} shards, " if head.shards else ""
     print(f"{head.name} is complete: {shards}version {head.version}, {records} records")
-    output.note("a backup that was deleted or has expired cannot be restored")
+    text = "this checks its metadata, not whether the cluster still keeps it and its objects"
+    output.note(text, "see nokv backup list, and nokv fsck")
     return 0
 
 

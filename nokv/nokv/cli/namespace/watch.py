@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output
 from nokv.cli.client import Existing, count, warn_of_placed, with_client
 from nokv.cli.main import add_cluster
+from nokv.errors import Unavailable
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -74,8 +75,9 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
                 left -= len(changes)
                 if options.count and left <= 0:
                     return 0
-    except (KeyboardInterrupt, asyncio.CancelledError):
-        print(f"nokv: to continue: --since {told}", file=sys.stderr)
+    except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
+        if told is not None:
+            print(f"nokv: to continue: --since {told}", file=sys.stderr)
         raise
 
 

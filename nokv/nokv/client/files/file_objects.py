@@ -335,6 +335,7 @@ class AsyncWriter:
 
         Raises:
             UploadFailed: the upload failed; the file is unchanged.
+            SessionExpired: the session in which it was opened has ended; the file is unchanged.
             AlreadyExists: in mode `xb`, the name is taken.
             DeadlineExceeded: the file may still become visible.
         """

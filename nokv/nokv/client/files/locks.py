@@ -115,6 +115,7 @@ class AsyncLock:
             InvalidArgument: this object holds the lock, or already waits for it.
             LockHeld: another owner held the lock until the timeout.
             Stale: the file was removed or replaced before the lock was granted.
+            SessionExpired: the session ended meanwhile, as after an outage. Acquire it again.
             LockLimit: the file or session has too many locks or waiting requests.
             DeadlineExceeded, Unavailable: no answer came. If the lock was granted, it is released.
         """
