@@ -353,7 +353,7 @@ def _compact(ctx: Context, op: Publish, found: Found) -> Published:
     if op.if_generation < created_of(ctx.txn, view):
         message = "view {} did not exist at version {}"
         raise GenerationMismatch(message, view, op.if_generation)
-    written = []
+    written, is_changed = [], False
     for chunk in op.chunks:
         key = keys.chunk(view, ino, op.body, chunk.index)
         old, new = load_chunk(ctx, key), from_publish(chunk, ctx.session_id, op.upload, ctx.version)
@@ -365,7 +365,8 @@ def _compact(ctx: Context, op: Publish, found: Found) -> Published:
         written.append(need_room(chunk.index, after))
         if after != old:
             write_chunk(ctx, key, after)
-    if ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
+            is_changed = True
+    if is_changed and ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
         # The removal of a view finds chunk records through the view's own inodes.
         Copier(ctx, view, None, ctx.txn).inode(ino)
     return _result(ctx, view, ino, inode, inode, written)

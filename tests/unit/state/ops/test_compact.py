@@ -24,6 +24,7 @@ from nokv.types.commands import (
     StageSwap,
 )
 from nokv.types.copies import Copy, CopyMode, CopyRange
+from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Made, Published
 from nokv.types.values import At, ChunkMap, Extent, InodeFlag
 from nokv.types.views import Flatten
@@ -191,3 +192,15 @@ def test_who_may_compact() -> None:
         at(inode=files.stat("empty").inode), b"", inline(b"x"), mode=FOLD, body=9
     )
     assert files.fails(body) is GenerationMismatch
+
+
+def test_a_compaction_without_effect_leaves_a_clone_unchanged() -> None:
+    files = Views()
+    files.mkdir("d")
+    file_of(files, "d/f", b"\1\1\1")
+    made = files.clone("d", "c")
+    hole = ChunkMap(1, (), (Extent(0, 1, data=b"x"),))
+    op = reading(files, "c/f")()
+    files.do(replace(op, size=CHUNK_BYTES + 1, upload=0, chunks=(hole,)))
+    files.check()
+    assert not files.machine._txn.view(made.view).changed
