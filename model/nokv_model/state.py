@@ -225,7 +225,8 @@ class State:
         named: set[ObjectName] = set()
         for forest in [self.forest, *(kept for _, kept in self.copies(cluster_ns))]:
             for inode in forest.inodes.values():
-                named |= objects_of(inode.content)
+                if forest is self.forest or forest.is_kept_by_pins(inode):
+                    named |= objects_of(inode.content)
         return named | self.leased_objects()
 
     def leased_objects(self) -> set[ObjectName]:

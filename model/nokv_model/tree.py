@@ -231,6 +231,10 @@ class Forest:
         """
         return self.staged.get(self.top(inode).key, 0)
 
+    def is_kept_by_pins(self, inode: Inode) -> bool:
+        """Return whether pins must keep the inode. A copy may forget its past trash."""
+        return not inode.view or self.owner_session(inode) != NOBODY
+
     def is_shown(self, inode: Inode) -> bool:
         """Return whether the inode can be reached from the root of view 0."""
         parent: Key | None = inode.key

@@ -35,7 +35,7 @@ from nokv.state.store import keys, txn
 from nokv.state.store.families import Family
 from nokv.state.store.records import Counters, Pin, Snapshot, body_of, decode_chunk, is_whiteout
 from nokv.state.tree import access, acl, resolve, trash
-from nokv.state.views import flatten_copy, lifecycle
+from nokv.state.views import flatten, flatten_copy, lifecycle
 from nokv.types.commands import PinView
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.shards import MakeTree
@@ -312,6 +312,11 @@ def whist(original: Any, self: Any, family: Any, key: bytes, *rest: Any, **named
 def flat(original: Any, self: Any, ctx: Any, *rest: Any) -> None:
     original(self, ctx, *rest)
     self.created, self._born = ctx.version, ctx.version.to_bytes(8, "big")
+
+
+@plant("flatten", "trees that were cloned in the trash are skipped", (flatten._Step, "_roots_at"))
+def root_alone(original: Any, *arguments: Any) -> Any:
+    return original(*arguments)[:1]
 
 
 @plant("views", "names outside of a clone's root count in it", (context, "_is_inside"))

@@ -99,7 +99,8 @@ def _compare_forest(
 def _compare_handles(world: World, forest: Forest, view: int, version: int) -> None:
     """Compare by handle, which is refused below DEPTH_MAX directories."""
     for key, inode in forest.inodes.items():
-        if key[0] == view and forest.owner_session(inode) in {0, NOBODY}:
+        is_defined = version == r.PRESENT or forest.is_kept_by_pins(inode)
+        if key[0] == view and is_defined and forest.owner_session(inode) in {0, NOBODY}:
             world.read(CALLER, r.GetAttr(At(*key), version))
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tests.machine import building
 from tests.machine.bugs import BUGS
+from tests.machine.careful import CarefulMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.shrinking import Shrinker, program
 from tests.machine.volume import Volume
@@ -32,6 +33,9 @@ FOCUS = {
     "shards": "place displace mkdir rename exchange remove_tree clone trash get_attr access",
     "trash": "trash restore_trash empty_trash keep_trash list_trash node mkdir link remove_tree"
     " publish_create workspace_create read_dir",
+    "flatten": "clone move_tree trash restore_to_another_view restore_trash empty_trash flatten"
+    " remove_view mkdir link unlink rename remove_tree snapshot_create snapshot_delete rollback"
+    " accept publish_patch",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
@@ -66,12 +70,13 @@ def focused(area: str) -> type[NamespaceMachine]:
     if area not in FOCUS:
         return NamespaceMachine
     kept = set(FOCUS[area].split())
-    every = NamespaceMachine.rules()
+    machine = CarefulMachine if area == "flatten" else NamespaceMachine
+    every = machine.rules()
     assert kept <= set(every), f"no rules: {kept - set(every)}"
     others: dict[str, object] = dict.fromkeys(set(every) - kept)
     builders = tuple(build for build in building.TRAFFIC if build.__name__ in kept)
     changed = {**others, "builders": builders, "outcomes": Outcomes()}
-    return type("Focused", (NamespaceMachine,), changed)
+    return type("Focused", (machine,), changed)
 
 
 def search(name: str) -> str:

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 from tests.machine.bugs import BUGS
+from tests.machine.careful import CarefulMachine
 from tests.machine.limits import small_limits
 from tests.machine.rules import NamespaceMachine, Outcomes
-from tests.machine.running import PLANTED, SEARCHED, run, search
+from tests.machine.running import PLANTED, SEARCHED, focused, run, search
 from tests.machine.shrinking import play
 from tests.machine.world import World
 
@@ -18,6 +19,7 @@ from nokv.kv.lmdb_store import LmdbKV
 EXAMPLES = 50
 """Of each seed."""
 LMDB_EXAMPLES = 20
+VIEW_EXAMPLES = 5
 COVERED = 0.95
 
 
@@ -41,6 +43,13 @@ def test_small_limits(seed: int) -> None:
     """The same with limits that are met all the time."""
     with small_limits():
         run(NamespaceMachine, _examples(seed))
+
+
+@pytest.mark.seeds(1)
+def test_views(seed: int) -> None:
+    """Careful examples: copies of copies, which are all flattened in the end."""
+    run(focused("flatten"), _examples(seed, VIEW_EXAMPLES))
+    run(CarefulMachine, _examples(seed, VIEW_EXAMPLES))
 
 
 class OnLmdb(NamespaceMachine):
