@@ -39,6 +39,7 @@ from nokv.types.values import At, FileType
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
+    from nokv.client.reads import ReadHandle
     from nokv.types.values import Attr
 
 log = logging.getLogger("nokv.client")
@@ -234,6 +235,14 @@ async def _clone(fs: AsyncClient, source: str, target: str, snapshot: str) -> bo
     return True
 
 
+async def copy_attributes(
+    fs: AsyncClient, shown: ReadHandle, source: str, target: str, attr: Attr, *, follow: bool
+) -> None:
+    """Give a copy the mode, times and extended attributes of its source; for root, the owner."""
+    ops = await attributes_of(shown, source, attr, at(target, follow=follow), fs.core.caller)
+    await change(fs.core, Options(fs.core.config.deadline_s), Atomic(tuple(ops)))
+
+
 class _Copying:
     """Copies a name with all that is below it, as it is in a snapshot or now."""
 
@@ -282,9 +291,7 @@ class _Copying:
         await self._copy_attributes(source, target, attr)
 
     async def _copy_attributes(self, source: str, target: str, attr: Attr) -> None:
-        core, place = self._fs.core, at(target, follow=False)
-        ops = await attributes_of(self._shown, source, attr, place, core.caller)
-        await change(core, Options(core.config.deadline_s), Atomic(tuple(ops)))
+        await copy_attributes(self._fs, self._shown, source, target, attr, follow=False)
 
     async def _copy_quota(self, source: str, target: str) -> None:
         """Give a directory the present quota of another one, as a clone would have it."""

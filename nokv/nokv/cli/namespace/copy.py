@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import posixpath
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -45,6 +46,11 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
         help="has no effect: cp never asks, and replaces only files that you may write",
     )  # fmt: skip
     parser.add_argument("-n", "--no-replace", action="store_true", help="fail for files that exist")
+    parser.add_argument(
+        "-p", "--preserve", action="store_true",
+        help="keep modes, times and extended attributes; also owners, if you are root",
+    )  # fmt: skip
+    parser.add_argument("-a", "--archive", action="store_true", help="the same as -rp")
     add_at(parser)
     add_cluster(parser)
     parser.set_defaults(run=_run_cp)
@@ -55,10 +61,18 @@ def _run_cp(options: argparse.Namespace) -> int:
     return with_client(_cp)(options)
 
 
-class _File(NamedTuple):
+class _Pair(NamedTuple):
     source: str
     target: str
+    attr: Attr
     is_argument: bool = False
+
+
+class _Plan(NamedTuple):
+    files: list[_Pair]
+    """The files that remain to be copied."""
+    made: list[_Pair]
+    """Directories and links that are copied already, each after its directory."""
 
 
 async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -68,16 +82,17 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
         await snapshot.info()
         shown = snapshot
     into = await into_directory(fs, shown, options)
-    files: list[_File] = []
+    plan = _Plan([], [])
+    preserve = options.preserve or options.archive
     replace = not options.no_replace
     code = 0
     for source in options.sources:
         target = join(options.target, basename(source)) if into else options.target
         try:
-            if not is_directory(await shown.stat(source)):
-                files.append(_File(source, target, is_argument=True))
-            elif options.recursive:
-                code = await _tree(fs, shown, source, target, files, replace=replace) or code
+            if not is_directory(attr := await shown.stat(source)):
+                plan.files.append(_Pair(source, target, attr, is_argument=True))
+            elif options.recursive or options.archive:
+                code = await _tree(fs, shown, source, target, plan, replace=replace) or code
             else:
                 hint = "copy it with -r, or at once: nokv clone"
                 raise IsADirectory(f"{source} is a directory", hint=hint)
@@ -85,7 +100,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             complain(error, about=source)
             code = EXIT_FAILED
 
-    async def one(file: _File) -> None:
+    async def one(file: _Pair) -> None:
         await fs.copy(
             file.source,
             file.target,
@@ -93,8 +108,24 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             replace=replace,
             follow=file.is_argument,
         )
+        if preserve:
+            await _preserve(fs, shown, file)
 
-    return await in_parallel(files, one, lambda file: f"{file.source} to {file.target}") or code
+    code = await in_parallel(plan.files, one, _title) or code
+    if preserve:  # inner directories first, because the mode of an outer one may close them
+        last = functools.partial(_preserve, fs, shown)
+        code = await in_parallel(reversed(plan.made), last, _title, parallel=1) or code
+    return code
+
+
+def _title(pair: _Pair) -> str:
+    return f"{pair.source} to {pair.target}"
+
+
+async def _preserve(fs: AsyncClient, shown: ReadHandle, pair: _Pair) -> None:
+    from nokv.client.moving import copy_attributes
+
+    await copy_attributes(fs, shown, pair.source, pair.target, pair.attr, follow=pair.is_argument)
 
 
 async def _is_inside(fs: AsyncClient, path: str, directory: Attr) -> bool:
@@ -121,11 +152,11 @@ async def _tree(
     shown: ReadHandle,
     source: str,
     target: str,
-    files: list[_File],
+    plan: _Plan,
     *,
     replace: bool,
 ) -> int:
-    """Create the directories and links of a tree, and add its files to `files`."""
+    """Create the directories and links of a tree, and add everything in it to `plan`."""
     top = posixpath.normpath(source)
     attr = await shown.stat(top)
     if shown is fs and await _is_inside(fs, posixpath.normpath(target), attr):
@@ -134,32 +165,36 @@ async def _tree(
     code = 0
     skipped = Skipped()
     made: Attr | None = None
-    modes = {top: attr.mode & 0o7777}
+    attrs = {top: attr}
     async for directory, below, others in shown.walk(top, onerror=skipped):
         here = target.rstrip("/") + directory[len(top.rstrip("/")) :]
+        attr = attrs.pop(directory)
         try:
-            there = await put_directory(fs, here, modes.pop(directory) | 0o700)
+            there = await put_directory(fs, here, attr.mode & 0o7777 | 0o700)
         except NokvError as error:
             complain(error, about=here)
             below.clear()  # report one error for everything below
             code = EXIT_FAILED
             continue
         made = made or there
+        plan.made.append(_Pair(directory, here, attr))
         # Skip the copy itself, which may be inside the source if `_is_inside` could not tell.
         below[:] = [one for one in below if one.attr and not is_same(one.attr, made)]
         for entry in below:
             assert entry.attr is not None
-            modes[entry.path] = entry.attr.mode & 0o7777
+            attrs[entry.path] = entry.attr
         for entry in others:
+            assert entry.attr is not None
             path = join(here, entry.name)
             if entry.is_file():
-                files.append(_File(entry.path, path))
+                plan.files.append(_Pair(entry.path, path, entry.attr))
                 continue
             try:
                 if not entry.is_symlink():
                     message = f"{entry.path} is a device, FIFO or socket"
                     raise NotSupported(message, hint="it was skipped")
                 await put_link(fs, await shown.readlink(entry.path), path, replace=replace)
+                plan.made.append(_Pair(entry.path, path, entry.attr))
             except NokvError as error:
                 complain(error, about=path)
                 code = EXIT_FAILED

@@ -46,12 +46,12 @@ async def _set(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.size_bytes is None and options.entries is None:
         hint = "use --bytes or --entries; to remove limits: nokv quota clear"
         raise UsageError("no limit is given", hint=hint)
-    before = await fs.quota(options.path)
+    before = await fs.quota(options.path) if await fs.is_dir(options.path) else None
     await fs.set_quota(options.path, entries=options.entries, size_bytes=options.size_bytes)
-    if before.size_bytes_max and options.size_bytes is None:
+    if before and before.size_bytes_max and options.size_bytes is None:
         text = f"the limit of {output.size(before.size_bytes_max)} is removed"
         output.note(text, "to have both limits, give --bytes too")
-    if before.entries_max and options.entries is None:
+    if before and before.entries_max and options.entries is None:
         text = f"the limit of {output.plural(before.entries_max, 'entry', 'entries')} is removed"
         output.note(text, "to have both limits, give --entries too")
     await warn_of_placed(fs, options.path, "the quota", "set quotas for")

@@ -233,7 +233,7 @@ def _run_rollback(options: argparse.Namespace) -> int:
 async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     keep_s = options.keep / 1e9
     if not options.path.strip("/"):
-        copy = output.command(options, "cp", "-r", "--at", options.snapshot, "/NAME", "/")
+        copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
         raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
     try:
         async with relative.awaiting_change(options.path) as is_shown:
@@ -248,7 +248,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
         shown = await fs.at(snapshot).info()
         words = ["clone", "--at", snapshot, shown.path_text, path]
         if path.rstrip("/").startswith(shown.path_text.rstrip("/") + "/"):  # it is only a part
-            words = ["cp", "-r", "--at", snapshot, path, path]
+            words = ["cp", "-a", "--at", snapshot, path, path]
         restore = output.command(options, *words)
         if not await fs.exists(parent := posixpath.dirname(path.rstrip("/"))):
             restore = f"{output.command(options, 'mkdir', '-p', parent)} && {restore}"
@@ -277,5 +277,5 @@ async def _hint_for_a_part(fs: AsyncClient, options: argparse.Namespace) -> str:
     except NokvError:
         return ""
     remove = output.command(options, "rm", "-r", "--trash", path)
-    copy = output.command(options, "cp", "-r", "--at", snapshot, path, path)
-    return f"to get only its files back, with new times and as their owner: {remove} && {copy}"
+    copy = output.command(options, "cp", "-a", "--at", snapshot, path, path)
+    return f"to restore only this directory: {remove} && {copy}"

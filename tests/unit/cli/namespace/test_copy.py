@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 
 import pytest
 from tests.unit.cli.namespace.test_views import Shell, parsed
@@ -143,5 +144,26 @@ def test_mv_between_views() -> None:
         assert await fs.listdir("/d") == ["in"]
         assert await names._mv(fs, parsed(names.add_mv, "/d", "/ws")) == 0
         assert await fs.listdir("/ws/d") == ["in"]
+
+    run(test)
+
+
+@pytest.mark.parametrize("target", ["/copy", "/d/in"])
+def test_an_archive_copy_keeps_the_attributes_of_a_snapshot(target: str) -> None:
+    async def test(fs: AsyncClient) -> None:
+        paths = ["/d", "/d/in", "/d/in/g", "/d/f"]
+        for number, path in enumerate(paths):
+            await fs.setxattr(path, "user.n", b"%d" % number)
+            await fs.chown(path, 10 + number, 20 + number)
+            await fs.chmod(path, 0o2557)
+        await fs.chown("/d/link", 5, 6, follow=False)
+        await fs.snapshots.create("/d", "owned")
+        assert await copy._cp(fs, parsed(copy.add_cp, "-a", "--at", "owned", "/d", target)) == 0
+        top = target if target == "/copy" else f"{target}/d"
+        kept = attrgetter("mode", "uid", "gid", "mtime_ns", "size")
+        for path in [*paths, "/d/link"]:
+            assert kept(await fs.lstat(top + path[2:])) == kept(await fs.at("owned").lstat(path))
+        for number, path in enumerate(paths):
+            assert await fs.getxattr(top + path[2:], "user.n") == b"%d" % number
 
     run(test)
