@@ -11,6 +11,7 @@ with nokv.connect_sync() as fs:  # the cluster named by NOKV_CLUSTER, or started
 
 from __future__ import annotations
 
+import concurrent.futures.thread  # noqa: F401 - no thread can import it after the main one has ended
 from typing import TYPE_CHECKING
 
 from nokv import errors

@@ -41,7 +41,6 @@ from nokv.client.files.segments import SEGMENT_BYTES
 from nokv.client.moving import copy_tree, move_data
 from nokv.client.paths import components, decode_name
 from nokv.client.reads import ReadHandle
-from nokv.client.sync import Owner
 from nokv.client.syncfiles import ReaderFile, TextWriterFile, open_file
 from nokv.errors import (
     AlreadyExists,
@@ -60,7 +59,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import blocking, hosted
+from nokv.fsspec.calls import Connection, blocking, hosted
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
@@ -186,8 +185,14 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             )
             return Writer(client.core, Options(deadline_s))
 
-        self.owner = Owner(connecting)
+        self._connecting = connecting
+        self.owner = Connection(connecting)
         """The client, and the thread that runs its event loop. After a fork it connects again."""
+
+    def close(self) -> None:
+        """End the connection and its open files now. A later call connects again."""
+        owner, self.owner = self.owner, Connection(self._connecting)
+        owner.close()
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:

@@ -7,6 +7,7 @@ write. The number and size of calls in flight are limited; further calls wait.
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 import os
 import ssl
@@ -44,6 +45,8 @@ from nokv.wire.rpc import (
     response_codec,
 )
 from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT, reason_of, server_name
+
+FILES_HINT: Final = "close files or clients of this process, or raise its limit: ulimit -n"
 
 IN_FLIGHT_MAX: Final = 1024
 """Maximum number of unanswered calls per connection. Must not exceed the server's limit."""
@@ -182,7 +185,7 @@ class RpcConnection(asyncio.Protocol):
                 number = error.errno or 0
                 reason = os.strerror(number) if number > 0 else error.strerror or error
                 message = f"no connection to {address}: {reason}"
-                raise Unavailable(message) from None
+                raise Unavailable(message, hint=FILES_HINT * (number == errno.EMFILE)) from None
             raise
         connection.hello, connection.format = reply, reply.format
         connection.leader = reply.leader

@@ -146,3 +146,22 @@ def test_a_closed_writer_is_collected_after_its_module(address: str, mode, monke
         monkeypatch.setattr(syncfiles, name, None)  # as Python does at exit
     file.__del__()
     assert file.closed
+
+
+def test_a_thread_connects_after_the_main_thread_has_returned(address: str) -> None:
+    program = """
+import sys, threading
+import nokv
+
+def work():
+    threading.main_thread().join()
+    with nokv.connect_sync(sys.argv[1]) as fs:
+        fs.write_bytes("/unjoined", bytes(5_000_000))
+
+threading.Thread(target=work).start()
+"""
+    command = [sys.executable, "-c", program, address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    with connect_sync(address) as fs:
+        assert fs.stat("/unjoined").size == 5_000_000

@@ -445,3 +445,21 @@ def test_the_first_upload_obeys_a_short_deadline(how: str) -> None:
             assert (await fs.write_bytes("/f", data)).size == len(data)
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize("turns", [1, 2, 4, 8])
+def test_a_client_closes_although_its_caller_is_cancelled(turns: int) -> None:
+    async def main() -> None:
+        async with cluster() as running:
+            fs = await running.connect()
+            await fs.mkdir("/d")
+            number = await fs.session_id()
+            closing = asyncio.create_task(fs.close())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            closing.cancel()
+            await asyncio.wait([closing, fs.core._closing])
+            assert not any(node.live for node in fs.core.router.nodes)
+            assert load_session(running.machine._txn.present, number).died
+
+    asyncio.run(main())

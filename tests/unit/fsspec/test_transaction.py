@@ -165,3 +165,25 @@ def test_a_move_publishes_what_another_instance_wrote(fs: NokvFileSystem) -> Non
     other.owner.close()
     fs.mv("/array.new", "/array", recursive=True)
     assert fs.find("/") == ["/array/c/0"]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_connection_ends_with_its_filesystem_and_files(fs, is_closed: bool) -> None:
+    own = fsspec.filesystem("nokv", skip_instance_cache=True)
+    with own.transaction:
+        own.pipe("/a", b"1")
+    thread, file = own.owner._thread, own.open("/b", "wb")
+    if is_closed:
+        file.close()
+        own.close()
+        assert own.cat("/a") == b"1"
+    del own
+    gc.collect()
+    if not is_closed:
+        file.write(b"2")
+        file.close()
+        assert fs.cat("/b") == b"2"
+    del file
+    gc.collect()
+    thread.join(60)
+    assert not thread.is_alive()

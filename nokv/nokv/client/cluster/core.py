@@ -177,6 +177,7 @@ class Core:
         self._endless: set[asyncio.Task[object]] = set()
         self._background: set[asyncio.Task[object]] = set()
         self._closed = False
+        self._closing: asyncio.Task[None] | None = None
 
     # ------------------------------------------------------------ life
 
@@ -185,7 +186,11 @@ class Core:
         await self.router.start(self.config.deadline_s)
 
     async def close(self) -> None:
-        """Close everything. Background work has five seconds to finish."""
+        """Close everything, also if the caller is cancelled. Background work gets five seconds."""
+        self._closing = asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
         if self.compacting:  # or a file would grow that each program appends to once
             await asyncio.wait(set(self.compacting.values()), timeout=5.0)
         self._closed = True

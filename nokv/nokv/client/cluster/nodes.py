@@ -34,7 +34,7 @@ class Node:
         self.rest_until_s = 0.0
         """Event loop time until which reads avoid this node if there are others."""
         self.refusal = ""
-        """Why the last connection was refused, if the node is up."""
+        """Why the last connection was refused, if the node may be up."""
         self.opening: asyncio.Task[RpcConnection] | None = None
 
     @property

@@ -8,7 +8,9 @@ PING_TIMEOUT_S to such a node instead of its whole deadline.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import os
 import random
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -35,7 +37,7 @@ from nokv.errors import (
 from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.address import parse_address
-from nokv.wire.connection import RpcConnection
+from nokv.wire.connection import FILES_HINT, RpcConnection
 from nokv.wire.rpc import (
     PROTOCOL,
     Consistency,
@@ -288,7 +290,7 @@ class Router:
                 advice = "connect or mount again to use that one"
                 log.warning("another cluster answers at %s: %s", node.address, advice)
             is_up = isinstance(error, Overloaded | WrongCluster) or error.hint == CLIENT_HINT
-            node.refusal = error.message if is_up else ""
+            node.refusal = error.message if is_up or error.hint == FILES_HINT else ""
             self._rest(node)
             await self._read_certificate()
             raise
@@ -452,7 +454,8 @@ class Router:
                 f"found no leader among {self._nodes.addresses} within {of_s or timeout_s:g} s"
             )
             refusals = [f"{node.address}: {node.refusal}" for node in self._nodes if node.refusal]
-            raise in_shard(self.shard, Unavailable("; ".join((message, *refusals))))
+            hint = FILES_HINT * any(os.strerror(errno.EMFILE) in one for one in refusals)
+            raise in_shard(self.shard, Unavailable("; ".join((message, *refusals)), hint=hint))
         return live
 
     def _found(self, task: asyncio.Task[None]) -> None:

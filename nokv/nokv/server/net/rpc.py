@@ -506,10 +506,14 @@ class Connection(asyncio.Protocol):
     def _steer(self, body: GrantWatch | CloseWatch) -> None:
         """Pass a message to its stream.
 
-        It has no answer, and is ignored if the stream has just ended.
+        It has no answer, and is ignored if the stream has just ended. A close can also overtake the
+        request that opens the stream, while that waits for the leader.
         """
         stream = self._streams.get(body.watch)
         if stream is None:
+            if isinstance(body, CloseWatch):
+                for call in [call for call in self._calls if call.id == body.watch]:
+                    call.fail(Unavailable("the client has closed this watch"))
             return
         if isinstance(body, GrantWatch):
             stream.grant(body.n_bytes)

@@ -157,6 +157,20 @@ def test_grants_and_closing_reach_their_stream() -> None:
     run(test)
 
 
+def test_a_close_ends_a_request_that_still_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(handler: Handler, connection: RpcConnection, _: RpcServer) -> None:
+        calls: asyncio.Queue[Call] = asyncio.Queue()
+        monkeypatch.setattr(handler, "handle", lambda call, _: calls.put_nowait(call))
+        opening = asyncio.create_task(connection.open_stream(OPEN, Listener().take, timeout_s=60))
+        call = await calls.get()
+        opening.cancel()
+        await asyncio.wait([opening])
+        await connection.call(Ping())
+        assert not call.open
+
+    run(test)
+
+
 def test_an_error_ends_a_stream_and_not_the_connection() -> None:
     async def test(handler: Handler, connection: RpcConnection, _: RpcServer) -> None:
         listener = Listener()
