@@ -286,6 +286,7 @@ class _Check:
         self._report = report
         self.missing: dict[bytes, str] = {}
         """Names of missing objects with a description of each."""
+        self._corrupt: set[str] = set()
 
     async def run(self, state: LmdbReader, *, deep: bool, repair: bool) -> None:
         """Do all checks except `confirm`."""
@@ -431,7 +432,9 @@ class _Check:
         except ObjectMissing:
             self.missing[_key(obj)] = "listed, but missing when it was read"
         except ObjectCorrupt as error:
-            self._add("corrupt", name, str(error))
+            if name not in self._corrupt:
+                self._corrupt.add(name)
+                self._add("corrupt", name, str(error))
 
     # ------------------------------------------------------------ what nothing names
 

@@ -18,6 +18,7 @@ from nokv.backup.manage import (
     delete_all,
     manifests,
     marks_of,
+    names_of,
     place_of_row,
     restored,
 )
@@ -213,7 +214,11 @@ def _names(found: Sequence[Manifest]) -> str:
 
 
 async def _drop(store: ObjectStore, found: Sequence[Manifest]) -> None:
-    """Delete the manifests of these backups. Raises ObjectStoreUnavailable if one remains."""
-    failed = await delete_all(store, [place(one.head) + MANIFEST for one in found])
-    for name, error in failed.items():
-        raise ObjectStoreUnavailable(f"{name} could not be deleted: {error}")
+    """Delete these backups, but not their marks. Raises ObjectStoreUnavailable.
+
+    The manifests go first, so that no restore begins with a backup that lacks parts.
+    """
+    parts = [name for one in found for name in await names_of(store, f"{place(one.head)}part-")]
+    for names in ([place(one.head) + MANIFEST for one in found], parts):
+        for name, error in (await delete_all(store, names)).items():
+            raise ObjectStoreUnavailable(f"{name} could not be deleted: {error}")

@@ -300,3 +300,12 @@ def test_who_is_said_to_be_gone_must_have_been_there() -> None:
         _ask(["copy", "abc"], {"other", "copy"}, set(), "may share")
     with pytest.raises(UsageError, match="leave --gone out"):
         _ask(["abc"], set(), set(), "may share")
+
+
+def test_an_abandoned_backup_loses_its_parts_and_keeps_its_marks(world: World) -> None:
+    world.back_up(ORIGINAL, 1, OWN, known=True)
+    where = place(world.back_up(ORIGINAL, 2, OWN))
+    world.put(f"{where}part-00000000")
+    world.adopt(abandon=True)
+    left = [name for name in world.memory.names if name.startswith(where)]
+    assert left == [f"{where}restored-{OWN}.json"]

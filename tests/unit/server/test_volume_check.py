@@ -38,6 +38,7 @@ from nokv.types.commands import (
     Swept,
     Unlink,
 )
+from nokv.types.copies import Copy, CopyMode
 from nokv.types.shards import AddShard, MakeTree, Place, ShardMember
 from nokv.types.values import At, Caller, ChunkMap, Extent, ObjectPart
 from nokv.types.views import Clone, Rollback, SnapshotCreate, ViewMade
@@ -281,6 +282,13 @@ def test_objects_that_nothing_names_are_judged_by_their_session_alone(files: Ser
     assert (repaired.damaged, repaired.repaired) == (0, 2)
     assert before - set(files.store.names) == {leaked, files.name(late, dead)}
     assert files.run(deep=True).damaged == 0
+
+
+def test_a_corrupt_object_of_two_files_counts_once(files: Serving) -> None:
+    damaged = files.write("f", b"0123456789")
+    files.do(Copy(at("f"), at(), b"g", CopyMode.CREATE, 0o644))
+    asyncio.run(flip_bit(files.store, damaged, 3))
+    assert kinds(files.run(deep=True)) == {"corrupt": 1}
 
 
 def test_objects_of_the_originals_older_backups_are_verified_if_they_exist(files: Serving) -> None:
