@@ -42,7 +42,7 @@ from nokv.errors import (
 )
 from nokv.local.cluster import LocalCluster
 from nokv.mount.requests import Requests
-from nokv.types.commands import ExpireSession
+from nokv.types.commands import Exists, ExpireSession
 from nokv.types.locks import Unlock
 from nokv.types.reads import GetAttr, ReadDir
 from nokv.types.shards import shard_of
@@ -332,6 +332,8 @@ def test_a_confined_client(run: Run, cluster) -> None:
         await fs.symlink("/data/outside", "/data/v/room/out")
         async with connect(cluster.addresses, root="/data/v/room") as confined:
             await confined.write_bytes("/data/v/room/below/f", b"1")
+            async with confined.pinned() as past:
+                assert await past.read("/data/v/room/below/f") == b"1"
             assert await confined.read("/data/v/room/below/f") == b"1"
             for path in ("/data/v/room/up", "/data/v/room/out", "/data/v/secret", "/data"):
                 with pytest.raises(OutsideRoot):
@@ -343,6 +345,22 @@ def test_a_confined_client(run: Run, cluster) -> None:
             assert entries == [one async for one in fs.scandir("/data")]
             assert await confined.lstat("/data/v") == await fs.lstat("/data/v")
         await fs.shards.rmdir("/database")
+
+    run(work)
+
+
+def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, cluster) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.create("/data/v/lease")
+        errors = []
+        async with connect(cluster.addresses) as new:
+            for one in (new, new, fs):
+                exists = Exists(At(path=(b"data", b"v", b"lease")))
+                with pytest.raises(CrossesShard) as caught:
+                    await one.write_bytes("/result", b"1", predicates=(exists,))
+                errors.append(str(caught.value))
+        assert len(set(errors)) == 1
+        assert not await fs.exists("/result")
 
     run(work)
 

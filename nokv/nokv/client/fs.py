@@ -833,7 +833,8 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         clones, workspaces and rolled-back directories, so do reads in these.
         """
         deadline_s = self._options.deadline_s
-        core, address, placed = self._core, at(path), None
+        core, placed = self._core, None
+        address = at(join(core.router.root) if is_root(path) else path)
         if core.router.sharded:
             shard, there = await core.shards.find(address)
             if shard:

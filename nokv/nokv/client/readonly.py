@@ -73,22 +73,18 @@ def _refuse(name: str) -> None:
         del self, args, kwargs
         raise refused(name)
 
-    refuse.__name__ = name
-    refuse.__doc__ = "Raise ReadOnly."
-    setattr(ReadOnlyHandle, name, refuse)
+    def refuse_at_once(self: ReadOnlyHandle, *args: object, **kwargs: object) -> None:
+        del self, args, kwargs
+        raise refused(name)
+
+    method = refuse_at_once if name in {"lock", "watch"} else refuse  # nobody awaits these two
+    method.__name__, method.__doc__ = name, "Raise ReadOnly."
+    setattr(ReadOnlyHandle, name, method)
 
 
 # Set at run time instead of defined in the class, so that type checkers report these calls.
-for _name in CHANGES:
+for _name in (*CHANGES, "watch"):
     _refuse(_name)
-
-
-def _refuse_watch(self: ReadOnlyHandle, *args: object, **kwargs: object) -> None:
-    del self, args, kwargs
-    raise refused("watch")
-
-
-setattr(ReadOnlyHandle, "watch", _refuse_watch)  # noqa: B010  hides the other type from mypy
 
 
 class PinnedView(ReadOnlyHandle):

@@ -116,7 +116,10 @@ class ReadHandle:
     # ------------------------------------------------------------ options
 
     def within(self, deadline_s: float) -> Self:
-        """Return a handle whose calls have a deadline of `deadline_s` seconds each."""
+        """Return a handle whose calls wait up to `deadline_s` seconds for each answer of a node.
+
+        This does not limit the object store: see `ClientConfig.store_deadline_s`.
+        """
         if not 0 < deadline_s < 1e6:
             message = f"deadline_s must be greater than 0, got {deadline_s}"
             raise InvalidArgument(message, hint="give a number of seconds, less than 1,000,000")

@@ -431,7 +431,10 @@ class SyncReadHandle(Facade[R]):
         return found
 
     def within(self, deadline_s: float) -> Self:
-        """Return a handle whose calls have a deadline of `deadline_s` seconds each."""
+        """Return a handle whose calls wait up to `deadline_s` seconds for each answer of a node.
+
+        This does not limit the object store: see `ClientConfig.store_deadline_s`.
+        """
         return self._with(methodcaller("within", deadline_s))
 
     def reading_from(self, node: int | str) -> Self:

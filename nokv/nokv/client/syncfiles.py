@@ -511,6 +511,11 @@ class SyncWatch:
         fetched = (self._watch.cursor or 0) - (self.cursor or 0) if self._changes else 0
         return self._watch.behind + fetched
 
+    @property
+    def oldest(self) -> int:
+        """The oldest cursor that still works."""
+        return self._watch.oldest
+
     def open(self) -> Self:
         """Start the watch. Raises the errors of `Watch.open`."""
         self._owner.run(self._here().open())

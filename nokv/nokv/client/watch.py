@@ -70,8 +70,8 @@ class Change(NamedTuple):
     `snapshot`, `clone` or `rollback`; `moved_in` and `moved_out` if a name enters or leaves the
     watched directory. After move_in, moved_in, clone and rollback of a directory, list it."""
     path: str | None
-    """The changed path; the directory of a bulk create. None if it is not known: the file has
-    gone from there, or it ever had hard links and its directory is large."""
+    """The changed path; the directory of a bulk create. None if it is not known any more, as
+    after a removal: see "Watches" in docs/namespace.md."""
     to_path: str | None
     """The new path of a rename or exchange, if it is inside the watched directory."""
     names: tuple[str, ...]
@@ -190,7 +190,7 @@ class Watch:
         """Looks for a node, also between two calls of `take` with a short timeout."""
         self._silent_s = 0.0
         """How long `take` has waited since the last frame."""
-        self._wake: asyncio.Future[None] | None = None
+        self._waiting: set[asyncio.Future[None]] = set()
         self._closed = False
 
     @property
@@ -257,11 +257,14 @@ class Watch:
     async def take(self, limit: int = TAKE, timeout_s: float | None = None) -> list[Change]:
         """Wait for changes and return up to `limit` of them.
 
-        Return an empty list after `timeout_s` seconds (None: no limit) or when the watch is closed.
+        Return an empty list after `timeout_s` seconds (None: no limit), when the watch is closed,
+        and for a `limit` of 0.
         """
         loop = asyncio.get_running_loop()
         end = None if timeout_s is None else loop.time() + timeout_s
-        while not self._closed:
+        if not limit:
+            await asyncio.sleep(0)  # or a loop of such calls would block all other tasks
+        while limit and not self._closed:
             found = self._take_arrived(limit)
             if found:
                 return found
@@ -317,10 +320,10 @@ class Watch:
         start = loop.time()
         silent_at = start + silence_s - self._silent_s
         until = silent_at if end is None else min(end, silent_at)
-        self._wake = loop.create_future()
+        self._waiting.add(wake := loop.create_future())
         try:
             async with asyncio.timeout_at(until):
-                await self._wake
+                await wake
         except TimeoutError:
             self._silent_s += loop.time() - start
             if until == end:
@@ -330,7 +333,7 @@ class Watch:
                 message = f"{stream.connection.address} sent nothing for {silence_s:g} s"
                 stream.error = Unavailable(message)
         finally:
-            self._wake = None
+            self._waiting.discard(wake)
         return True
 
     # ------------------------------------------------------------ arriving
@@ -353,8 +356,9 @@ class Watch:
         self._notify()
 
     def _notify(self) -> None:
-        if self._wake is not None and not self._wake.done():
-            self._wake.set_result(None)
+        for wake in self._waiting:
+            if not wake.done():
+                wake.set_result(None)
 
     # ------------------------------------------------------------ connecting
 
@@ -395,7 +399,7 @@ class Watch:
                 message = (
                     f"no node accepts the watch: {last.message if last else 'no node is known'}"
                 )
-                raise Unavailable(message)
+                raise Unavailable(message, hint=last.hint if isinstance(last, Overloaded) else "")
             await asyncio.sleep(pause)
 
     def _order(self, failed: Node | None) -> list[Node]:

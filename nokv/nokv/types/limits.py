@@ -108,7 +108,10 @@ LEASES_MAX = 4096
 """Read leases of one session."""
 
 PINS_MAX = 4096
-"""Live pins of one view."""
+"""Snapshots, clones and pinned readers of one workspace, or of all that lies outside of them."""
+
+STAGES_MAX = 64
+"""Open staged trees of one session."""
 
 PINS_PER_SESSION_MAX = 4096
 """Live pins of one session; they end with it in one command."""

@@ -16,6 +16,7 @@ from tests.unit.client.loopback import client, served
 
 import nokv
 from nokv import errors
+from nokv.types.limits import STAGES_MAX
 
 
 @pytest.fixture
@@ -104,3 +105,23 @@ def test_errors_of_the_cluster_remain_themselves(fs: nokv.Client) -> None:
     with pytest.raises(errors.NotFound, match="no such file") as caught:
         fs.read("/no")
     assert "/no" in str(caught.value)
+
+
+def test_more_publishes_than_a_session_may_stage_take_turns() -> None:
+    async def main() -> None:
+        async with client() as (_, fs):
+            names = [f"{number:03}" for number in range(2 * STAGES_MAX)]
+            await asyncio.gather(*(fs.publish(f"/{one}", {"f": b""}, "replace") for one in names))
+            assert await fs.listdir("/") == names
+
+    asyncio.run(main())
+
+
+def test_a_lock_of_the_past_is_refused() -> None:
+    async def main() -> None:
+        async with client() as (_, fs), fs.pinned() as past:
+            with pytest.raises(errors.ReadOnly):
+                async with past.lock("/"):
+                    pass
+
+    asyncio.run(main())

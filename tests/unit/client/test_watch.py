@@ -8,7 +8,8 @@ import pytest
 from tests.unit.client.loopback import Cluster, client, cluster
 
 from nokv.client import Change, ClientConfig, Watch
-from nokv.client.sync import connect_sync
+from nokv.client.sync import Owner, connect_sync
+from nokv.client.syncfiles import SyncWatch
 from nokv.client.watch import WINDOW_BYTES_MAX
 from nokv.errors import (
     CursorTooOld,
@@ -450,5 +451,46 @@ def test_a_file_that_had_hard_links_has_its_path(monkeypatch, entries, path) -> 
                 await fs.append("/jobs/job", b"2")
                 await fs.chmod("/jobs/job", 0o600)
                 assert [one.path for one in await taken(watch, 2)] == [path, path]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("to", "paths"), [("/q/done/j", ["/q/done/j/in/out"]), ("/q/closed/j", []), ("/j", [None])]
+)
+def test_a_resumed_watch_finds_a_directory_that_moved(to: str, paths: list[str | None]) -> None:
+    async def main() -> None:
+        async with client() as (running, fs), running.connect(caller=Caller(1, 1)) as user:
+            for directory in ("/q/run/j/in", "/q/done"):
+                await fs.mkdir(directory, parents=True)
+            await fs.mkdir("/q/closed", 0o700)
+            cursor = running.machine.version
+            await fs.write_bytes("/q/run/j/in/out", b"1")
+            await fs.rename("/q/run/j", to)
+            await fs.write_bytes("/q/end", b"")
+            async with user.watch("/q", since=cursor, types=["publish"]) as watch:
+                found = await taken(watch, len(paths) + 1)
+            assert [one.path for one in found] == [*paths, "/q/end"]
+
+    asyncio.run(main())
+
+
+def test_taking_nothing_returns_at_once_and_a_close_wakes_all() -> None:
+    async def main() -> None:
+        async with client() as (_, fs), fs.watch("/") as watch:
+            waiting = [asyncio.create_task(watch.take()) for _ in range(3)]
+            assert await watch.take(0) == []
+            watch.close()
+            assert await asyncio.gather(*waiting) == [[], [], []]
+
+    asyncio.run(main())
+
+
+def test_a_synchronous_watch_has_all_attributes() -> None:
+    async def main() -> None:
+        async with client() as (_, fs):
+            watch = fs.watch("/")
+            names = {name for name in dir(watch) if name[0] != "_"} - {"arrived"}
+            assert names <= set(dir(SyncWatch(Owner(None), watch)))
 
     asyncio.run(main())

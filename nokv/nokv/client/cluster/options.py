@@ -115,7 +115,8 @@ def on_its_shard(*, first: bool = False) -> Callable[[M], M]:
                     return await method(self, path, *args, **kwargs)
                 except CrossesShard:
                     self._core.router.sharded = True
-            return await routed(self._core, self._options, address(path), work, ask=first)
+            about = address(path), kwargs.get("predicates", ())
+            return await routed(self._core, self._options, about, work, ask=first)
 
         return cast("M", call)
 

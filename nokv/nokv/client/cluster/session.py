@@ -33,7 +33,7 @@ from nokv.errors import (
     from_wire,
 )
 from nokv.types.commands import COMMAND_FORMAT, Command, ExpireSession, LeaseUploads, OpenSession
-from nokv.types.limits import SESSION_TTL_NS_MAX, UPLOAD_WINDOW
+from nokv.types.limits import SESSION_TTL_NS_MAX, STAGES_MAX, UPLOAD_WINDOW
 from nokv.types.results import Leased, Result, SessionOpened
 from nokv.types.values import Caller, Marks
 from nokv.wire.codec import encode_command, result_codec
@@ -76,6 +76,8 @@ class Session:
         self.floors: Final = Floors(opened.floor, opened.ttl_ns // 2)
         self.uploads: Final = UploadNumbers(self._lease_uploads)
         self.lock_waits: Final = LockWaits(router, opened.session, caller, lambda: self.valid, rng)
+        self.staging: Final = asyncio.Semaphore(STAGES_MAX)
+        """Lets publishes of directories wait instead of exceeding the cluster's limit."""
         self._router = router
         self._rng = rng
         self._clock_ns = clock_ns

@@ -481,7 +481,8 @@ def _common(places: _Places) -> int:
     numbers = {shard for shard, _ in places.values()}
     if len(numbers) > 1:
         message = f"the paths lie in different shards: {', '.join(map(str, sorted(numbers)))}"
-        raise CrossesShard(message, hint="copy the data: nokv cp -r")
+        hint = "a change and its predicates must lie in one; to copy data: nokv cp -r"
+        raise CrossesShard(message, hint=hint)
     return numbers.pop() if numbers else 0
 
 

@@ -438,7 +438,8 @@ class _Job:
     ) -> Published:
         kind = stat.S_IFDIR | self._plan.root.mode | OWNER_ALL
         begin = StageBegin(self._view, kind, self._parent, self._name)
-        async with staged(self._core, session, begin, self._options.deadline_s) as stage:
+        staging = staged(self._core, session, begin, self._options.deadline_s)
+        async with session.staging, staging as stage:
             base = stage.root
             swap = StageSwap(base.view, base.inode, self._parent, self._name, int(mode), trash)
             made: list[InnerOp] = [directory_op(base, one) for one in self._plan.directories]

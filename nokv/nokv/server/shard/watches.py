@@ -33,7 +33,7 @@ from nokv.server.shard.watch_frames import Frames
 from nokv.server.shard.watch_roots import Roots
 from nokv.state.machine import StateMachine
 from nokv.state.reads.events import too_old
-from nokv.state.reads.watching import Chain, Place, Scope, continued, inodes_of, tell
+from nokv.state.reads.watching import Chain, Look, Place, Scope, continued, inodes_of, tell
 from nokv.state.store.records import EventRecord, decode_events
 from nokv.types.events import EventKind
 from nokv.types.limits import UINT63_MAX
@@ -260,7 +260,8 @@ class Watches:
         root.
         """
         if len(self._all) >= self._limit:
-            raise Overloaded(f"{self._limit} watches are open at this node")
+            message = f"{self._limit} watches are open at this node"
+            raise Overloaded(message, hint="close some, or watch one directory above them")
         try:
             attr = self._roots.find(body.caller, body.root)
         except Stale:
@@ -525,13 +526,13 @@ class Watches:
             self.head = counters.version
             return False
         frames: dict[_Group, Frames] = {}
-        look = self._name_in, self._is_hidden
+        look = Look(self._name_in, self._is_hidden, self._machine.ancestors)
         end, seen_bytes = counters.version, 0
         for key, size_bytes, record in self._rows(start):
             for group in self._let_lag(record, start):
                 frames.pop(group, None)
             for group in self._touched(record):
-                events = tell(record, group.scope, start, *look)
+                events = tell(record, group.scope, start, look)
                 if events:
                     self.events_total += len(events)
                     frames.setdefault(group, Frames()).add(events, counters)
@@ -575,12 +576,12 @@ class Watches:
             self.end(watch, too_old(watch.cursor, counters.first_event))
             return 0
         built, end, seen_bytes = Frames(), head, 0
-        look = self._name_in, self._is_hidden
+        look = Look(self._name_in, self._is_hidden, self._machine.ancestors)
         for key, size_bytes, record in self._rows(watch.cursor) if watch.cursor < head else ():
             if key > head:
                 break
             self._follow(watch, record)
-            events = tell(record, watch.scope, watch.cursor, *look)
+            events = tell(record, watch.scope, watch.cursor, look)
             self.events_total += len(events)
             built.add(events, counters)
             seen_bytes += size_bytes

@@ -25,7 +25,7 @@ from nokv.state.store.pinned import Source
 from nokv.state.store.records import Pin, Session, decode_pin, decode_session
 from nokv.state.store.txn import Txn
 from nokv.state.tree.lock_tables import end_session_locks
-from nokv.state.views.lifecycle import detach_tree, nested_below
+from nokv.state.views.lifecycle import detach_tree, nested_below, too_many_pins
 from nokv.types.commands import (
     ExpireSession,
     LeaseUploads,
@@ -269,8 +269,7 @@ def pin_view(ctx: Context, op: PinView) -> Pinned:
         views += [one.view for one in nested]
     for view in views:
         if ctx.txn.pin_count(view) >= PINS_MAX:
-            message = f"view {view} has {PINS_MAX} pins"
-            raise ResultTooLarge(message, hint="let some of them go")
+            raise too_many_pins(ctx, view, "let some of them go")
     session = need_session(ctx)
     if session.pins + len(views) > PINS_PER_SESSION_MAX:
         message = f"the session has {PINS_PER_SESSION_MAX} pins"

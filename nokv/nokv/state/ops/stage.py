@@ -45,12 +45,9 @@ from nokv.types.commands import StageBegin, StageDrop, StageMode, StageSwap
 from nokv.types.copies import NO_LIMIT
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
-from nokv.types.limits import UINT63_MAX
+from nokv.types.limits import STAGES_MAX, UINT63_MAX
 from nokv.types.results import Done, Made, Published
 from nokv.types.trash import Replaced
-
-STAGES_MAX = 64
-"""Limit of open staged trees in a session."""
 
 
 def check_begin(op: StageBegin) -> None:

@@ -29,6 +29,18 @@ NameIn = Callable[[Place, Place], bytes]
 IsHidden = Callable[[Caller, int, Chain], bool]
 """Returns whether the caller may not learn of events with these ancestors from a view up."""
 
+Ancestors = Callable[[Place], Chain]
+"""Returns a directory and its present ancestors; () if it is gone."""
+
+
+class Look(NamedTuple):
+    """What a watch needs of the present state."""
+
+    name_in: NameIn
+    is_hidden: IsHidden
+    ancestors: Ancestors
+
+
 _MOVES = (EventKind.RENAME, EventKind.EXCHANGE)
 
 
@@ -75,9 +87,7 @@ def continued(event: StoredEvent, root: Place) -> Place | None:
     return event.view if event.inode_view is None else event.inode_view, event.inode
 
 
-def tell(
-    record: EventRecord, scope: Scope, after: int, name_in: NameIn, is_hidden: IsHidden
-) -> list[WatchEvent]:
+def tell(record: EventRecord, scope: Scope, after: int, look: Look) -> list[WatchEvent]:
     """Return the events of a record that a watch reports, with versions above `after`."""
     told: list[WatchEvent] = []
     kinds = scope.kinds
@@ -87,13 +97,11 @@ def tell(
         if event.version <= after:
             continue
         key = (event.view, event.chain)
-        at = found.get(key) or found.setdefault(key, _spot(record, scope, key, name_in, is_hidden))
+        at = found.get(key) or found.setdefault(key, _spot(record, scope, key, look))
         to = _OUTSIDE
         if event.to_chain >= 0:
             key = (event.view, event.to_chain)
-            to = found.get(key) or found.setdefault(
-                key, _spot(record, scope, key, name_in, is_hidden)
-            )
+            to = found.get(key) or found.setdefault(key, _spot(record, scope, key, look))
         if not (at.chain or to.chain) and not _is_root(event, scope):
             if not (scope.way and _brings_root(event, scope)):
                 continue
@@ -101,7 +109,7 @@ def tell(
             kind, wall_ns = EventKind.MOVE_IN.value, record.wall_ns
             one = WatchEvent(event.version, kind, view, (), b"", b"", view, inode, wall_ns=wall_ns)
         else:
-            one = _told(event, at, to, record.wall_ns, name_in)
+            one = _told(event, at, to, record.wall_ns, look.name_in)
         if not kinds or one.kind in kinds:
             told.append(one)
     return told
@@ -141,19 +149,19 @@ _OUTSIDE = _Spot((), b"")
 _HIDDEN = _Spot((), b"", is_hidden=True)
 
 
-def _spot(
-    record: EventRecord,
-    scope: Scope,
-    key: tuple[int, int],
-    name_in: NameIn,
-    is_hidden: IsHidden,
-) -> _Spot:
+def _spot(record: EventRecord, scope: Scope, key: tuple[int, int], look: Look) -> _Spot:
     view, number = key
     above = record.chains[number]
-    if scope.caller.uid and is_hidden(scope.caller, view, above):
+    if scope.caller.uid and look.is_hidden(scope.caller, view, above):
         return _HIDDEN
     chain = cut(above, view, scope)
-    return _Spot(chain, path_below(chain, view, name_in)) if chain else _OUTSIDE
+    if not chain:
+        return _OUTSIDE
+    path = path_below(chain, view, look.name_in)
+    if path is None:  # a directory on the way may have moved to another parent
+        now = cut(look.ancestors((view, above[0])), view, scope)
+        path = path_below(now, view, look.name_in) if now else None
+    return _Spot(chain, path)
 
 
 def cut(chain: Chain, view: int, scope: Scope) -> Chain:

@@ -128,7 +128,9 @@ def need_room_in_itself(
 def _need_room_in(ctx: Context, view: int, ino: int, more: int) -> None:
     count = ctx.usage(view, ino).grafts + more
     if count > NESTED_VIEWS_MAX:
-        message = f"{count} views below directory {view}:{ino}; the limit is {NESTED_VIEWS_MAX}"
+        is_newer = ctx.counters.format > FIRST_STATE_FORMAT
+        where = told(path_of(ctx.txn, view, ino)) if is_newer else f"{view}:{ino}"
+        message = f"{count} views below directory {where}; the limit is {NESTED_VIEWS_MAX}"
         raise ResultTooLarge(message, hint="make it elsewhere, or remove some of them")
 
 
@@ -182,9 +184,20 @@ def is_below(source: Source, view: int, directory: int, below: dict[int, bool]) 
 def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> None:
     """Pin a view at a version. Raises ResultTooLarge."""
     if ctx.txn.pin_count(view) >= PINS_MAX:
-        message = f"view {view} has {PINS_MAX} pins"
-        raise ResultTooLarge(message, hint="delete snapshots, or end readers, of it")
+        raise too_many_pins(ctx, view, "delete snapshots, or end readers, of it")
     ctx.txn.put_pin(view, version, pin_id, pin)
+
+
+def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
+    """Return the error for a view with PINS_MAX pins. `first_hint` is that of state format 1."""
+    if ctx.counters.format == FIRST_STATE_FORMAT:
+        return ResultTooLarge(f"view {view} has {PINS_MAX} pins", hint=first_hint)
+    what = f"view {view}" if view else "the tree outside of workspaces"
+    hint = (
+        "delete some: see nokv snapshot list and nokv workspace list; "
+        "a removed clone counts until the collector's grace period is over"
+    )
+    return ResultTooLarge("{} has {} snapshots, clones and readers", what, PINS_MAX, hint=hint)
 
 
 def put_graft(ctx: Context, number: int, record: View) -> None:
@@ -291,7 +304,10 @@ def _plan(ctx: Context, view: int, version: int) -> int:
     origin, at = origin_at(ctx.txn, view, version)
     if depth_of(ctx.txn, origin) >= VIEW_DEPTH_MAX:
         message = f"a copy of a copy, {VIEW_DEPTH_MAX} times"
-        raise ResultTooLarge(message, hint="try again shortly: the cluster flattens such copies")
+        hint = "try again shortly: the cluster flattens such copies"
+        if ctx.counters.format > FIRST_STATE_FORMAT and view_of(ctx.txn, view).dead:
+            hint = "copy its files instead: nokv cp -a --at SNAPSHOT PATH NEW"
+        raise ResultTooLarge(message, hint=hint)
     number = ctx.new_view()
     add_pin(ctx, origin, at, CLONE_PIN | number, Pin(0, clone=number))
     return number
