@@ -18,6 +18,7 @@ from nokv.state.ops import backup
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, encode
+from nokv.state.views import lifecycle
 from nokv.types.commands import (
     AdoptVolume,
     CreateBackup,
@@ -277,3 +278,20 @@ def test_a_snapshot_tells_of_the_backups_that_hold_it(files: Files) -> None:
         files.do(EndBackup(row.backup))
         files.do(EndBackup(row.backup, release=True))
     assert held() == 0
+
+
+def test_backups_leave_room_for_snapshots(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lifecycle, "PINS_MAX", 3)
+    files.do(SnapshotCreate(at(), "first", b"/", 10**15))
+    for name in "abcd":
+        files.do(create(name))
+    files.do(SnapshotCreate(at(), "second", b"/", 10**15))
+    files.machine = StateMachine(files.kv)
+    files.do(SnapshotCreate(at(), "third", b"/", 10**15))
+    assert files.fails(SnapshotCreate(at(), "fourth", b"/", 10**15)) is ResultTooLarge
+    for row in rows(files):
+        files.do(EndBackup(row.backup))
+        files.do(EndBackup(row.backup, release=True))
+    while files.machine.pending_work():
+        files.do(Reap(100), session=0)
+    assert files.fails(SnapshotCreate(at(), "fourth", b"/", 10**15)) is ResultTooLarge

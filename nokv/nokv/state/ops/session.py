@@ -268,7 +268,7 @@ def pin_view(ctx: Context, op: PinView) -> Pinned:
         nested = nested_below(ctx, op.view, root, limit=PINS_PER_SESSION_MAX)
         views += [one.view for one in nested]
     for view in views:
-        if ctx.txn.pin_count(view) >= PINS_MAX:
+        if ctx.txn.limited_pins(view) >= PINS_MAX:
             raise too_many_pins(ctx, view, "let some of them go")
     session = need_session(ctx)
     if session.pins + len(views) > PINS_PER_SESSION_MAX:

@@ -21,6 +21,7 @@ from operator import itemgetter
 import msgspec
 
 from nokv.state.store import keys
+from nokv.state.store.backup_pins import BACKUP_PIN
 from nokv.state.store.branches import LIVE, PRESENT, VERSIONED, Levels, Row, inherited, scan_at
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
@@ -38,7 +39,7 @@ from nokv.state.store.records import (
     is_whiteout,
     whiteout,
 )
-from nokv.types.formats import encode_at
+from nokv.types.formats import FIRST_STATE_FORMAT, encode_at
 from nokv.types.limits import SNAPSHOTS_MAX
 from nokv.types.values import ROOT_VIEW, StoredChunk
 
@@ -149,10 +150,12 @@ class Txn:
         """Pinned versions of each pinned view, ascending."""
         self._pin_counts: dict[int, int] = {}
         """Number of PIN rows of each pinned view."""
+        self._backup_pins: Counter[int] = Counter()
+        """How many of these belong to backups."""
         self._pin_twins: dict[tuple[int, int], int] = {}
         """(view, version) -> number of PIN rows beyond the first, if there are several."""
-        self._pin_changes: list[tuple[int, int, int]] = []
-        """(view, version, 1 or -1) for each pin that the running command has written or deleted."""
+        self._pin_changes: list[tuple[int, int, Pin, int]] = []
+        """(view, version, pin, 1 or -1) for each one that the running command wrote or deleted."""
         self._snapshot_names: dict[int, str] = {}
         """Version -> name of the snapshot that shows it. Some may no longer exist."""
         self._views: dict[int, View] = {}
@@ -229,8 +232,8 @@ class Txn:
             own.clear()
             order.clear()
         while self._pin_changes:
-            view, version, change = self._pin_changes.pop()
-            self._count_pin(view, version, -change)
+            view, version, pin, change = self._pin_changes.pop()
+            self._count_pin(view, version, pin, -change)
         if self._replanted:
             self.parents.clear()
             self._replanted = False
@@ -470,12 +473,20 @@ class Txn:
         """Return the number of pins of the view. Several can have the same version."""
         return self._pin_counts.get(view, 0)
 
+    def limited_pins(self, view: int) -> int:
+        """Return the number of pins that PINS_MAX limits.
+
+        Each backup repeats all pins of its time, so those count only under state format 1.
+        """
+        is_first = self.counters.format == FIRST_STATE_FORMAT
+        return self.pin_count(view) - (0 if is_first else self._backup_pins[view])
+
     def put_pin(self, view: int, version: int, pin_id: int, pin: Pin) -> None:
         """Write a pin. It protects the state from the next write of this command on."""
         key = keys.pin(view, version, pin_id)
         if self.own(_PIN, key) is None:
-            self._pin_changes.append((view, version, 1))
-            self._count_pin(view, version, 1)
+            self._pin_changes.append((view, version, pin, 1))
+            self._count_pin(view, version, pin, 1)
         self.set_row(_PIN, key, self.encode(pin))
         if pin.session:
             self.set_row(Family.META, keys.session_pin(pin.session, key), b"")
@@ -485,15 +496,17 @@ class Txn:
         key = keys.pin(view, version, pin_id)
         row = self.own(_PIN, key)
         assert row is not None, f"no pin {pin_id} of view {view} at version {version}"
-        session = decode_pin(row).session
-        if session:
-            self.delete_row(Family.META, keys.session_pin(session, key))
+        pin = decode_pin(row)
+        if pin.session:
+            self.delete_row(Family.META, keys.session_pin(pin.session, key))
         self.delete_row(_PIN, key)
-        self._pin_changes.append((view, version, -1))
-        self._count_pin(view, version, -1)
+        self._pin_changes.append((view, version, pin, -1))
+        self._count_pin(view, version, pin, -1)
 
-    def _count_pin(self, view: int, version: int, change: int) -> None:
+    def _count_pin(self, view: int, version: int, pin: Pin, change: int) -> None:
         """Update the cached pins after a PIN row was written (1) or deleted (-1)."""
+        if pin == BACKUP_PIN and (left := self._backup_pins.pop(view, 0) + change):
+            self._backup_pins[view] = left
         count = self._pin_counts.pop(view, 0) + change
         assert count >= 0, f"fewer than no pins of view {view}"
         if count:
@@ -513,6 +526,9 @@ class Txn:
             del self._pins[view]
 
     def _load_pins(self, kv: KV) -> None:
+        found = kv.scan(_PIN, b"", b"\xff" * 9)
+        backups = (key for key, value in found if decode_pin(value) == BACKUP_PIN)
+        self._backup_pins.update(keys.pin_parts(key)[0] for key in backups)
         rows = (keys.pin_parts(key) for key, _ in kv.scan(_PIN, b"", b"\xff" * 9))
         for view, pins in groupby(rows, itemgetter(0)):
             versions = Counter(version for _, version, _ in pins)

@@ -183,7 +183,7 @@ def is_below(source: Source, view: int, directory: int, below: dict[int, bool]) 
 
 def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> None:
     """Pin a view at a version. Raises ResultTooLarge."""
-    if ctx.txn.pin_count(view) >= PINS_MAX:
+    if ctx.txn.limited_pins(view) >= PINS_MAX:
         raise too_many_pins(ctx, view, "delete snapshots, or end readers, of it")
     ctx.txn.put_pin(view, version, pin_id, pin)
 
