@@ -240,3 +240,14 @@ def test_a_snapshot_counts_the_names_in_a_trash_that_was_emptied_since(shard: Sh
     shard.world.apply([internal(Flatten(1, 100))])
     shard.do(Clone(At(), At(), b"old", "s"), c.Unlink(at(b"old"), b"f"))
     shard.do(c.SetAttr(at(b"old", b"d", b"g"), size=1))
+
+
+def test_flattening_leaves_no_backlink_of_a_file_with_one_name(shard: Shard) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), *(c.Mkdir(at(b"a"), one, 0o777) for one in (b"b", b"c")))
+    shard.do(c.Create(at(b"a", b"c"), b"f", 0o666), c.Link(at(b"a", b"c", b"f"), At(), b"outside"))
+    shard.do(Clone(at(b"a"), At(), b"e"), c.Link(at(b"e", b"c", b"f"), at(b"e", b"b"), b"g"))
+    shard.do(c.RemoveTree(at(b"e"), b"c"))
+    shard.world.apply([internal(Flatten(1, 100))])
+    shard.do(c.Rename(at(b"e", b"b"), b"g", at(b"e"), b"g"))
+    shard.do(c.Link(at(b"e", b"g"), at(b"e"), b"h"), c.Unlink(at(b"e"), b"g"))

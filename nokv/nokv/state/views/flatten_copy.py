@@ -140,13 +140,15 @@ class Copier:
         of the view may have given the file a second name, and counts on it.
         """
         rows = list(self.source.scan(Family.BACKLINK, key, keys.after_prefix(key)))
-        hidden = False
+        hidden, own = False, []
         pinned = self._pin_may_show({int.from_bytes(row[-8:], "big") for row, _ in rows} - inside)
         has_pins = self._is_newer and bool(rows and self.ctx.txn.pins(self.number))
         for row, value in rows:
             is_needed = nlink > 1 and int.from_bytes(row[-8:], "big") in inside
             is_kept = has_pins and int.from_bytes(row[-8:], "big") in inside
             is_own = self._has(Family.BACKLINK, row)
+            if is_own and not is_needed:
+                own.append(row)
             if is_needed or is_kept:
                 self.record(Family.BACKLINK, row, value)
             if self.version is None and not (is_needed or is_own):
@@ -155,7 +157,10 @@ class Copier:
                 else:
                     self.ctx.txn.set_row(Family.BACKLINK, row, whiteout(self.created))
                 hidden = True
-        return len(rows), hidden and (pinned or self._has(_INODE, key))
+        rewrite = hidden and (pinned or self._has(_INODE, key))
+        for row in own if rewrite and self._is_newer else ():  # as at any write of the inode
+            self.ctx.txn.delete(Family.BACKLINK, row)
+        return len(rows), rewrite
 
     def _pin_may_show(self, directories: set[int]) -> bool:
         """Whether a pin may show one of the directories, because the view itself removed it.
