@@ -274,7 +274,7 @@ def test_a_quota(mount: Namespace) -> None:
     done = mount.run("sh", "-c", "for i in 1 2 3 4 5 6; do mkdir $M/small/$i || exit; done")
     assert "Disk quota exceeded" in done.stderr
     done = mount.run("fallocate", "-l", "2M", f"{mount.directory}/small/f")
-    assert "No space left on device" in done.stderr
+    assert "Disk quota exceeded" in done.stderr
     # Shells ignore the errors of close(2), but not those of write(2).
     mount.shell(f"mkdir $M/text; {' '.join(NOKV)} quota set --bytes 100 /text")
     write = "for i in 1 2 3 4 5 6 7; do echo 17 bytes of text >> $M/text/f || exit; done"

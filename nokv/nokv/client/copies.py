@@ -187,8 +187,12 @@ class CopyHandle(ViewHandle):
             try:
                 work = partial(move.run, options=self._options, replace=replace)
                 await routed(self._core, self._options, parents, work, ask=True)
-            except (PredicateFailed, AlreadyExists, NotFound):
-                if attempt == TRIES or not await move.outdated():
+            except (PredicateFailed, AlreadyExists, NotFound) as error:
+                is_outdated = await move.outdated()
+                if attempt == TRIES and is_outdated and isinstance(error, PredicateFailed):
+                    message = f"{shown_path(source)} kept changing during its move to another view"
+                    raise PredicateFailed(message, hint="first rename it within its view") from None
+                if attempt == TRIES or not is_outdated:
                     raise
             else:
                 return

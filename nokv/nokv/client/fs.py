@@ -57,6 +57,7 @@ from nokv.errors import (
     AlreadyExists,
     CrossesShard,
     CrossesView,
+    DeadlineExceeded,
     InvalidArgument,
     NoAttribute,
     NotADirectory,
@@ -394,13 +395,21 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         Values are texts, numbers, booleans, or lists and dictionaries of these, also from NumPy and
         PyTorch. They are kept as JSON in the attribute `user.fields`, and hide fields of the same
         names in the file.
+
+        Raises:
+            DeadlineExceeded: the file kept changing, as a log does. Nothing was set.
         """
+        loop = asyncio.get_running_loop()
+        end = loop.time() + self._options.deadline_s
         while True:
             where = at(path)
             attr = await self.stat(path)
+            flags, unchanged = XattrFlag.EITHER, [VersionIs(where, attr.version)]
             try:
                 found = json.loads(await self.getxattr(path, FIELDS))
-            except (NoAttribute, ValueError):
+            except NoAttribute:  # other changes of the file then do not matter
+                found, flags, unchanged = {}, XattrFlag.CREATE, []
+            except ValueError:
                 found = {}
             changed = (found if isinstance(found, dict) else {}) | fields
             kept = {name: value for name, value in changed.items() if value is not None}
@@ -409,12 +418,12 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             except (TypeError, ValueError, RecursionError) as error:
                 message = f"the fields cannot be written as JSON: {error}"
                 raise InvalidArgument(message) from None
-            unchanged = VersionIs(where, attr.version)
-            try:
-                await self._do(SetXattr(where, FIELDS.encode(), data, 0), (unchanged,))
-            except PredicateFailed:
-                continue  # another program changed it meanwhile
-            return
+            with suppress(PredicateFailed, AlreadyExists):  # another program changed it meanwhile
+                await self._do(SetXattr(where, FIELDS.encode(), data, int(flags)), tuple(unchanged))
+                return
+            if loop.time() >= end:
+                message = f"{shown_path(path)} kept changing, so its fields were not set"
+                raise DeadlineExceeded(message, hint="set them on its directory, or later")
 
     # ------------------------------------------------------------ locks
 

@@ -340,6 +340,14 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 break
         return found if detail else list(found)
 
+    async def _du(
+        self, path: str, total: bool = True, maxdepth: int | None = None, **kwargs: Any
+    ) -> int | dict[str, int]:
+        """Take the sizes from the listings. fsspec would ask for each file, which may be gone."""
+        found = cast("dict[str, Info]", await self._find(path, maxdepth, detail=True, **kwargs))
+        sizes = {name: info["size"] for name, info in found.items()}
+        return sum(sizes.values()) if total else sizes
+
     # ------------------------------------------------------------ reading
 
     async def _cat_file(

@@ -930,7 +930,8 @@ class Operations:
             raise FileTooLarge
         space = await self.statfs(SERVICE, opened.node)
         if more_bytes > space.free * space.block_bytes:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            number = errno.EDQUOT if space.blocks < BLOCKS else errno.ENOSPC
+            raise OSError(number, os.strerror(number))
         if more_bytes and not mode & FALLOC_FL_KEEP_SIZE:
             await opened.file.truncate(end, clear_set_id=False)
 

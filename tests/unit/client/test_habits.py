@@ -125,3 +125,22 @@ def test_a_lock_of_the_past_is_refused() -> None:
                     pass
 
     asyncio.run(main())
+
+
+def test_fields_of_a_file_that_keeps_changing(monkeypatch: pytest.MonkeyPatch) -> None:
+    getxattr = nokv.AsyncClient.getxattr
+
+    async def after_an_append(fs, path, name):
+        await fs.append(path, b"line")
+        return await getxattr(fs, path, name)
+
+    async def main() -> None:
+        async with client() as (_, fs):
+            await fs.create("/log")
+            monkeypatch.setattr(nokv.AsyncClient, "getxattr", after_an_append)
+            await fs.set_fields("/log", state="running")
+            with pytest.raises(errors.DeadlineExceeded):
+                await fs.within(0.2).set_fields("/log", state="done")
+            assert await getxattr(fs, "/log", "user.fields") == b'{"state": "running"}'
+
+    asyncio.run(main())

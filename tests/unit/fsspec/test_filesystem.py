@@ -578,3 +578,9 @@ def test_two_stars_move_what_they_would_copy(fs) -> None:
     for top in ("/copied", "/moved"):
         assert fs.find(top) == [f"{top}/a", f"{top}/sub/b"]
     assert fs.ls("/stars") == []
+
+
+def test_du_adds_the_sizes_of_its_listings(fs) -> None:
+    fs.pipe({"/sizes/a": b"1", "/sizes/sub/b": b"22"})
+    assert (fs.du("/sizes"), fs.du("/sizes", maxdepth=1), fs.du("/sizes/a")) == (3, 1, 1)
+    assert fs.du("/sizes/sub", total=False) == {"/sizes/sub/b": 2}

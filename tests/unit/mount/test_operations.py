@@ -966,7 +966,7 @@ def test_fallocate_lets_the_file_grow() -> None:
         with pytest.raises(NotSupported):
             await fs.fallocate(handle, 8, 0, 1)
         await client.set_quota("/", size_bytes=50_000)
-        with pytest.raises(OSError, match="No space left"):
+        with pytest.raises(OSError, match="quota exceeded"):
             await fs.fallocate(handle, 0, 0, 60_000)
 
     run(test)

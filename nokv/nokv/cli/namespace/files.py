@@ -215,6 +215,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         for unread in local.errors:
             complain(unread)
             code = EXIT_FAILED
+        note_links_out(source, local.links)
         target = join(options.target, local.name) if into else options.target
         failed = await _make_tree(fs, local, target, replace=not options.no_replace)
         if failed:
@@ -305,6 +306,15 @@ async def _put_one(
         if await is_link(fs, upload.path):
             hint = "it is a symbolic link to nothing: remove it, or put to its target"
         raise NotFound(error.message, hint=hint) from None
+
+
+def note_links_out(top: str, links: Iterable[tuple[str, str]]) -> None:
+    """Print a note if a link leads out of a local tree. Links are relative paths with targets."""
+    for path, target in links:
+        if os.path.normpath(Path(path).parent / target).partition("/")[0] in {"", ".."}:
+            text = f"the link {Path(top, path)} leads out of {top}"
+            output.note(text, "to store its target: cp -rL first")
+            return
 
 
 def _link_in_the_way(path: str | Path) -> NotSupported:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from nokv.cli import output
 from nokv.cli.client import Named, basename, is_directory, join, stat_or_none, with_client
 from nokv.cli.main import add_cluster, filled
+from nokv.cli.namespace.files import note_links_out
 from nokv.cli.namespace.trash import replaced_fields, tell_replaced
 from nokv.cli.relative import awaiting_change
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
@@ -157,7 +158,7 @@ def _size_of(local: Path) -> int:
         if not local.exists():
             hint = "it does not exist; the local directory comes first, then the path in NoKV"
         raise NotADirectory(message, hint=hint)
-    total, leaving = 0, ""
+    total, links = 0, []
     waiting = [os.fspath(local)]
     while waiting:
         with os.scandir(waiting.pop()) as entries:
@@ -166,14 +167,8 @@ def _size_of(local: Path) -> int:
                     waiting.append(entry.path)
                 elif entry.is_file(follow_symlinks=False):
                     total += entry.stat(follow_symlinks=False).st_size
-                elif entry.is_symlink() and not leaving and _leads_out(Path(entry.path), local):
-                    leaving = entry.path
-    if leaving:
-        output.note(f"the link {leaving} leads out of {local}", "to store its target: cp -rL first")
+                elif entry.is_symlink():
+                    link = Path(entry.path)
+                    links.append((str(link.relative_to(local)), str(link.readlink())))
+    note_links_out(os.fspath(local), links)
     return total
-
-
-def _leads_out(link: Path, top: Path) -> bool:
-    """Return whether a link is absolute, and so leads to this machine, or climbs above `top`."""
-    target = link.parent.relative_to(top) / link.readlink()
-    return target.is_absolute() or os.path.normpath(target).split("/")[0] == ".."
