@@ -535,7 +535,7 @@ def test_nodes_die_with_a_killed_parent(tmp_path: Path) -> None:
     ClusterFolder(folder).wait_gone(1)
 
 
-@pytest.mark.parametrize(("target", "notes"), [("../f", 0), ("../../blobs/f", 1), ("/bin/sh", 0)])
+@pytest.mark.parametrize(("target", "notes"), [("../f", 0), ("../../blobs/f", 1), ("/bin/sh", 1)])
 def test_publish_names_a_link_that_leads_out(nokv, tmp_path: Path, target: str, notes: int) -> None:
     (tmp_path / "tree" / "d").mkdir(parents=True)
     (tmp_path / "tree" / "d" / "link").symlink_to(target)
