@@ -64,6 +64,16 @@ def test_a_learning_rate_in_yaml_is_a_number() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.parametrize(
+    "when",
+    ["2024-05-01T10:00:00Z", "2024-05-01T10:00:00", "2024-05-01T10:00:00-07:00", "2024-05-01"],
+)
+def test_a_time_is_the_same_text_in_all_formats(when: str) -> None:
+    wanted = fields("json", json.dumps({"t": when, "l": [when]}).encode())
+    assert fields("yaml", f"t: {when}\nl:\n- {when}\n".encode()) == wanted
+    assert fields("toml", f"t = {when}\nl = [{when}]\n".encode()) == wanted
+
+
 def test_merged_mappings_of_yaml_are_replaced_by_own_keys() -> None:
     text = b"base: &base {lr: 1, seed: 2}\nrun:\n  lr: 3\n  <<: *base\n"
     assert fields("yaml", text) == {"base.lr": 1, "base.seed": 2, "run.lr": 3, "run.seed": 2}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import deque
+from datetime import datetime
 from itertools import islice
 from typing import Final
 
@@ -49,7 +50,14 @@ def stored(value: object) -> Value:
             return float(value)
         except OverflowError:
             return math.inf if value > 0 else -math.inf
-    return stored(str(value))
+    return stored(_text(value))
+
+
+def _text(value: object) -> str:
+    """Return another value as text; a time as TOML and JSON files have it."""
+    if isinstance(value, datetime):
+        return value.isoformat().replace("+00:00", "Z")
+    return str(value)
 
 
 def shown(value: Value) -> object:
@@ -82,7 +90,7 @@ def flatten(document: object) -> Fields:
             elif not isinstance(value, list):
                 fields[name] = stored(value)
             elif len(value) <= LIST_MAX and not any(isinstance(one, list | dict) for one in value):
-                fields[name] = stored(json.dumps(value, default=str, ensure_ascii=False))
+                fields[name] = stored(json.dumps(value, default=_text, ensure_ascii=False))
             if len(fields) == FIELDS_MAX:
                 return fields
         left -= len(mapping)

@@ -17,6 +17,7 @@ _FLOAT: Final = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+$")
 """YAML 1.1 takes `1e-4` for a text; people who write a learning rate do not."""
 
 _MERGE: Final = "tag:yaml.org,2002:merge"
+_TIMESTAMP: Final = "tag:yaml.org,2002:timestamp"
 _Loader: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
@@ -51,10 +52,12 @@ class _Values:
             return self._mapping(node)
         if not node.style and _FLOAT.match(node.value):
             return float(node.value)
+        if node.tag == _TIMESTAMP:  # conditions compare it with the text in the file
+            return str(node.value)
         try:
             return self._scalars.construct_object(node)
         except (ValueError, yaml.YAMLError):
-            return str(node.value)  # a tag of another program, or the 31st of February
+            return str(node.value)  # a tag of another program
 
     def _mapping(self, node: yaml.MappingNode) -> dict[object, object]:
         own: dict[object, object] = {}
