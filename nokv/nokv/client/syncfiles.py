@@ -307,6 +307,12 @@ class WriterFile(PublishingFile):
             self._owner.submit(self._file.abort())
         super().close()
 
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        """Raise io.UnsupportedOperation, as for a pipe."""
+        del offset, whence
+        message = f"{self.name} is written as a stream and cannot seek: write to a BytesIO first"
+        raise io.UnsupportedOperation(message)
+
     def _pass_on(self) -> None:
         if self._buffer:
             start = self._file.tell()

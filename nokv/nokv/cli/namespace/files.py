@@ -110,7 +110,7 @@ def add_put(parser: argparse.ArgumentParser) -> None:
     existing.add_argument(
         "-n", "--no-replace", action="store_true", help="fail for files that exist"
     )
-    existing.add_argument("-u", "--update", action="store_true", help=UPDATE_HELP)
+    existing.add_argument("-u", "--update", action="store_true", help=f"{UPDATE_HELP}; implies -p")
     parser.add_argument(
         "-p", "--keep-times", action="store_true", help="keep the files' modification times"
     )
@@ -130,6 +130,8 @@ def _run_put(options: argparse.Namespace) -> int:
         if options.update:
             raise UsageError("standard input has no modification time", hint="omit --update")
     refuse_same_names(options.sources)
+    # With the time of its upload, a copy would look newer than a file that was replaced meanwhile.
+    options.keep_times = options.keep_times or options.update
     return with_client(_put)(options)
 
 
@@ -271,8 +273,8 @@ async def _needed(
         if there is not None and not update:
             raise AlreadyExists("file exists", hint="replace it without -n, or skip it with -u")
         source = mtime_of(upload.found), upload.found.st_size
-        is_file = there is not None and stat.S_ISREG(there.mode)
-        if not (there and is_file and _is_current((there.mtime_ns, there.size), source)):
+        are_files = there and stat.S_ISREG(there.mode) and stat.S_ISREG(upload.found.st_mode)
+        if not (there and are_files and _is_current((there.mtime_ns, there.size), source)):
             needed.add(upload.path)
 
     code = await in_parallel(uploads, one, lambda upload: upload.path, LOOKUPS)

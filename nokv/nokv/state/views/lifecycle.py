@@ -195,7 +195,7 @@ def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
     what = f"view {view}" if view else "the tree outside of workspaces"
     hint = (
         "delete some: see nokv snapshot list and nokv workspace list; "
-        "a removed clone counts until the collector's grace period is over"
+        "a removed clone counts during the grace period, and while a backup has it"
     )
     return ResultTooLarge("{} has {} snapshots, clones and readers", what, PINS_MAX, hint=hint)
 

@@ -585,12 +585,12 @@ def test_update_copies_only_what_is_missing_or_newer(nokv, tmp_path: Path) -> No
 
     for name in ("same", "older", "newer", "longer"):
         write(source / name, "1", 100)
-    assert nokv("put", "-rup", f"{source}/.", "/update") == (0, "", "")
+    assert nokv("put", "-ru", f"{source}/.", "/update") == (0, "", "")
     assert nokv("get", "-ru", "/update/.", copy) == (0, "", "")
     changes = {"same": 100, "older": 99, "newer": 101, "longer": 100, "missing": 1}
     for name, time_s in changes.items():
         write(source / name, "22" if name == "longer" else "2", time_s)
-    assert nokv("put", "-rup", f"{source}/.", "/update") == (0, "", "")
+    assert nokv("put", "-ru", f"{source}/.", "/update") == (0, "", "")
     assert [nokv("cat", f"/update/{name}").out for name in changes] == ["1", "1", "2", "22", "2"]
     write(copy / "same", "3", 100)
     write(copy / "older", "3", 101)
