@@ -601,18 +601,18 @@ def test_update_copies_only_what_is_missing_or_newer(nokv, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("target", "error"),
     [
-        ("/early/file", "AlreadyExists"),
-        ("/early/missing/file", "NotFound"),
-        ("/early/file/file", "NotADirectory"),
-        ("/early", "IsADirectory"),
+        ("/refusing/file", "AlreadyExists"),
+        ("/refusing/missing/file", "NotFound"),
+        ("/refusing/file/file", "NotADirectory"),
+        ("/refusing", "IsADirectory"),
     ],
 )
 def test_a_large_file_is_refused_before_its_upload(nokv, tmp_path, target, error) -> None:
     (large := tmp_path / "large").write_bytes(b"x" * ROOM_BYTES)
     stored: list[int] = []
-    assert nokv("mkdir", "-p", "/early").code == 0
+    assert nokv("mkdir", "-p", "/refusing").code == 0
     with connect_sync(os.environ["NOKV_CLUSTER"]) as fs:
-        fs.write_bytes("/early/file", b"")
+        fs.write_bytes("/refusing/file", b"")
         with pytest.raises(getattr(errors, error)):
             fs.put_file(large, target, if_absent=error == "AlreadyExists", progress=stored.append)
     assert not stored
