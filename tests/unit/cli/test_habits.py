@@ -628,3 +628,17 @@ def test_the_hint_of_a_rollback_restores_a_part_of_a_snapshot(nokv) -> None:
     for command in refused.err.rpartition(": ")[2].split("&&"):
         assert nokv(*command.split()[1:]).code == 0
     assert nokv("ls", "/entire/part").out == "old\n"
+
+
+def test_diff_shows_that_a_renamed_file_was_also_modified(nokv, tmp_path) -> None:
+    (tmp_path / "old").write_text("1")
+    (tmp_path / "plain").write_text("1")
+    assert nokv("publish", tmp_path, "/rewritten").code == 0
+    assert nokv("snapshot", "create", "/rewritten", "--name", "rewritten").code == 0
+    (tmp_path / "old").write_text("2")
+    assert nokv("put", tmp_path / "old", "/rewritten").code == 0
+    assert nokv("diff", "rewritten", "/rewritten/old").err.count("rewritten /rewritten old") == 1
+    assert nokv("mv", "/rewritten/old", "/rewritten/new").code == 0
+    assert nokv("mv", "/rewritten/plain", "/rewritten/same").code == 0
+    assert nokv("diff", "rewritten").out == "R  old -> new\nM  new\nR  plain -> same\n"
+    assert "M  new  1 B -> 1 B\n" in nokv("diff", "rewritten", "--stat").out

@@ -80,8 +80,12 @@ def find(tree: Tree, path: str, where: str, rows: Rows, sort: str, show: str, li
         for hit in hits
     ]
     caveats = _caveats(tree, path, columns, condition, names)
-    if total > COUNTED_MAX:
-        return Table(["path", *names], table, note=_note(f"more than {COUNTED_MAX} match", caveats))
+    if total > COUNTED_MAX and len(hits) == limit:
+        more = (
+            f"at least {limit} match" if limit > COUNTED_MAX else f"more than {COUNTED_MAX} match"
+        )
+        return Table(["path", *names], table, note=_note(more, caveats))
+    total = max(total, len(hits))
     why = "" if total else _glob_note(condition) or _why_empty(columns, _used(condition), rows)
     needed = [*_needed(condition), *(name for name, _ in keys[:1])]
     if total and rows == "files" and not _together(columns, needed):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli import output
 from nokv.cli.client import Existing, count, new_path, with_client
 from nokv.cli.main import add_cluster
-from nokv.errors import CrossesShard, NokvError, NotFound, UsageError
+from nokv.errors import CrossesShard, InvalidArgument, NokvError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.diff import Difference, Generation
@@ -28,7 +28,8 @@ def _json(parser: argparse.ArgumentParser) -> None:
 def add_diff(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv diff`."""
     parser.epilog = (
-        "A file that was written in place through a mount counts as modified, even with the same"
+        "A renamed file that was also modified has an R line and an M line."
+        " A file that was written in place through a mount counts as modified, even with the same"
         " bytes. Changes below a directory that you may not read are left out, without a warning."
     )
     parser.add_argument(
@@ -78,8 +79,10 @@ def _run_diff(options: argparse.Namespace) -> int:
 
 
 async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
-    with suppress(NokvError):  # the comparison reports it
-        await _note_part(fs, options)
+    for_part = await _hint_for_part(fs, options)
+    if for_part and await fs.is_dir(options.right):
+        text = f"this compares all of snapshot {options.left} with its part {options.right}"
+        output.note(text, for_part)
     totals = Totals()
     changes = fs.diff(options.left, options.right, options.path, expand=not options.shallow)
     try:
@@ -89,6 +92,9 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
                 output.line(fields_of(change))
             else:
                 print(line_of(change, sizes=options.stat))
+    except InvalidArgument as error:
+        error.hint = for_part or error.hint
+        raise
     except CrossesShard as error:
         hint = "to compare across shards, use diff -r in a mount"
         raise CrossesShard(error.message, hint=hint) from None
@@ -97,21 +103,28 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _note_part(fs: AsyncClient, options: argparse.Namespace) -> None:
-    """Print a note if a whole snapshot is compared with a directory that is only a part of it."""
+async def _hint_for_part(fs: AsyncClient, options: argparse.Namespace) -> str:
+    """Return the right command if a whole snapshot is compared with a part of it; else nothing."""
     if options.left.startswith("/") or not (options.right or "").startswith("/") or options.path:
-        return
-    snapshot = fs.at(options.left)
-    top = (await snapshot.info()).path_text.rstrip("/")
-    part = options.right.removeprefix(f"{top}/")
-    if part not in {"", options.right} and await snapshot.is_dir(options.right):
-        command = output.command(options, "diff", options.left, top or "/", part)
-        text = f"this compares all of {top or '/'} with its part {options.right}"
-        output.note(text, f"for the changes in that part: {command}")
+        return ""
+    with suppress(NokvError):  # the comparison reports it
+        snapshot = fs.at(options.left)
+        top = (await snapshot.info()).path_text.rstrip("/")
+        part = options.right.removeprefix(f"{top}/")
+        if part not in {"", options.right} and await snapshot.exists(options.right):
+            command = output.command(options, "diff", options.left, top or "/", part)
+            return f"for the changes in that part: {command}"
+    return ""
 
 
 def line_of(change: Difference, *, sizes: bool) -> str:
-    """Return a line for a change, with sizes if wanted."""
+    """Return a line for a change, with sizes if wanted; two for a renamed and modified one."""
+    from nokv.types.diffs import Changed
+
+    if change.old_path is not None and change.what:
+        renamed = change._replace(after=change.before, what=Changed(0))
+        modified = change._replace(kind="M", old_path=None)
+        return f"{line_of(renamed, sizes=sizes)}\n{line_of(modified, sizes=sizes)}"
     path = output.shown(change.path or ".")
     text = f"{change.kind}  {path}"
     if change.old_path is not None:
@@ -122,7 +135,8 @@ def line_of(change: Difference, *, sizes: bool) -> str:
         text += f"  {change.before.mode:o} -> {change.after.mode:o}"
     before, after = (_size(seen) for seen in (change.before, change.after))
     if before and after:
-        return f"{text}  {before}" if before == after else f"{text}  {before} -> {after}"
+        is_same = before == after and Changed.DATA not in change.what
+        return f"{text}  {before}" if is_same else f"{text}  {before} -> {after}"
     return f"{text}  {before or after}"
 
 
@@ -185,7 +199,8 @@ class Totals:
 
     def add(self, change: Difference) -> None:
         """Count a change."""
-        self._counts[change.kind] = self._counts.get(change.kind, 0) + 1
+        for kind in "RM" if change.kind == "R" and change.what else change.kind:
+            self._counts[kind] = self._counts.get(kind, 0) + 1
         for seen, sign in ((change.before, -1), (change.after, 1)):
             if seen is not None and seen.file_type != 0o4:
                 self._bytes += sign * seen.size

@@ -313,7 +313,8 @@ async def _put_one(
 def note_links_out(top: str, links: Iterable[tuple[str, str]]) -> None:
     """Print a note if a link leads out of a local tree. Links are relative paths with targets."""
     for path, target in links:
-        if os.path.normpath(Path(path).parent / target).partition("/")[0] in {"", ".."}:
+        climbs = os.path.normpath(Path(path).parent / target).partition("/")[0] == ".."
+        if climbs or (target.startswith("/") and os.path.exists(target)):  # noqa: PTH110 - never raises
             text = f"the link {Path(top, path)} leads out of {top}"
             output.note(text, "to store its target: cp -rL first")
             return

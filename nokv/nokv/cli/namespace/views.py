@@ -13,7 +13,7 @@ from nokv.cli import output, relative
 from nokv.cli.client import Existing, Named, duration_ns, each, warning_if_partial, with_client
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
-from nokv.errors import InvalidArgument, NokvError, NotFound, UsageError
+from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -238,6 +238,11 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     try:
         async with relative.awaiting_change(options.path) as is_shown:
             undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
+    except NotADirectory as error:
+        path = options.path
+        copy = output.command(options, "cp", "-p", "--at", options.snapshot, path, path)
+        error.hint = error.own_hint or f"to restore a file: {copy}"
+        raise
     except InvalidArgument as error:
         error.hint = await _hint_for_a_part(fs, options) or error.hint
         raise
