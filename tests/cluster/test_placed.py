@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
+import fsspec
 import pytest
 from tests.cluster.conftest import WITHOUT_WORKER
 
@@ -363,6 +364,19 @@ def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, 
         assert not await fs.exists("/result")
 
     run(work)
+
+
+def test_fsspec_copies_a_directory_with_a_placed_one(run: Run, cluster) -> None:
+    run(lambda fs: fs.mkdir("/outer"))
+    run(lambda fs: fs.shards.mkdir("/outer/v", 1))
+    fs = fsspec.filesystem("nokv", cluster=cluster.addresses, skip_instance_cache=True)
+    fs.pipe("/outer/v/copied", b"1")
+    fs.cp("/outer", "/copy", recursive=True)
+    assert fs.cat("/copy/v/copied") == b"1"
+    fs.rm(["/copy", "/outer/v/copied"], recursive=True)
+    fs.close()
+    run(lambda fs: fs.shards.rmdir("/outer/v"))
+    run(lambda fs: fs.rmdir("/outer"))
 
 
 def test_moves_copy_and_remove(run: Run, cluster, monkeypatch) -> None:

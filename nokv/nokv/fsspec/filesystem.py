@@ -39,7 +39,7 @@ from nokv.client.connect import find_cluster
 from nokv.client.entries import Entry, file_type, has_magic
 from nokv.client.files.segments import SEGMENT_BYTES
 from nokv.client.moving import copy_tree, move_data
-from nokv.client.paths import components, decode_name
+from nokv.client.paths import components, decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.client.syncfiles import ReaderFile, TextWriterFile, open_file
 from nokv.errors import (
@@ -553,13 +553,20 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             refuse_same_names(await self._expand_path(path1, recursive=True), path2)
         if recursive and maxdepth is None and is_plain(path1) and isinstance(path2, str):
             source, target = self._strip_protocol(path1), await self._target(path1, path2)
-            if await self.writer.is_dir(source) and not await self.writer.exists(target):
+            if await self._is_clonable(source) and not await self.writer.exists(target):
                 try:
                     await self._place(self.writer.clone, source, target)
                 except CrossesShard:
                     await self._place(functools.partial(copy_tree, self.writer), source, target)
                 return
         await super()._copy(path1, path2, recursive, on_error, maxdepth, **kwargs)
+
+    async def _is_clonable(self, path: str) -> bool:
+        """Return whether a clone of a path would be a whole copy that the caller may change."""
+        fs = self.writer
+        if not await fs.is_dir(path) or fs.core.caller.uid not in {0, (await fs.stat(path)).uid}:
+            return False
+        return not (fs.core.router.sharded and await fs.core.shards.below(encode_name(path)))
 
     async def _mv(
         self,

@@ -8,6 +8,7 @@ import gzip
 import io
 import multiprocessing
 import pickle
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,6 +20,7 @@ import nokv
 from nokv import errors
 from nokv.fsspec import NokvFileSystem
 from nokv.types.commands import Atomic, Clone, Op, Publish, RemoveTree, Rename
+from nokv.types.values import Caller
 
 ODD_NAMES = ["a@b", "a#b", "100%", "%41", "with space", "ä", "\udcff\udcfe", "a:b", "a&b=c"]
 
@@ -584,3 +586,16 @@ def test_du_adds_the_sizes_of_its_listings(fs) -> None:
     fs.pipe({"/sizes/a": b"1", "/sizes/sub/b": b"22"})
     assert (fs.du("/sizes"), fs.du("/sizes", maxdepth=1), fs.du("/sizes/a")) == (3, 1, 1)
     assert fs.du("/sizes/sub", total=False) == {"/sizes/sub/b": 2}
+
+
+def test_the_copy_of_another_users_directory_is_ones_own(fs, monkeypatch) -> None:
+    fs.pipe("/theirs/part/a", b"1")
+    fs.mkdir("/home")
+    fs.owner.run(fs.writer.chown("/home", 7, 7))
+    monkeypatch.setattr(sys.modules["nokv.client.connect"], "own_caller", lambda: Caller(7, 7))
+    user = fsspec.filesystem("nokv", skip_instance_cache=True)
+    user.cp("/theirs", "/home/mine", recursive=True)
+    user.pipe("/home/mine/part/b", b"2")
+    user.close()
+    assert {one["uid"] for one in fs.find("/home", withdirs=True, detail=True).values()} == {7}
+    assert fs.cat("/home/mine/part/a") == b"1"
