@@ -208,7 +208,7 @@ class Columns:
         of_row = not file and (self.rows == "files" or field == "name")
         if field in ATTRIBUTES and (of_row or (file and (file, 0) in self.known())):
             return Column(file, 0, field)
-        label = self._label(name)
+        label = 0 if name in ATTRIBUTES else self._label(name)
         if label and self.rows == "files":
             return Column("", label)
         if label and (files := self.files_with(label)):
@@ -318,7 +318,7 @@ class Columns:
             message = f"files have no field {name}, but directories do"
             return UnknownField(message, hint="ask about them: rows=directories")
         if name in ATTRIBUTES:
-            hint = f"name a file in each, as in logs/out.txt:{name}"
+            hint = f"name a file in each, as in logs/out.txt:{name}; a field in a file is .{name}"
             return UnknownField(f"directories have no {name}", hint=hint)
         every = [one for one, _, _ in self.names()][:NAMES_COMPARED]
         near = difflib.get_close_matches(name, every, 4, 0.5)

@@ -109,6 +109,9 @@ def test_every_file_has_a_name_a_size_and_a_time(fs: Client) -> None:
     assert found("name like '%.txt' and size = 4") == "b"
     assert found(".name = 'x' and .size = 99") == "a"
     assert found("name = '1' and a.json:size < 99 and a.json:.size = 99", "directories") == "1"
+    assert found(".size = 99", "directories") == "1"
+    with pytest.raises(UnknownField):
+        found("size = 99", "directories")
     assert found("modified > '2020-01-31' and mtime > 1580000000") == "ab"
     assert found("modified < '2020-01-31'") == ""
     modified = verbs.find("/d", "name = 'b.txt'", show="modified").rows[0][1]
