@@ -8,6 +8,7 @@ the fork raise Stale in the child, and keep working in the parent.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import functools
 import os
 import sys
@@ -276,6 +277,12 @@ class Owner:
         thread.join()
         loop.close()
 
+    def keep_tasks(self) -> None:
+        """Let the loop refer to its tasks, or Python's exit would destroy them with a traceback."""
+        if (loop := self._loop) is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(loop.call_later, 86_400, len, asyncio.all_tasks(loop))
+
     def forked(self) -> None:
         """Reset this object in a forked child, without touching the parent's loop and sockets."""
         _abandoned.append((self._loop, self._thread, self._client))
@@ -294,6 +301,12 @@ def _forget_parents() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_parents)
+
+
+@atexit.register
+def _keep_tasks() -> None:
+    for owner in list(_owners):
+        owner.keep_tasks()
 
 
 async def _cancel_others() -> None:

@@ -165,3 +165,16 @@ threading.Thread(target=work).start()
     assert (done.returncode, done.stderr) == (0, "")
     with connect_sync(address) as fs:
         assert fs.stat("/unjoined").size == 5_000_000
+
+
+def test_a_large_writer_that_is_left_open_ends_with_one_line(address: str) -> None:
+    program = """
+import sys
+import nokv
+
+file = nokv.connect_sync(sys.argv[1]).open("/left", "wb")
+file.write(bytes(9 << 20))
+"""
+    command = [sys.executable, "-c", program, address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, syncfiles.LOST % "/left" + "\n")

@@ -54,7 +54,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--shallow",
         action="store_true",
-        help="show an added or deleted directory as one line with its totals",
+        help="show an added or deleted directory as one line; --stat adds its totals",
     )
     parser.add_argument("--stat", action="store_true", help="show sizes and a summary")
     _json(parser)

@@ -83,7 +83,7 @@ PIPE_BYTES: Final = 256 * 1024
 LOOKUPS: Final = 64
 """Targets looked up in parallel."""
 
-UPDATE_HELP: Final = "skip files whose copy is newer, or has the same time and size"
+UPDATE_HELP: Final = "skip regular files whose copy is newer, or has the same time and size"
 
 STANDARD: Final = "-"
 """The path that means standard input or output."""
