@@ -40,9 +40,9 @@ NODES: Final = 3
 
 PARENT_POLL_S: Final = 0.25
 UPGRADE_S: Final = 10.0
+"""How long to wait for the newest state format. It normally takes a second after all connect."""
 SLOW_S: Final = 30.0
 """After this time `up` says what it waits for."""
-"""How long to wait for the newest state format. It normally takes a second after all connect."""
 EXITED_S: Final = 10.0
 """How long to wait for another node to report that an exited one was removed."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -264,7 +264,8 @@ class Watch:
         end = None if timeout_s is None else loop.time() + timeout_s
         if not limit:
             await asyncio.sleep(0)  # or a loop of such calls would block all other tasks
-        while limit and not self._closed:
+            return []
+        while not self._closed:
             found = self._take_arrived(limit)
             if found:
                 return found

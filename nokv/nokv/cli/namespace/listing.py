@@ -92,12 +92,13 @@ def add_ls(parser: argparse.ArgumentParser) -> None:
 
 async def _ls(fs: ReadHandle, options: argparse.Namespace) -> int:
     several = len(options.paths) > 1 and not options.json
+    follow = not (options.long or options.directory)
     code = 0
 
     async def one(path: str) -> None:
         nonlocal code
         attr = await fs.lstat(path)
-        if stat.S_ISLNK(attr.mode) and not (options.long or options.directory):
+        if stat.S_ISLNK(attr.mode) and follow:
             attr = await fs.stat(path)
         if options.directory or not is_directory(attr):
             await _show(fs, options, path, path, attr)
@@ -111,7 +112,6 @@ async def _ls(fs: ReadHandle, options: argparse.Namespace) -> int:
 
     paths = options.paths or [await top(fs)]
     if len(paths) > 1:
-        follow = not (options.long or options.directory)
         found = [(path, await _attr_or_none(fs, path, follow=follow)) for path in paths]
         paths = _sorted(options, found)
         directories = {path for path, attr in found if attr is not None and is_directory(attr)}

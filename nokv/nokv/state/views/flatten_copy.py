@@ -140,12 +140,14 @@ class Copier:
         of the view may have given the file a second name, and counts on it.
         """
         rows = list(self.source.scan(Family.BACKLINK, key, keys.after_prefix(key)))
+        if not rows:
+            return 0, False
         hidden, own = False, []
         pinned = self._pin_may_show({int.from_bytes(row[-8:], "big") for row, _ in rows} - inside)
-        has_pins = self._is_newer and bool(rows and self.ctx.txn.pins(self.number))
+        has_pins = self._is_newer and bool(self.ctx.txn.pins(self.number))
         for row, value in rows:
-            is_needed = nlink > 1 and int.from_bytes(row[-8:], "big") in inside
-            is_kept = has_pins and int.from_bytes(row[-8:], "big") in inside
+            is_inside = int.from_bytes(row[-8:], "big") in inside
+            is_needed, is_kept = is_inside and nlink > 1, is_inside and has_pins
             is_own = self._has(Family.BACKLINK, row)
             if is_own and not is_needed:
                 own.append(row)
