@@ -12,6 +12,7 @@ import os
 import posixpath
 import re
 import stat
+import threading
 import warnings
 from collections.abc import (
     AsyncGenerator,
@@ -95,12 +96,15 @@ def info_of(path: str, attr: Attr) -> Info:
     }
 
 
-class NamedCluster:
-    """The value of NOKV_CLUSTER, which is a part of a filesystem's identity."""
+class Surroundings:
+    """NOKV_CLUSTER and the thread: besides the options, they select an object of fsspec's cache.
 
-    def __get__(self, instance: object, owner: type) -> str | None:
-        """Return the present value."""
-        return os.environ.get("NOKV_CLUSTER")
+    If threads shared an object, a transaction in one would take in the writes of the others.
+    """
+
+    def __get__(self, instance: object, owner: type) -> tuple[str | None, int]:
+        """Return the present values."""
+        return os.environ.get("NOKV_CLUSTER"), threading.get_ident()
 
 
 FOREIGN_OPTIONS: Final = {
@@ -143,8 +147,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     root_marker = "/"
     mirror_sync_methods = False  # `__init__` adds the blocking methods itself
     transaction_type = NokvTransaction
-    named_cluster = NamedCluster()
-    _extra_tokenize_attributes = ("named_cluster",)
+    surroundings = Surroundings()
+    _extra_tokenize_attributes = ("surroundings",)
 
     def __init__(
         self,
@@ -186,12 +190,29 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             return Writer(client.core, Options(deadline_s))
 
         self._connecting = connecting
-        self.owner = Connection(connecting)
+        self._connection = Connection(connecting)
+        self._cluster = addresses, cluster_id
+
+    @functools.cached_property
+    def _keeper(self) -> NokvFileSystem:
+        """The object that has the connection. The cached ones of all threads share the first's."""
+        alike: list[NokvFileSystem] = [
+            one
+            for one in list(self._cache.values())
+            if (one._cluster, one.storage_args, one.storage_options)  # noqa: SLF001
+            == (self._cluster, self.storage_args, self.storage_options)
+        ]
+        return alike[0] if any(one is self for one in alike) else self
+
+    @property
+    def owner(self) -> Connection:
         """The client, and the thread that runs its event loop. After a fork it connects again."""
+        return self._keeper._connection  # noqa: SLF001
 
     def close(self) -> None:
         """End the connection and its open files now. A later call connects again."""
-        owner, self.owner = self.owner, Connection(self._connecting)
+        owner = self.owner
+        self._keeper._connection = Connection(self._connecting)  # noqa: SLF001
         owner.close()
 
     @property

@@ -7,6 +7,7 @@ import gc
 import signal
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import fsspec
@@ -187,3 +188,26 @@ def test_a_connection_ends_with_its_filesystem_and_files(fs, is_closed: bool) ->
     gc.collect()
     thread.join(60)
     assert not thread.is_alive()
+
+
+def test_a_transaction_leaves_the_writes_of_other_threads_alone(fs: NokvFileSystem) -> None:
+    """As Lightning saves a checkpoint in a thread, while its logger writes."""
+    with ThreadPoolExecutor(1) as pool:
+        saver = pool.submit(fsspec.filesystem, "nokv").result()
+        pool.submit(saver.start_transaction).result()
+        pool.submit(saver.pipe, "/checkpoint", b"weights").result()
+        fs.pipe("/log", b"1")
+        with fsspec.open("nokv:///log", "ab") as log:
+            log.write(b"2")
+        assert fs.cat("/*") == {"/log": b"12"}
+        with fs.open("/still-open", "wb"):
+            pool.submit(saver.end_transaction).result()
+    assert fs.find("/") == ["/checkpoint", "/log", "/still-open"]
+    assert saver.owner is fs.owner
+
+
+def test_threads_take_part_through_the_object(fs: NokvFileSystem) -> None:
+    with ThreadPoolExecutor(1) as pool, fs.transaction:
+        pool.submit(fs.pipe, "/part", b"1").result()
+        assert not fs.exists("/part")
+    assert fs.cat("/part") == b"1"
