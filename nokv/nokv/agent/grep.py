@@ -24,10 +24,11 @@ from nokv.agent.walking import files_below
 from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
 from nokv.client.files.many import Group, plan, read_group
-from nokv.client.paths import AnyPath, components
+from nokv.client.paths import AnyPath, components, encode_name
 from nokv.errors import (
     CrossesShard,
     IsADirectory,
+    NameTooLong,
     NokvError,
     NotADirectory,
     NotFound,
@@ -36,13 +37,18 @@ from nokv.errors import (
     ObjectStoreError,
     PermissionDenied,
 )
-from nokv.types.limits import BLOCK_BYTES, MAPS_MAX
+from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, PATH_BYTES_MAX
 from nokv.types.values import At, FileType
 
 AHEAD: Final = 2
 """Groups of files read in advance, for each request in flight."""
 
 BINARY: Final = "binary files"
+
+REASONS: Final = {
+    CrossesShard: "directories on other shards",
+    NameTooLong: "paths that are too long",
+}
 
 
 class Matches(NamedTuple):
@@ -123,11 +129,7 @@ async def _files(
         return
 
     def closed(error: NokvError) -> None:
-        why = (
-            "directories on other shards"
-            if isinstance(error, CrossesShard)
-            else "closed directories"
-        )
+        why = REASONS.get(type(error), "closed directories")
         skipped.add(why, os.fsdecode(error.filename or tops[0]))
 
     is_wanted = names_of(wanted.files or "*")
@@ -139,8 +141,12 @@ async def _files(
             continue  # an earlier call has searched it
         start = after.path if names == reached[: len(names)] else ""
         async for entry in files_below(fs, directory, start, closed, strict=not wanted.where):
-            if is_wanted(entry.name):
-                batch.append(entry.path)
+            if not is_wanted(entry.name):
+                continue
+            if len(encode_name(entry.path)) - 1 > PATH_BYTES_MAX:
+                skipped.add(REASONS[NameTooLong], entry.path)
+                continue
+            batch.append(entry.path)
             if len(batch) == MAPS_MAX:
                 yield batch
                 batch = []

@@ -24,8 +24,8 @@ async def files_below(
         fs: the namespace to read.
         top: the directory.
         after: start after this path; empty: at the beginning.
-        skipped: called with the error for each directory that the caller may not read, or that
-            a snapshot lacks because it is on another shard.
+        skipped: called with the error for each directory that the caller may not read, whose
+            path is too long, or that a snapshot lacks because it is on another shard.
         strict: raise what keeps `top` from being read.
     """
     open_: list[AsyncIterator[Entry]] = []

@@ -40,6 +40,7 @@ from nokv.client.watch import WINDOW_BYTES, Watch
 from nokv.errors import (
     CrossesShard,
     InvalidArgument,
+    NameTooLong,
     NokvError,
     NotADirectory,
     NotFound,
@@ -87,7 +88,7 @@ BELOW_FORMAT = 4
 PAGE = 1024
 """Entries that a listing requests at a time."""
 
-SKIPPED = (PermissionDenied, CrossesShard)
+SKIPPED = (PermissionDenied, CrossesShard, NameTooLong)
 """Errors of a directory after which a walk can continue."""
 
 OnError = Callable[[NokvError], object]
@@ -388,9 +389,9 @@ class ReadHandle:
         Args:
             path: the top of the tree.
             onerror: called with the PermissionDenied of each directory below that the caller may
-                not read. `filename` is its path. The walk continues with the next directory. In a
-                snapshot it also gets the CrossesShard of a placed directory, which is raised
-                without `onerror`.
+                not read. `filename` is its path. The walk continues with the next directory. It
+                also gets the NameTooLong of a path over 4 KiB, and in a snapshot the CrossesShard
+                of a placed directory. These two are raised without `onerror`.
         """
         components(path)
         waiting = [shown_path(path)]
@@ -688,9 +689,9 @@ def shown_path(path: AnyPath) -> str:
 
 
 def report_skipped(error: NokvError, directory: str, onerror: OnError | None) -> None:
-    """Pass one of SKIPPED to `onerror`. Without it, raise CrossesShard and ignore the other."""
+    """Pass one of SKIPPED to `onerror`. Without it, raise all but PermissionDenied."""
     if onerror is not None:
         error.filename = directory
         onerror(error)
-    elif isinstance(error, CrossesShard):
+    elif not isinstance(error, PermissionDenied):
         raise error

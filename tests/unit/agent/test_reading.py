@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 
 import pytest
 
@@ -10,7 +11,7 @@ import nokv
 from nokv.agent import Verbs
 from nokv.agent.answers import to_json
 from nokv.agent.reading import BYTES_MAX
-from nokv.errors import InvalidArgument, NotFound, NotSupported
+from nokv.errors import InvalidArgument, NameTooLong, NotFound, NotSupported
 
 
 def test_ls_pages_through_names(fs):
@@ -84,6 +85,22 @@ def test_grep_continues_where_it_ended(fs):
     assert seen == [(f"nokv-native:///hits/{name}", n) for name in sorted(files) for n in (1, 3)]
     assert verbs.grep("hit", "/hits", "y", last=True).rows[1][1] == [(3, "hit")]
     assert verbs.grep("hit", "/hits").note == "not searched: 1 binary files"
+
+
+def test_grep_and_walk_continue_past_paths_that_are_too_long(fs):
+    half = "/".join(["x" * 250] * 8)
+    fs.publish("/far", {"a": b"hit\n", f"{half}/near": b"", "z": b"hit\n"})
+    fs.publish("/inner", {f"{half}/{'f' * 99}": b"hit\n", f"{half}/{'d' * 99}/far": b"hit\n"})
+    fs.rename("/inner", f"/far/{half}/inner")
+    found = Verbs(fs).grep("hit", "/far")
+    assert [uri.partition("@")[0][-2:] for uri, _ in found.rows] == ["/a", "/z"]
+    assert found.note == "not searched: 2 paths that are too long"
+    skipped = []
+    assert len(list(fs.walk("/far", onerror=skipped.append))) == 18
+    assert [error.errno for error in skipped] == [errno.ENAMETOOLONG]
+    with pytest.raises(NameTooLong):
+        list(fs.walk("/far"))
+    fs.remove_tree("/far")
 
 
 def test_grep_shows_the_generation_that_it_read(fs, cluster):
