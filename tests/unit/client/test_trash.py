@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -149,6 +150,20 @@ def test_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
         await trash._empty(fs, parsed(add, "empty", "/h"))
         assert said() == ["1 entry deleted permanently"]
         assert await trash._keep(fs, parsed(add, "keep", "30d")) == 0
+
+    run(test)
+
+
+def test_an_age_selects_among_all_entries_of_a_path(monkeypatch) -> None:
+    async def test(fs: AsyncClient, _cluster) -> None:
+        for path in ("/other", "/last", "/last", "/last"):
+            await fs.create(path)
+            await fs.trash.put(path)
+        other, *_, newest = await fs.trash.list()
+        later = SimpleNamespace(time_ns=lambda: newest.trashed_wall_ns - 1 + 10**9)
+        monkeypatch.setattr(trash, "time", later)
+        await trash._empty(fs, parsed(trash.add_trash, "empty", "--older-than", "1s", "/last"))
+        assert await fs.trash.list() == (other, newest)
 
     run(test)
 

@@ -74,7 +74,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     )
     empty.add_argument(
         "--older-than", type=duration_ns, default=0, metavar="TIME",
-        help="only entries older than this: 7d, 12h",
+        help="only entries older than this, such as 7d or 12h; a path then means all its entries",
     )  # fmt: skip
     add_cluster(empty)
     empty.set_defaults(run=with_client(warning_if_partial(_empty)))
@@ -256,7 +256,13 @@ def replaced_fields(replaced: Replaced | None) -> dict[str, Any] | None:
 async def _empty(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = before = await fs.trash.list()
     if options.entries:
-        rows = tuple([await _find(fs, rows, name) for name in options.entries])
+        found = {name: await _find(fs, rows, name) for name in options.entries}
+        whole = {row.path for name, row in found.items() if not _ID.fullmatch(name)}
+        rows = tuple(
+            row
+            for row in rows
+            if row in found.values() or (options.older_than and row.path in whole)
+        )
     last_ns = time.time_ns() - options.older_than
     removed = await fs.trash.empty(row for row in rows if row.trashed_wall_ns <= last_ns)
     print(f"{output.plural(removed, 'entry', 'entries')} deleted permanently")
