@@ -24,14 +24,17 @@ from nokv.client.paths import at, encode_name, split
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
+    InvalidArgument,
     LockHeld,
     NokvError,
     NotADirectory,
     NotFound,
     NotPermitted,
+    PermissionDenied,
     PredicateFailed,
     SourceChanged,
     Stale,
+    TooManyLinks,
     quoted,
 )
 from nokv.types.commands import Atomic, RemoveTree, Unlink, VersionIs
@@ -319,3 +322,14 @@ class _Copying:
         for entry in entries:
             if entry.name not in known:
                 await copy(entry)
+
+
+async def refuse_own_target(fs: AsyncClient, target: str, path: str) -> None:
+    """Raise InvalidArgument if a link to `target` would replace the file that it leads to."""
+    try:
+        found, there = await fs.stat(target), await fs.lstat(path)
+    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks):
+        return
+    if (found.view, found.inode) == (there.view, there.inode):
+        message = f"the link would replace {path}, which is the file that it leads to"
+        raise InvalidArgument(message, hint="choose another name for the link")

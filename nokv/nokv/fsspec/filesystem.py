@@ -39,7 +39,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.connect import find_cluster
 from nokv.client.entries import Entry, file_type, has_magic
 from nokv.client.files.segments import SEGMENT_BYTES
-from nokv.client.moving import copy_tree, move_data
+from nokv.client.moving import copy_tree, move_data, refuse_own_target
 from nokv.client.paths import components, decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.client.syncfiles import ReaderFile, TextWriterFile, open_file
@@ -644,6 +644,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await self.writer.rmdir(source)
 
     async def _rename(self, source: str, target: str) -> None:
+        if await self.writer.is_symlink(source):
+            await refuse_own_target(self.writer, source, target)
         try:
             await self._place(self.writer.rename, source, target)
         except (CrossesShard, CrossesView):

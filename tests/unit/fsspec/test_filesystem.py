@@ -599,3 +599,12 @@ def test_the_copy_of_another_users_directory_is_ones_own(fs, monkeypatch) -> Non
     user.close()
     assert {one["uid"] for one in fs.find("/home", withdirs=True, detail=True).values()} == {7}
     assert fs.cat("/home/mine/part/a") == b"1"
+
+
+def test_a_link_is_not_moved_onto_the_file_that_it_leads_to(fs: NokvFileSystem) -> None:
+    fs.pipe("/file", b"kept")
+    fs.owner.run(fs.writer.symlink("file", "/link"))
+    with pytest.raises(errors.InvalidArgument):
+        fs.mv("/link", "/file")
+    fs.mv("/link", "/other")
+    assert fs.cat("/other") == b"kept"

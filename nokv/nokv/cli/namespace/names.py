@@ -35,8 +35,6 @@ from nokv.errors import (
     IsADirectory,
     NotADirectory,
     NotFound,
-    PermissionDenied,
-    TooManyLinks,
     UsageError,
     quoted,
 )
@@ -277,7 +275,9 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
             if is_same(moved, there):
                 raise InvalidArgument(f"{source} and {target} are the same file")
             if stat.S_ISLNK(moved.mode) and not options.exchange:
-                await _refuse_own_target(fs, source, target)
+                from nokv.client.moving import refuse_own_target
+
+                await refuse_own_target(fs, source, target)
         try:
             await fs.rename(source, target, replace=replace, exchange=options.exchange)
         except (CrossesShard, CrossesView):
@@ -399,17 +399,6 @@ async def _ln(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each([path], one) if options.symbolic else await each([target], one, target=path)
 
 
-async def _refuse_own_target(fs: AsyncClient, target: str, path: str) -> None:
-    """Raise InvalidArgument if a link to `target` would replace the file that it leads to."""
-    try:
-        found, there = await fs.stat(target), await fs.lstat(path)
-    except (NotFound, NotADirectory, PermissionDenied, TooManyLinks):
-        return
-    if is_same(found, there):
-        message = f"the link would replace {path}, which is the file that it leads to"
-        raise InvalidArgument(message, hint="choose another name for the link")
-
-
 async def _link_path(fs: AsyncClient, target: str, path: str, *, symbolic: bool) -> str:
     """Return the path of a new link: `path`, or a name in it if it is a directory.
 
@@ -434,13 +423,14 @@ async def replace_name(fs: AsyncClient, path: str, target: str, *, symbolic: boo
     """Replace a file or link with a link to `target`, in one change, as which quotas count it."""
     from nokv.client.cluster.options import Options, change
     from nokv.client.copies import hidden_name
+    from nokv.client.moving import refuse_own_target
     from nokv.client.paths import at, encode_name, split
     from nokv.types.commands import Atomic, InnerOp, Link, Rename, Symlink, Unlink
     from nokv.types.values import At
 
     if symbolic and target:
         absolute = posixpath.join(posixpath.dirname(path), target)
-        await _refuse_own_target(fs, posixpath.normpath(absolute), path)
+        await refuse_own_target(fs, posixpath.normpath(absolute), path)
     above, name = split(path)
     parent, aside = At(path=above), hidden_name()
     ops: tuple[InnerOp, ...] = (Symlink(parent, aside, encode_name(target)),)
