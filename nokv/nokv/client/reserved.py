@@ -64,6 +64,8 @@ async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:
             message = f"no copies of files can be kept here: {error.message}"
             place = quoted(decode_name(join(tuple(above))))
             hint = f"everybody needs write permission on {place}: nokv mkdir -m 1777 {place}"
+            if isinstance(error, NotFound):
+                hint = f"the next leader creates {place}: nokv member transfer, or a restart"
             if shard:
                 hint = f"an operator can create it: nokv mkdir -m 1777 --shard {shard} {place}"
             raise NotSupported(message, hint=hint) from None

@@ -526,12 +526,13 @@ class Txn:
             del self._pins[view]
 
     def _load_pins(self, kv: KV) -> None:
-        found = kv.scan(_PIN, b"", b"\xff" * 9)
-        backups = (key for key, value in found if decode_pin(value) == BACKUP_PIN)
-        self._backup_pins.update(keys.pin_parts(key)[0] for key in backups)
-        rows = (keys.pin_parts(key) for key, _ in kv.scan(_PIN, b"", b"\xff" * 9))
+        rows = ((*keys.pin_parts(key), value) for key, value in kv.scan(_PIN, b"", b"\xff" * 9))
         for view, pins in groupby(rows, itemgetter(0)):
-            versions = Counter(version for _, version, _ in pins)
+            versions: Counter[int] = Counter()
+            for _, version, _, value in pins:
+                versions[version] += 1
+                if decode_pin(value) == BACKUP_PIN:
+                    self._backup_pins[view] += 1
             self._pins[view] = tuple(versions)
             self._pin_counts[view] = versions.total()
             for version, count in versions.items():
