@@ -36,7 +36,8 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
     how.add_argument(
         "--merge",
         action="store_true",
-        help="add to an existing directory; fails if the change does not fit into one log entry",
+        help="add to an existing directory, and overwrite files of the same names for good; fails"
+        " if the change does not fit into one log entry",
     )
     parser.add_argument(
         "--no-trash",
@@ -144,7 +145,8 @@ def _hint(options: argparse.Namespace, count: int) -> str:
     if not count:
         return f"{inside}the directory is empty: use --replace"
     entries = output.plural(count, "entry", "entries")
-    return f"{inside}--merge keeps the {entries}, --replace moves them to the trash"
+    merge = "--merge overwrites those of the same names for good"
+    return f"{inside}--replace moves the {entries} to the trash, {merge}"
 
 
 def _size_of(local: Path) -> int:

@@ -254,7 +254,7 @@ class _Job:
         if not count:
             return 'the directory is empty: mode "replace" or "merge" fills it'
         entries = "the entry" if count == 1 else f"the {count} entries"
-        return f'mode "merge" keeps {entries}, mode "replace" deletes them'
+        return f'mode "replace" deletes {entries}, mode "merge" overwrites those of the same names'
 
     def fits(self) -> bool:
         """Return whether the whole set probably fits into one command."""
