@@ -722,7 +722,9 @@ def test_private_copies(run: Run) -> None:
         with pytest.raises(AlreadyExists):
             await fs.runs.start("/plain", copy.name)
         assert shard_of((await fs.stat(f"{copy.copy}/f")).inode) == 1
-        assert [one.name for one in await fs.runs.list()] == [copy.name, other.name]
+        assert (
+            [one.name for one in await fs.runs.list()] == [other.name, copy.name] == ["1", "1001"]
+        )
         await fs.write_bytes(f"{copy.copy}/f", b"new")
         assert [one.path async for one in fs.runs.diff(copy.name)] == ["f"]
         undo = await fs.runs.accept(copy.name)
@@ -738,6 +740,29 @@ def test_private_copies(run: Run) -> None:
         assert await fs.read("/data/v/repo/f") == b"old"
         await fs.remove_tree("/data/v/repo")
         await fs.rmdir("/plain")
+
+    run(work)
+
+
+def test_a_name_goes_to_one_shard(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        paths = ["/data/v/one", "/another"]
+        for path in paths:
+            await fs.mkdir(path)
+        copies = await asyncio.gather(*map(fs.runs.start, paths))
+        assert [copy.path for copy in copies] == paths
+        for copy in copies:
+            await fs.runs.discard(copy.name)
+        for make, end in (
+            (fs.runs.start, fs.runs.discard),
+            (fs.snapshots.create, fs.snapshots.delete),
+        ):
+            both = [make(path, "same") for path in paths]
+            outcomes = await asyncio.gather(*both, return_exceptions=True)
+            assert [type(one) for one in outcomes if isinstance(one, Exception)] == [AlreadyExists]
+            await end("same")
+        for path in paths:
+            await fs.rmdir(path)
 
     run(work)
 

@@ -23,7 +23,15 @@ from nokv.client.diff import Difference, DiffHandle
 from nokv.client.entries import file_type
 from nokv.client.paths import AnyPath, Components, components, decode_name, join
 from nokv.client.reads import ChangeHandle, Part, ReadHandle, shown_path
-from nokv.client.views import LEASE_S, Snapshots, clone_to, lease_ns, plain_path, replace_contents
+from nokv.client.views import (
+    LEASE_S,
+    Snapshots,
+    claiming,
+    clone_to,
+    lease_ns,
+    plain_path,
+    replace_contents,
+)
 from nokv.errors import (
     AlreadyExists,
     DeadlineExceeded,
@@ -109,22 +117,30 @@ class Runs(Part):
         sharded = self._core.router.sharded
         shard = (await self._core.shards.find(At(path=original)))[0] if sharded else 0
         directory = await reserved.prepare(self._core, USE, shard)
-        chosen = name or await self._free(directory)
-        while True:
-            last = chosen.encode()
-            if not await self._has_snapshot(chosen):
-                with suppress(AlreadyExists):
-                    await clone_to(self._core, self._options, join(original), directory, last, at)
-                    break
+        chosen = name or await self._free(directory, shard)
+        while not await self._copy(join(original), directory, shard, chosen, at):
             if name:
                 message = f"you have a copy named {name}"
                 hint = f"choose another name, or discard it: nokv run --discard {name}"
                 raise AlreadyExists(message, hint=hint)
             chosen = str(int(chosen) + 1)
-        lease = lease_ns(LEASE_S, hold=False)
-        there = reserved.own(self._core, USE, last, shard=shard)
-        await self._do(SnapshotCreate(there, self._snapshot(chosen), join(original), lease))
         return await self.get(chosen)
+
+    async def _copy(
+        self, original: bytes, directory: At, shard: int, name: str, at: str | None
+    ) -> bool:
+        """Make a copy with its snapshot. Return False if the name is in use."""
+        core, options, last = self._core, self._options, name.encode()
+        async with claiming(core, options, self._snapshot(name)):
+            if await self._has_snapshot(name):
+                return False
+            try:
+                await clone_to(core, options, original, directory, last, at)
+            except AlreadyExists:
+                return False
+            there, lease = reserved.own(core, USE, last, shard=shard), lease_ns(LEASE_S, hold=False)
+            await self._do(SnapshotCreate(there, self._snapshot(name), original, lease))
+        return True
 
     async def _has_snapshot(self, name: str) -> bool:
         """Return whether a copy on any shard has this name, or one that was removed by hand."""
@@ -147,10 +163,13 @@ class Runs(Part):
             raise InvalidArgument(message, hint="write the path without it")
         return found[-1]
 
-    async def _free(self, directory: At) -> str:
-        """Return the number after the highest one that a copy has as its name."""
+    async def _free(self, directory: At, shard: int) -> str:
+        """Return the number after the highest one that a copy on this shard has as its name.
+
+        Each shard begins with another thousand, because a silent one cannot tell its names.
+        """
         numbers = [int(name) for name in await self._names(directory) if name.isdecimal()]
-        return str(max(numbers, default=0) + 1)
+        return str(max(numbers, default=1000 * shard) + 1)
 
     async def _names(self, directory: At) -> list[str]:
         names: list[str] = []

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import zlib
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -28,7 +29,8 @@ from nokv.client.cluster.options import (
     snapshot_address,
 )
 from nokv.client.entries import file_type
-from nokv.client.paths import AnyPath, Components, components, join, split
+from nokv.client.files.locks import AsyncLock
+from nokv.client.paths import AnyPath, Components, components, encode_name, join, split
 from nokv.client.paths import at as address
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ChangeHandle, Part, ReadHandle, shown_path
@@ -124,6 +126,25 @@ async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[Sn
         after = page.rows[-1].name if page.rows else after
 
 
+@asynccontextmanager
+async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[None]:
+    """Keep other clients from giving a snapshot this name during the block.
+
+    Each shard knows only its own names. So clients lock a byte of `/.nokv`, if it is there, while
+    they ask the others and create the snapshot.
+    """
+    async with AsyncExitStack() as stack:
+        if core.router.sharded:
+            at = At(path=(reserved.NAME,), follow=False, top=1)
+            span = zlib.crc32(encode_name(name)), 1
+            lock = AsyncLock(
+                core, options, at, shared=False, span=span, timeout_s=options.deadline_s
+            )
+            with suppress(NotFound, PermissionDenied):
+                await stack.enter_async_context(lock)
+        yield
+
+
 @checked_methods
 class Snapshots(Part):
     """The snapshots of a volume: `fs.snapshots`."""
@@ -149,14 +170,15 @@ class Snapshots(Part):
                 more than 30 days.
             ResultTooLarge: the volume or the caller has too many snapshots.
         """
-        if self._core.router.sharded:  # each shard knows its own names only
-            with suppress(NotFound, Unavailable, TimeoutError):
-                async with asyncio.timeout(PLACED_S):
-                    await self.get(name)
-                message = f"snapshot {name!r} exists"
-                raise AlreadyExists(message)
         op = SnapshotCreate(address(path), name, plain_path(path), lease_ns(ttl_s, hold=hold))
-        return expect((await self._do(op)).value, SnapshotMade)
+        async with claiming(self._core, self._options, name):
+            if self._core.router.sharded:
+                with suppress(NotFound, Unavailable, TimeoutError):
+                    async with asyncio.timeout(PLACED_S):
+                        await self.get(name)
+                    message = f"snapshot {name!r} exists"
+                    raise AlreadyExists(message)
+            return expect((await self._do(op)).value, SnapshotMade)
 
     async def get(self, name: str) -> SnapshotReply:
         """Return a snapshot by its name.
