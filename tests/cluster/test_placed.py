@@ -744,6 +744,23 @@ def test_private_copies(run: Run) -> None:
     run(work)
 
 
+def test_diff_and_history_of_a_replaced_directory(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.publish("/data/v/e", {"f": b"lr: 0.", "same": b"1"})
+        await fs.append("/data/v/e/f", b"1")  # it has no SHA-256 now
+        await fs.snapshots.create("/data/v", "replaced")
+        await fs.publish("/data/v/e", {"f": b"lr: 0.2", "same": b"1"}, "replace")
+        changes = [(one.kind, one.path) async for one in fs.diff("replaced", None, "e")]
+        assert changes == [("M", "f")]
+        _, old = await fs.history("/data/v/e/f")
+        await fs.revert("/data/v/e/f", old.generation)
+        assert await fs.read("/data/v/e/f") == b"lr: 0.1"
+        await fs.snapshots.delete("replaced")
+        await fs.remove_tree("/data/v/e")
+
+    run(work)
+
+
 def test_a_name_goes_to_one_shard(run: Run) -> None:
     async def work(fs: AsyncClient) -> None:
         paths = ["/data/v/one", "/another"]

@@ -417,7 +417,7 @@ class DiffHandle(ViewHandle):
             return a.sha256 == b.sha256
 
         async def read(side: _Side, attr: Attr, offset: int) -> bytes:
-            core = await self._core.shards.core(shard_of(attr.view))
+            core = await self._core.shards.core(shard_of(attr.view, attr.inode))
             options = self._options._replace(at_version=side.version)
             return (await read_at(core, options, At(attr.view, attr.inode), offset, BLOCK_BYTES))[1]
 
@@ -510,7 +510,7 @@ class DiffHandle(ViewHandle):
 
     async def _at_same_path(self, path: AnyPath, known: list[Showing]) -> AsyncIterator[Showing]:
         """Yield what further snapshots show at a file's path, in directories that were replaced."""
-        core = await self._core.shards.core(shard_of(known[0].view))
+        core = await self._core.shards.core(shard_of(known[0].view, known[0].inode))
         if not await core.speaks(CONFINED_FORMAT):
             return
         listed = {holder for row in known for holder in row.holders}

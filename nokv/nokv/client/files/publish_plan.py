@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv.client.paths import Components, join, relative
+from nokv.client.paths import Components, decode_name, join, relative
 from nokv.errors import InvalidArgument, IsADirectory, NotFound
 from nokv.objects.source import SourceLike, refuse_text
 from nokv.types.commands import TIME_NOW, InnerOp, Mkdir, SetAttr, Symlink
@@ -126,7 +126,7 @@ def plan_files(files: Mapping[str, SourceLike], file_mode: int, directory_mode: 
                 made.add(path[:depth])
                 plan.directories.append(PlannedDirectory(path[:depth], directory_mode))
         if path in named:
-            message = f"{join(path)!r} appears twice"
+            message = f"{name!r} appears twice"
             raise InvalidArgument(message)
         named.add(path)
         plan.files.append(_planned(path, source, file_mode))
@@ -137,7 +137,7 @@ def plan_files(files: Mapping[str, SourceLike], file_mode: int, directory_mode: 
             streams.add(id(source))
     both = named & made
     if both:
-        message = f"{join(min(both))!r} is both a file and a directory"
+        message = f"{decode_name(join(min(both))[1:])!r} is both a file and a directory"
         raise InvalidArgument(message)
     return plan
 
