@@ -487,7 +487,8 @@ class DiffHandle(ViewHandle):
         """Return the generations of a file that can still be read, newest first.
 
         These are the current one and those that snapshots, clones, backups, pins and open files
-        retain. `revert` accepts those with `Generation.revertible`.
+        retain. `revert` accepts those with `Generation.revertible`. What `cite` keeps is another
+        file, and is not listed.
 
         Raises:
             NotFound: the file does not exist now; read it in a snapshot instead.
@@ -544,7 +545,7 @@ class DiffHandle(ViewHandle):
         The result is a new generation. Symbolic links are followed.
 
         Raises:
-            NotFound: the generation is no longer retained.
+            NotFound: `history` does not list the generation.
             NotSupported: only an open file retains it.
             GenerationMismatch: the file changed meanwhile; nothing was restored.
             CopyTooLarge: the file is too large for one command; use `copy`.
@@ -554,8 +555,9 @@ class DiffHandle(ViewHandle):
         wanted = next((one for one in shown if one.generation == generation), None)
         if live is None or wanted is None:
             name = decode_name(join(components(path)))
-            message = f"generation {generation} of {name} is no longer retained"
-            raise NotFound(message, hint="list the generations: nokv history PATH")
+            message = f"generation {generation} is not in the history of {name}"
+            hint = "see nokv history PATH; if it was cited: nokv cat CITATION | nokv put - PATH"
+            raise NotFound(message, hint=hint)
         if wanted.live:
             return await self.stat(path)
         if not wanted.revertible:

@@ -221,7 +221,8 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The columns are the generation, its time and size, the file's owner, the session that"
         " wrote it, and what keeps it. If the time of its publish is not known, the line has the"
-        " file's mtime instead, says so, and lacks the session."
+        " file's mtime instead, says so, and lacks the session. What only nokv cite keeps is not"
+        " listed: read it with nokv cat CITATION."
     )
     parser.add_argument("path", type=Existing, metavar="PATH", help="a regular file")
     _json(parser)
