@@ -10,6 +10,7 @@ import stat
 import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from typing import BinaryIO, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from nokv.errors import InvalidArgument, SourceChanged
@@ -373,7 +374,9 @@ async def in_thread(threads: Executor | None, call: Callable[[], T]) -> T:
         return await asyncio.shield(done)
     except asyncio.CancelledError:
         # The thread may still use a descriptor, so wait before anyone closes it.
-        await asyncio.wait([done])
+        while not done.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([done])
         done.exception()
         raise
 

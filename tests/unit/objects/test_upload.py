@@ -31,7 +31,7 @@ from nokv.objects.layout import sums_of
 from nokv.objects.memory import MemoryStore
 from nokv.objects.read import Reader
 from nokv.objects.retry import RetryingStore
-from nokv.objects.source import SourceLike
+from nokv.objects.source import SourceLike, in_thread
 from nokv.objects.upload import SETTLE_S_DEFAULT, UploadAttempt, UploadedBody, Uploader
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import ChunkMap, Extent, ObjectPart
@@ -574,3 +574,20 @@ def test_quiet_pipes_do_not_hold_up_other_uploads(tmp_path: Path, monkeypatch) -
         await case.done()
 
     run(body, budget_bytes=BLOCK_BYTES)
+
+
+def test_a_call_in_a_thread_outlasts_repeated_cancellations() -> None:
+    async def test() -> None:
+        may_end = threading.Event()
+        task = asyncio.create_task(in_thread(None, may_end.wait))
+        try:
+            for _ in range(9):
+                await asyncio.sleep(0)
+                task.cancel()
+            assert not task.done()
+        finally:
+            may_end.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(test())
