@@ -225,6 +225,15 @@ def test_a_replaced_directory_can_be_entered_at_once(repo: Namespace, tmp_path: 
     assert shown == "new\nnew\n"
 
 
+def test_copies_are_decided_on_in_a_replaced_directory(repo: Namespace) -> None:
+    both = f"{RUN} --name one -- touch one; {RUN} --name two -- touch two"
+    after = f"{RUN} --diff two; {RUN} --discard two; {RUN} --list"
+    assert repo.shell(f"cd $M/repo; {both}; {RUN} --accept one; {after}").split()[:2] == [
+        "A",
+        "two",
+    ]
+
+
 def test_a_repository_above_the_copy_is_named(repo: Namespace) -> None:
     repo.shell("mkdir $M/repo/.git")
     told = [repo.shell(f"cd $M/{one}; {RUN} true 2>&1") for one in ("repo", "repo/src")]

@@ -115,11 +115,17 @@ def _run(options: argparse.Namespace) -> int:
         del options.command[0]
     options.printed = argparse.Namespace(cluster=options.cluster)
     relative.await_mount(options)
-    options.here = find(".")
     for decision in (_list, _diff, _accept, _discard):
         if getattr(options, decision.__name__[1:]):
             _refuse_command(options)
+            with suppress(UsageError):  # an earlier accept may have replaced the present directory
+                find(".")
             return with_client(warning_if_partial(decision), relative=("original",))(options)
+    try:
+        options.here = find(".")
+    except UsageError as error:  # a path in the namespace would not help
+        error.hint = "the command starts there: first enter a live directory, as with `cd .`"
+        raise
     if options.shell:
         _refuse_command(options)
         options.command = [os.environ.get("SHELL", "/bin/sh")]
