@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import os
 import shutil
 import signal
 import socket
@@ -176,6 +177,14 @@ def test_a_majority_runs_without_a_lost_node(nokv: Nokv, default: Path) -> None:
     assert nokv(*done.err.rpartition(": nokv ")[2].split()).code == 0
     assert nokv("up").code == 0
     assert [one.node for one in ClusterFolder(default).members] == [2, 3]
+
+
+def test_a_majority_runs_without_a_damaged_node(nokv: Nokv, default: Path) -> None:
+    assert nokv("up", "--nodes=3", "--free-ports").code == 0
+    assert nokv("down").code == 0
+    os.truncate(default / "node-3/data/shard-0/state/data.mdb", 8192)
+    assert (nokv("up").code, nokv("mkdir", "/d").code) == (2, 0)
+    assert (nokv("member", "remove", "3").code, nokv("up").code) == (0, 0)
 
 
 def test_a_directory_is_the_same_however_it_is_written(nokv: Nokv, tmp_path: Path) -> None:

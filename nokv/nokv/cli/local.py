@@ -176,10 +176,12 @@ def _start(
 ) -> ClusterFolder:
     """Start the nodes that are not running and wait until all are ready.
 
-    On an error, stop them again. Nodes that are merely slow continue to start.
+    On an error, stop them again. Nodes that are merely slow continue to start, and a majority of an
+    existing cluster goes on without a node that has exited.
     """
     folder: ClusterFolder | None = None
     idle: list[int] = []
+    is_new = False
     try:
         with _alone(path):
             is_new = not (path / "cluster.json").exists()
@@ -203,8 +205,10 @@ def _start(
             asyncio.run(_add_shards(folder, options.shards))
     except (DeadlineExceeded, NotReady):
         raise
-    except BaseException:
-        if folder is not None and idle:
+    except BaseException as error:
+        if folder is not None and not is_new and isinstance(error, ConfigError) and _serves(folder):
+            error.hint = f"the other nodes run; {error.hint}"
+        elif folder is not None and idle:
             stopped = folder.stop(idle)
             for node in idle:
                 _reap(folder, node)
@@ -212,6 +216,12 @@ def _start(
                 sys.stderr.write(f"nokv: stopped {output.plural(len(stopped), 'node')} again\n")
         raise
     return folder
+
+
+def _serves(folder: ClusterFolder) -> bool:
+    from nokv.local.cluster import members_if_ready
+
+    return any(members_if_ready(member.http_address) for member in folder.present)
 
 
 def _claim_store(folder: ClusterFolder, *, is_new: bool) -> None:
@@ -521,6 +531,9 @@ def _watch(cluster: LocalCluster, parent: int) -> None:
 def _exit_of(folder: ClusterFolder, node: int) -> str:
     """Return that a node has exited, with its error or else the last lines of its log."""
     lines = folder.log_tail(node, 3).splitlines()
+    with suppress(IndexError, KeyError, TypeError, ValueError):
+        if (last := json.loads(lines[-1]))["level"] == "critical":
+            return f"node {node} exited: {last['message']}"
     errors = [number for number, line in enumerate(lines) if line.startswith("nokv: ")]
     return " | ".join([f"node {node} exited", *lines[max(errors, default=0) :]])
 
