@@ -846,6 +846,41 @@ def test_agents_change_files_and_undo_that(run: Run) -> None:
     run(work)
 
 
+def test_a_confined_agent_moves_into_new_directories(run: Run, cluster) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.mkdir("/data/v/agent")
+        async with connect(cluster.addresses, root="/data/v/agent") as confined:
+            verbs = Verbs(confined)
+            made = await verbs.write("/data/v/agent/plan", "one")
+            moved = await verbs.move(made.uri, "/data/v/agent/old/er/plan")
+            assert await fs.read("/data/v/agent/old/er/plan") == b"one"
+            await verbs.undo(moved.undo)
+        assert await fs.listdir("/data/v/agent") == ["plan"]
+        await fs.remove_tree("/data/v/agent")
+
+    run(work)
+
+
+def test_a_client_is_confined_on_other_shards_too(run: Run, cluster) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.publish("/data/v/two", {"mine/f": b"1", "theirs/f": b"2"})
+        await fs.snapshots.create("/data/v/two", "two")
+        change = await Verbs(fs).write("/data/v/two/theirs/new", "3")
+        async with connect(cluster.addresses, root="/data/v/two/mine") as confined:
+            past = confined.at("two")
+            assert await past.read("/data/v/two/mine/f") == b"1"
+            for look in (past.read, past.stat, past.open):
+                with pytest.raises(OutsideRoot):
+                    await look("/data/v/two/theirs/f")
+            for verb in (Verbs(confined).diff, Verbs(confined).undo):
+                with pytest.raises(OutsideRoot):
+                    await verb(change.undo)
+        await fs.snapshots.delete("two")
+        await fs.remove_tree("/data/v/two")
+
+    run(work)
+
+
 def test_agents_move_between_placed_directories(run: Run, monkeypatch, cluster, capsys) -> None:
     """Each step has a client that knows no way yet."""
     changes = []

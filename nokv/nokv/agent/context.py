@@ -13,7 +13,7 @@ from nokv.client.views import plain_path
 
 def root_of(client: AsyncClient) -> str:
     """Return the directory to which a client is confined; `/` for the whole namespace."""
-    return decode_name(join(client.core.router.root))
+    return decode_name(join(client.core.root))
 
 
 class Context(NamedTuple):
@@ -37,7 +37,7 @@ class Context(NamedTuple):
             return cls(client, client, root_of(client))
         snapshot = client.at(at)
         shown = components((await snapshot.info()).path)
-        top = max(client.core.router.root, shown, key=len)
+        top = max(client.core.root, shown, key=len)
         return cls(client, snapshot, decode_name(join(top)))
 
     def path(self, text: str) -> str:

@@ -339,7 +339,7 @@ async def _remove_parents(client: AsyncClient, path: str, count: int) -> None:
 
 def _parents(client: AsyncClient, path: str) -> list[str]:
     """Return the directories between a path and the client's root, the nearest first."""
-    above, top = split(path)[0], len(client.core.router.root)
+    above, top = split(path)[0], len(client.core.root)
     return [decode_name(join(above[:end])) for end in range(len(above), top, -1)]
 
 

@@ -108,7 +108,7 @@ async def load(client: AsyncClient, number: int) -> Record:
         raise NotFound(message, hint="use the number that the change returned")
     for path in (record.path, record.was):
         if path:
-            inside(components(path), client.core.router.root)
+            inside(components(path), client.core.root)
     return record
 
 

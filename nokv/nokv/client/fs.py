@@ -179,7 +179,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             parents: also create missing parents, with mode 0o755.
             exist_ok: do not fail if the directory exists.
         """
-        if exist_ok and (is_root(path) or plain_path(path) == join(self._core.router.root)):
+        if exist_ok and (is_root(path) or plain_path(path) == join(self._core.root)):
             return await self.stat(path)
         parent, name = split(path)
         try:
@@ -199,7 +199,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         deep = len(parent) > PARENTS_TOGETHER_MAX
         if deep and await self.exists(join(parent)):
             return
-        depths = range(len(self._core.router.root), len(parent))
+        depths = range(len(self._core.root), len(parent))
         ops = [
             Mkdir(At(0, 1, parent[:depth]), parent[depth], DIRECTORY_MODE, self._umask)
             for depth in depths
@@ -843,7 +843,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """
         deadline_s = self._options.deadline_s
         core, placed = self._core, None
-        address = at(join(core.router.root) if is_root(path) else path)
+        address = at(join(core.root) if is_root(path) else path)
         if core.router.sharded:
             shard, there = await core.shards.find(address)
             if shard:

@@ -121,7 +121,7 @@ class ShardSet(Part):
         return (first, *marked)
 
     async def _info(self, number: int, found: PlacedReply) -> ShardInfo:
-        root = self._core.router.root
+        root = self._core.root
         own = [one.path for one in found.placed if one.shard == number and one.path]
         own = [path for path in own if tuple(path.split(b"/")[1 : len(root) + 1]) == root]
         paths = tuple([decode_name(path) for path in own if path != reserved_at(number)])

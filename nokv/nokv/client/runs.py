@@ -155,7 +155,7 @@ class Runs(Part):
             message = "the root cannot be copied"
             raise InvalidArgument(message, hint="copy a directory in it")
         handle = ReadHandle(self._core, self._options)
-        top = len(self._core.router.root)
+        top = len(self._core.root)
         ends = range(max(1, min(top, len(path))), len(path) + 1)
         found = await asyncio.gather(*[handle.lstat(join(path[:end])) for end in ends])
         if any(file_type(one) == FileType.SYMLINK for one in found):
@@ -317,7 +317,7 @@ class Runs(Part):
             NotFound: the caller has no such copy.
         """
         run = await self.get(name)
-        inside(components(run.path), self._core.router.root)
+        inside(components(run.path), self._core.root)
         there = _address(run)
         with suppress(NotFound):
             await self._do(RemoveTree(replace(there, path=there.path[:-1]), there.path[-1]))

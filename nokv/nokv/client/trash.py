@@ -132,7 +132,7 @@ class TrashCan(Part):
 
     async def _outside(self, rows: Iterable[TrashRow]) -> Sequence[TrashRow]:
         """Return the entries that came from outside the directory of a confined client."""
-        root = self._core.router.root
+        root = self._core.root
         if not root:
             return ()
         places: dict[Components, tuple[int, int] | None] = {}
@@ -157,7 +157,7 @@ class TrashCan(Part):
 
     async def _need_inside(self, ids: Sequence[Id]) -> None:
         """Raise OutsideRoot if the client is confined, and an entry came from elsewhere."""
-        wanted, rows = set(ids), await self.list() if self._core.router.root else ()
+        wanted, rows = set(ids), await self.list() if self._core.root else ()
         for row in await self._outside(row for row in rows if id_of(row) in wanted):
             message = f"{decode_name(row.path)!r} was outside this client's directory"
             raise OutsideRoot(message)
@@ -272,7 +272,7 @@ class TrashCan(Part):
         Raises:
             NotPermitted: the caller is not root.
         """
-        inside((), self._core.router.root)  # it concerns the whole volume
+        inside((), self._core.root)  # it concerns the whole volume
         if not math.isfinite(keep_s) or not 0 <= keep_s <= TRASH_KEEP_NS_MAX / 1e9:
             message = f"keep_s is out of range: {keep_s}"
             raise InvalidArgument(message, hint="use 0 s to a hundred years")

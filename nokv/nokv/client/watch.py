@@ -438,7 +438,7 @@ class Watch:
             round(self._bookmark_s * 1000),
         )
         body = await self._core.here(body)
-        if root := self._core.router.root:
+        if root := self._core.root:
             body = confine(body, root)
         try:
             stream.number, opened = await connection.open_stream(

@@ -169,7 +169,7 @@ class Writer(AsyncClient):
     async def _missing(self, directories: set[Components]) -> list[Components]:
         """Return the directories that do not exist, parents first."""
         missing: dict[Components, None] = {}
-        depth = len(self._core.router.root)  # a client that is confined cannot look above
+        depth = len(self._core.root)  # a client that is confined cannot look above
         for path in sorted(path for path in directories if len(path) > depth):
             if path[:-1] in missing or not await self.exists(join(path)):
                 missing[path] = None

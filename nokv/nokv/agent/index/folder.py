@@ -32,7 +32,7 @@ def database(core: Core, root: Components) -> Path:
     """
     volume, who = core.volume, core.caller
     owner = volume.volume, volume.owner_epoch, who.uid, who.gid, sorted(who.groups)
-    name = hashlib.sha256(repr((*owner, core.router.root, root)).encode()).hexdigest()[:24]
+    name = hashlib.sha256(repr((*owner, core.root, root)).encode()).hexdigest()[:24]
     return folder() / f"{name}.sqlite"
 
 

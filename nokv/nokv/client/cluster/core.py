@@ -214,6 +214,11 @@ class Core:
             await self.shards.close()
             await self.storage.close()
 
+    @property
+    def root(self) -> tuple[bytes, ...]:
+        """The directory that the client is confined to. Only the router of shard 0 knows it."""
+        return self.shards.root
+
     def beside(self, shard: int) -> Core:
         """Return the part of this client for another shard. It is not started yet."""
         return Core(

@@ -279,7 +279,7 @@ def snapshot_address(
     Raises:
         OutsideRoot: the client is confined to a directory, and the path lies outside.
     """
-    root = core.router.root
+    root = core.root
     if not root:
         return At(found.view, found.inode, below, follow)
     base = tuple(name for name in found.path.split(b"/") if name)

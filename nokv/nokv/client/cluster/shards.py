@@ -132,6 +132,11 @@ class Shards:
         """Whether the client has met an address that leaves its shard."""
         return bool(self._ways)
 
+    @property
+    def root(self) -> tuple[bytes, ...]:
+        """The directory that the client is confined to."""
+        return self._cores[0].router.root
+
     async def core(self, number: int) -> Core:
         """Return the part of the client that speaks with a shard.
 
@@ -376,7 +381,7 @@ class Shards:
         if known is not None and known.asked_ns > fresh_ns:
             return known.shard, known.at
         given, shard, asked_ns = at, _first_shard(at), inf
-        root = self._cores[0].router.root
+        root = self.root
         for _ in range(SYMLINK_HOPS_MAX):
             if root:
                 at = confined(at, root)
