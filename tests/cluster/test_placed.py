@@ -872,6 +872,12 @@ def test_a_client_is_confined_on_other_shards_too(run: Run, cluster) -> None:
             for look in (past.read, past.stat, past.open):
                 with pytest.raises(OutsideRoot):
                     await look("/data/v/two/theirs/f")
+            await fs.symlink("../theirs/f", "/data/v/two/mine/out")
+            async with confined.pinned() as now:
+                assert await now.read("/data/v/two/mine/f") == b"1"
+                for path in ("/data/v/two/theirs/f", "/data/v/two/mine/out"):
+                    with pytest.raises(OutsideRoot):
+                        await now.read(path)
             for verb in (Verbs(confined).diff, Verbs(confined).undo):
                 with pytest.raises(OutsideRoot):
                     await verb(change.undo)

@@ -7,6 +7,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, find_snapshot, snapshot_address
 from nokv.client.entries import Entry
@@ -103,11 +104,14 @@ class PinnedView(ReadOnlyHandle):
     async def _at(self, path: AnyPath, *, follow: bool = True) -> At:
         if self._placed is None:
             return at(path, follow=follow)
-        (top, base), parts = self._placed, components(path)
+        (top, base), parts = self._placed, inside(components(path), self._core.root)
         if parts[: len(top)] != top:
             message = f"{shown_path(path)} is not in {shown_path(join(top))}, which is pinned"
             raise NotFound(message, hint="pin it too: fs.pinned(path)")
-        return replace(base, path=base.path + parts[len(top) :], follow=follow)
+        there = replace(base, path=base.path + parts[len(top) :], follow=follow)
+        if root := self._core.root:
+            there = replace(there, top=len(base.path) + max(0, len(root) - len(top)))
+        return there
 
     @property
     def version(self) -> int:
