@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from typing import Any, Final
 
@@ -25,6 +26,21 @@ Pattern = Any
 """A compiled pattern; re2 has no types."""
 
 
+_PARTS: Final = re.compile(
+    r"\\Q.*?(?:\\E|$)|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*+\]|\(\?[imsU]*-[imsU]+[:)]", re.DOTALL
+)
+"""Quotations, escapes, classes of characters, and groups that turn flags off."""
+
+
+def _for_lines(part: re.Match[str]) -> str:
+    """Let a part of a pattern mean the ends of a line, not those of the piece that is searched."""
+    text = part[0]
+    if text.startswith("(?"):
+        on, _, off = text.partition("-")
+        return f"{on}-{off.replace('m', '')}".replace("-:", ":").replace("-)", "m)")
+    return {r"\A": "(?:^)", r"\z": "(?:$)"}.get(text, text)
+
+
 def compile_pattern(text: str) -> Pattern:
     """Return a pattern that matches within lines.
 
@@ -35,7 +51,7 @@ def compile_pattern(text: str) -> Pattern:
     options.never_nl = options.never_capture = True
     options.log_errors = False
     try:
-        return re2.compile(b"(?m)" + encode_name(text), options)
+        return re2.compile(b"(?m)" + encode_name(_PARTS.sub(_for_lines, text)), options)
     except re2.error as error:
         reason = error.args[0] if error.args else "it is not valid"
         shown = reason.decode("utf-8", "replace") if isinstance(reason, bytes) else reason

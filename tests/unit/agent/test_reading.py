@@ -103,6 +103,25 @@ def test_grep_and_walk_continue_past_paths_that_are_too_long(fs):
     fs.remove_tree("/far")
 
 
+@pytest.mark.parametrize(
+    ("pattern", "numbers"),
+    [
+        (r"\AE", [1, 2, 4]),
+        (r"\d\z", [1, 2, 4]),
+        (r"(?-m)^E", [1, 2, 4]),
+        (r"(?i-m:^e) [24]", [2, 4]),
+        (r"(?i)(?-mi)^E \d$", [1, 2, 4]),
+        (r"\\A", [3]),
+        (r"\Q\A\E", [3]),
+        (r"[(?-m)]z", [3]),
+    ],
+)
+def test_all_anchors_mean_the_ends_of_lines(fs, pattern, numbers):
+    fs.write_bytes("/anchors", b"E 1\nE 2\n\\Az\nE 4\n")
+    ((_, lines),) = Verbs(fs).grep(pattern, "/anchors").rows
+    assert [number for number, _ in lines] == numbers
+
+
 def test_grep_shows_the_generation_that_it_read(fs, cluster):
     """Also if the file is replaced meanwhile: each line is then cited where it can be found."""
     fs.mkdir("/race")
