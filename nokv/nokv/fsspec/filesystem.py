@@ -601,12 +601,12 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         refuse_depth("mv", maxdepth)
         if not isinstance(path2, str):
             pairs = list(zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True))
-        elif is_plain(path1):
+        elif isinstance(path1, str) and (is_plain(path1) or await self._lexists(path1)):
             pairs = [(self._strip_protocol(path1), await self._target(path1, path2))]
         else:
             into = self._strip_protocol(path2).rstrip("/")
             # As in a copy, `d/**` means the contents of `d`, although it also matches `d`.
-            pattern, matches = self._strip_protocol(path1), await self._expand_path(path1)
+            pattern, matches = self._strip_protocol(path1), await self._named(path1)
             found = outermost(one for one in matches if f"{one}/**" != pattern)
             above = [posixpath.dirname(one) for one in found]
             if found and isinstance(path1, str):  # a pattern keeps the structure of its matches
@@ -682,13 +682,26 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     ) -> None:
         del batch_size, kwargs
         refuse_depth("rm", maxdepth)
-        paths = await self._expand_path(path)
+        paths = await self._named(path)
         if recursive:
             paths = outermost(paths)
         remove = self._rm_tree if recursive else self._rm_file
         outcomes = await asyncio.gather(*map(remove, paths), return_exceptions=True)
         for error in filter(is_exception, outcomes):
             raise error
+
+    async def _named(self, paths: str | list[str]) -> list[str]:
+        """Expand wildcards, except in a path that exists as it is written."""
+        found: set[str] = set()
+        is_many = isinstance(paths, list | tuple | set)
+        for path in self._strip_protocol(list(paths) if is_many else [paths]):
+            if is_plain(path) or await self._lexists(path):
+                found.add(path)
+            else:
+                found.update(await self._glob(path))
+        if not found:
+            raise FileNotFoundError(paths)
+        return sorted(found)
 
     async def _rm_file(self, path: str, **kwargs: object) -> None:
         del kwargs

@@ -608,3 +608,12 @@ def test_a_link_is_not_moved_onto_the_file_that_it_leads_to(fs: NokvFileSystem) 
         fs.mv("/link", "/file")
     fs.mv("/link", "/other")
     assert fs.cat("/other") == b"kept"
+
+
+def test_an_existing_name_is_removed_or_moved_rather_than_its_matches(fs: NokvFileSystem) -> None:
+    fs.pipe({"/b1": b"1", "/b[1]": b"2", "/b[12]/f": b"3"})
+    fs.mv("/b[1]", "/c")
+    fs.rm("/b[12]", recursive=True)
+    assert fs.cat("/*") == {"/b1": b"1", "/c": b"2"}
+    fs.rm("/b[12]")
+    assert fs.find("/") == ["/c"]
