@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -59,6 +60,8 @@ class Matches(NamedTuple):
     lines: list[tuple[int, str]]
     skipped: str = ""
     """Why the file was not searched."""
+    is_split: bool = False
+    """Whether a line was searched in parts."""
 
 
 class Skipped:
@@ -102,11 +105,13 @@ async def grep(context: Context, wanted: Grep) -> Table:
     if wanted.where:
         matching = partial(queries.directories, path=top, where=wanted.where)
         tops, unread = await ask(context, top, matching)
-    reached = ""
+    reached = split = ""
     async with aclosing(_search_all(job, _files(job, wanted, tops, skipped))) as results:
         async for found in results:
             if found.skipped:
                 skipped.add(found.skipped, found.path)
+            if found.is_split and re.search(r"[*+]|,\}", wanted.pattern):
+                split = split or f"matches over 64 KiB may be missed in long lines of {found.path}"
             if found.lines:
                 lines = found.lines[:left]
                 rows.append((str(Citation(found.path, found.generation)), lines))
@@ -115,7 +120,7 @@ async def grep(context: Context, wanted: Grep) -> Table:
                 reached = str(Citation(found.path, None, rows[-1][1][-1][0]))
                 break
     counts = ", ".join(f"{count} {what}" for what, count in skipped.counts.items())
-    note = "; ".join(filter(None, [counts and f"not searched: {counts}", unread]))
+    note = "; ".join(filter(None, [counts and f"not searched: {counts}", split, unread]))
     return Table(("uri", "lines"), rows, after=reached, note=note, unread=skipped.unread)
 
 
@@ -219,7 +224,7 @@ async def _search_stream(job: Job, path: str) -> Matches:
                 if search.done:
                     break
             search.feed(b"", last=True)
-            return Matches(path, file.generation, search.found)
+            return Matches(path, file.generation, search.found, is_split=search.is_split)
     except (NotFound, NotADirectory, IsADirectory):
         return Matches(path, 0, [])  # removed meanwhile
     except PermissionDenied:

@@ -74,6 +74,8 @@ class Search:
     def __init__(self, pattern: Pattern, limit: int, after: int = 0) -> None:
         self.found: list[tuple[int, str]] = []
         """The number and text of each line that matches, once."""
+        self.is_split = False
+        """Whether a line was searched in parts."""
         self._limit, self._after = limit, after
         self._pattern = pattern
         self._kept = b""
@@ -115,6 +117,7 @@ class Search:
             # One byte of context on both sides tells ^ and $ that the line goes on there.
             self._search(data, start + self._inside, len(data) - 1)
             self._kept, self._inside = data[-OVERLAP_BYTES:], True
+            self.is_split = True
         else:
             self._kept = data[start:]
 

@@ -122,6 +122,12 @@ def test_all_anchors_mean_the_ends_of_lines(fs, pattern, numbers):
     assert [number for number, _ in lines] == numbers
 
 
+def test_grep_notes_that_a_long_match_may_be_missed(fs):
+    fs.write_bytes("/one-line", b"S" + b"x" * 6_000_000 + b"E\n")
+    assert "/one-line" in Verbs(fs).grep("S.*E", "/one-line").note
+    assert not Verbs(fs).grep("xE", "/one-line").note
+
+
 def test_grep_shows_the_generation_that_it_read(fs, cluster):
     """Also if the file is replaced meanwhile: each line is then cited where it can be found."""
     fs.mkdir("/race")

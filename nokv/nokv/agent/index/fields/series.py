@@ -163,6 +163,9 @@ def read_csv(data: bytes, state: State) -> State:
             if len(set(names)) < len(names) or (names and all(map(_is_number, names))):
                 last.problem = "the first row does not give each column a name of its own"
         elif _width(cells) and not (len(cells) < len(state.header) and cells[0].startswith("# ")):
+            rest = cells[len(state.header) - 1 :]
+            if _width(rest) > 1 and any(map(_is_number, rest)):  # not just delimiters in a text
+                last.report("it has more cells than the header has names")
             named = zip(state.header, cells, strict=False)
             last.add({name: _number(cell, last) for name, cell in named if name})
             # The numbers of a row are complete if it ends in a column of text.
