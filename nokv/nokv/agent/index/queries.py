@@ -28,6 +28,7 @@ from nokv.agent.index.conditions import Both, Condition, Not, Parser, Test
 from nokv.agent.index.fields.series import MEASURES, UNFINISHED
 from nokv.agent.index.fields.values import Value, shown
 from nokv.agent.index.index import Tree
+from nokv.agent.index.store import DIRECTORY, REGULAR
 from nokv.client.paths import decode_name, encode_name
 from nokv.errors import InvalidArgument, UnknownField
 
@@ -48,6 +49,10 @@ VALUE_CHARACTERS_MAX: Final = 100
 
 UNREAD_COUNTED_MAX: Final = 100
 """Further files that were not fully read are not counted."""
+
+_BELOW: Final = """EXISTS(WITH RECURSIVE up(x) AS (SELECT n.parent UNION ALL
+  SELECT m.parent FROM up CROSS JOIN names m ON m.node=up.x) SELECT 1 FROM up WHERE x={:d})"""
+"""The condition that the name `n` lies below a directory."""
 
 _UNREAD: Final = """
 WITH RECURSIVE u(unread, error, id, parent, name, path) AS (
@@ -250,7 +255,7 @@ def catalog(tree: Tree, path: str, rows: Rows, limit: int) -> Fields:
         return siblings[above[name]] > SIBLINGS_MAX, not columns[0].label, -count, name
 
     found.sort(key=rank)
-    table = [[name, count, _summary(tree, columns)] for name, count, columns in found[:limit]]
+    table = [[name, count, _summary(tree, rows, columns)] for name, count, columns in found[:limit]]
     more = f"{len(found) - limit} more fields" if len(found) > limit else ""
     left_out = "directories have fields too: rows=directories" * every.set_on_directories()
     note = _note(more, left_out, _unread_where(tree, path, every, "1", []))
@@ -456,12 +461,12 @@ def _series(found: Iterable[tuple[str, int, Column]]) -> list[tuple[str, int, li
     return together
 
 
-def _summary(tree: Tree, columns: Sequence[Column]) -> object:
+def _summary(tree: Tree, rows: Rows, columns: Sequence[Column]) -> object:
     """Return a few values; or the range of numbers; or the types."""
     if not columns[0].label:
         return ""
     if len(columns) == 1:
-        values = _some_values(tree, columns[0])
+        values = _some_values(tree, rows, columns[0])
         is_short = all(len(one) <= VALUE_CHARACTERS_MAX for one in values if isinstance(one, str))
         if len(values) <= VALUES_SHOWN and is_short:
             return [shown(value) for value in values]
@@ -469,7 +474,7 @@ def _summary(tree: Tree, columns: Sequence[Column]) -> object:
         if kinds != {"number"}:
             return f"<{'/'.join(sorted(kinds))}>"
     ends = [
-        _value(tree, column, f"< '' ORDER BY f.value {order}")
+        _value(tree, rows, column, f"< '' ORDER BY f.value {order}")
         for column in columns
         for order in ("ASC", "DESC")
     ]
@@ -477,21 +482,21 @@ def _summary(tree: Tree, columns: Sequence[Column]) -> object:
     return f"{_rounded(min(numbers), 3)}..{_rounded(max(numbers), 3)}" if numbers else ""
 
 
-def _some_values(tree: Tree, column: Column) -> list[Value]:
+def _some_values(tree: Tree, rows: Rows, column: Column) -> list[Value]:
     """Return the lowest values of a field, one more than are shown."""
     found: list[Value] = []
     value: Value = float("-inf")
     while len(found) <= VALUES_SHOWN:
-        value = _value(tree, column, f"{'>' if found else '>='}? ORDER BY f.value", value)
+        value = _value(tree, rows, column, f"{'>' if found else '>='}? ORDER BY f.value", value)
         if value is None:
             break
         found.append(value)
     return found
 
 
-def _value(tree: Tree, column: Column, condition: str, *args: Value) -> Value:
+def _value(tree: Tree, rows: Rows, column: Column, condition: str, *args: Value) -> Value:
     """Return the first value of a field in a file that exists: those of old files are kept."""
-    joins, where, names = _in_file(tree, column)
+    joins, where, names = _in_file(tree, rows, column)
     shows = (
         "SELECT f.value FROM fields f CROSS JOIN names n ON n.file=f.file CROSS JOIN nodes i"
         f" ON i.id=n.node{joins} WHERE f.label=? AND i.tree {tree.is_shown}{where}"
@@ -501,13 +506,18 @@ def _value(tree: Tree, column: Column, condition: str, *args: Value) -> Value:
     return row[0] if row else None
 
 
-def _in_file(tree: Tree, column: Column) -> tuple[str, str, list[object]]:
+def _in_file(tree: Tree, rows: Rows, column: Column) -> tuple[str, str, list[object]]:
     """Return joins and a condition by which a name `n` is that of the column's file in some row.
 
     SQLite begins with the file, of which the index knows the fields, and goes up.
     """
     if column.file in {"", ANY, OWN_OR_ANY}:
-        return "", column.not_hidden, []
+        is_row = f"n.parent={tree.node:d} AND i.type={DIRECTORY}"
+        in_row = f"n.parent!={tree.node:d} AND {_BELOW.format(tree.node)}"
+        where = {"": is_row, ANY: in_row, OWN_OR_ANY: f"{is_row} OR {in_row}"}[column.file]
+        if rows == "files":
+            where = f"i.type={REGULAR} AND {_BELOW.format(tree.node)}"
+        return "", f" AND ({where}){column.not_hidden}", []
     tables, where, names = down_to(column.file)
     joins = [f" CROSS JOIN {table}" for table in (*reversed(tables[:-1]), "names r")]
     return "".join(joins), f" AND {where} AND r.parent=?", [*names, tree.node]

@@ -229,6 +229,19 @@ def test_the_catalog_shows_what_is_known_of_a_column_together(fs: Client) -> Non
     ]
 
 
+def test_the_catalog_has_only_values_of_its_rows(fs: Client) -> None:
+    files = {"a/1/config.json": 1, "a/2/other.json": 2, "a/beside.json": 3, "b/far.json": 4}
+    fs.publish("/d", {name: b'{"lr": %d}' % lr for name, lr in files.items()})
+    fs.set_fields("/d/a/1", tag=5)
+    fs.set_fields("/d/a/beside.json", tag=6)
+    fs.snapshots.create("/d", "catalog")
+    for verbs in (Verbs(fs), Verbs(fs, at="catalog")):
+        assert verbs.catalog("/d/a").rows == [["lr", 3, [1, 2, 3]], ["tag", 1, [6]]]
+        rows = verbs.catalog("/d/a", rows="directories").rows
+        assert rows == [["lr", 2, [1, 2]], ["tag", 1, [5]]]
+    fs.snapshots.delete("catalog")
+
+
 def test_mappings_with_many_entries_are_last_in_the_catalog(fs: Client) -> None:
     labels = {f"l{number}": number for number in range(30)}
     fs.publish("/d", {"a.json": json.dumps({"labels": labels, "z": {"lr": 0.1}}).encode()})
