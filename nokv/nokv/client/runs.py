@@ -131,8 +131,8 @@ class Runs(Part):
     ) -> bool:
         """Make a copy with its snapshot. Return False if the name is in use."""
         core, options, last = self._core, self._options, name.encode()
-        async with claiming(core, options, self._snapshot(name)):
-            if await self._has_snapshot(name):
+        async with claiming(core, options, self._snapshot(name)) as is_taken:
+            if is_taken or (not core.router.sharded and await self._has_snapshot(name)):
                 return False
             try:
                 await clone_to(core, options, original, directory, last, at)
@@ -143,8 +143,8 @@ class Runs(Part):
         return True
 
     async def _has_snapshot(self, name: str) -> bool:
-        """Return whether a copy on any shard has this name, or one that was removed by hand."""
-        with suppress(NotFound, Unavailable):
+        """Return whether a copy has this name, also one that was removed by hand."""
+        with suppress(NotFound):
             await self.get(name)
             return True
         return False

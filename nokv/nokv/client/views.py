@@ -19,7 +19,6 @@ from nokv.client.arguments import checked_methods
 from nokv.client.cluster.confine import CONFINED_FORMAT, inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import (
-    PLACED_S,
     Options,
     ask,
     change,
@@ -28,6 +27,7 @@ from nokv.client.cluster.options import (
     query,
     snapshot_address,
 )
+from nokv.client.cluster.shards import LISTING_S
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
 from nokv.client.paths import AnyPath, Components, components, encode_name, join, split
@@ -127,13 +127,14 @@ async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[Sn
 
 
 @asynccontextmanager
-async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[None]:
-    """Keep other clients from giving a snapshot this name during the block.
+async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[bool]:
+    """Keep other clients from giving a snapshot this name. Yield whether any shard has it.
 
     Each shard knows only its own names. So clients lock a byte of `/.nokv`, if it is there, while
-    they ask the others and create the snapshot.
+    they ask the others and create the snapshot. With a single shard, yield False at once.
     """
     async with AsyncExitStack() as stack:
+        is_taken = False
         if core.router.sharded:
             at = At(path=(reserved.NAME,), follow=False, top=1)
             span = zlib.crc32(encode_name(name)), 1
@@ -142,7 +143,16 @@ async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[Non
             )
             with suppress(NotFound, PermissionDenied):
                 await stack.enter_async_context(lock)
-        yield
+            try:
+                async with asyncio.timeout(LISTING_S):
+                    await find_snapshot(core, options, name)
+                is_taken = True
+            except NotFound:
+                pass
+            except (Unavailable, TimeoutError):
+                message = f"a shard does not answer: it may have a snapshot named {name!r} too"
+                core.shards.on_silent(Unavailable(message))
+        yield is_taken
 
 
 @checked_methods
@@ -171,13 +181,10 @@ class Snapshots(Part):
             ResultTooLarge: the volume or the caller has too many snapshots.
         """
         op = SnapshotCreate(address(path), name, plain_path(path), lease_ns(ttl_s, hold=hold))
-        async with claiming(self._core, self._options, name):
-            if self._core.router.sharded:
-                with suppress(NotFound, Unavailable, TimeoutError):
-                    async with asyncio.timeout(PLACED_S):
-                        await self.get(name)
-                    message = f"snapshot {name!r} exists"
-                    raise AlreadyExists(message)
+        async with claiming(self._core, self._options, name) as is_taken:
+            if is_taken:
+                message = f"snapshot {name!r} exists"
+                raise AlreadyExists(message)
             return expect((await self._do(op)).value, SnapshotMade)
 
     async def get(self, name: str) -> SnapshotReply:

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 def add_publish(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv publish`."""
-    parser.epilog = "Files and directories keep their local modes and modification times."
+    parser.epilog = (
+        "Files and directories keep their modes and modification times, but not their"
+        " extended attributes."
+    )
     parser.add_argument("local", type=filled, metavar="DIR", help="a local directory")
     parser.add_argument("path", type=Named, metavar="PATH", help="the path to publish it to")
     how = parser.add_mutually_exclusive_group()
