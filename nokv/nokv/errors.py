@@ -494,7 +494,9 @@ class SourceChanged(NokvError):
     """A source file changed or disappeared during the operation."""
 
     code, errno_value = 87, errno.EBUSY
-    default_hint = "publish files that no program is writing"
+    default_hint = (
+        "wait until no program writes it; or store what it has now: cat FILE | nokv put - PATH"
+    )
 
 
 class BackupGone(NokvError):

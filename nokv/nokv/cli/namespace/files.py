@@ -83,7 +83,7 @@ PIPE_BYTES: Final = 256 * 1024
 LOOKUPS: Final = 64
 """Targets looked up in parallel."""
 
-UPDATE_HELP: Final = "skip regular files whose copy is newer, or has the same time and size"
+UPDATE_HELP: Final = "skip files whose copy is a newer regular file, or has the same time and size"
 
 STANDARD: Final = "-"
 """The path that means standard input or output."""
@@ -219,6 +219,12 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             code = EXIT_FAILED
         note_links_out(source, local.links)
         target = join(options.target, local.name) if into else options.target
+        if options.update:
+            local.links[:] = [
+                one
+                for one in local.links
+                if not await _is_outdated(fs, Path(source, one[0]), join(target, one[0]))
+            ]
         failed = await _make_tree(fs, local, target, replace=not options.no_replace)
         if failed:
             code = EXIT_FAILED
@@ -279,6 +285,14 @@ async def _needed(
 
     code = await in_parallel(uploads, one, lambda upload: upload.path, LOOKUPS)
     return [upload for upload in uploads if upload.path in needed], code
+
+
+async def _is_outdated(fs: AsyncClient, link: Path, path: str) -> bool:
+    """Return whether a regular file has replaced the copy of a local link since that was made."""
+    with contextlib.suppress(OSError):  # the copying reports it
+        there = await fs.lstat(path)
+        return stat.S_ISREG(there.mode) and there.mtime_ns > link.lstat().st_mtime_ns  # noqa: ASYNC240 - quick
+    return False
 
 
 def _is_current(copy: tuple[int, int], source: tuple[int, int]) -> bool:
@@ -552,7 +566,7 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
     if not os.path.lexists(base.parent):  # noqa: ASYNC240 - quick
         message = f"the local directory {base.parent} does not exist"
         raise NotFound(message, hint="the last argument is the local target, such as .")
-    tree = _Tree([], [], 0)
+    tree = _Tree([], [], 0, options.update)
     try:
         for path in options.paths:
             local = base / (basename(path) or "root") if into else base
@@ -585,6 +599,7 @@ class _Tree:
     downloads: list[_Download]
     directories: list[_Directory]
     code: int
+    update: bool
     tops: dict[str, Attr] = dataclasses.field(default_factory=dict)
     """The directories that the user has named, as they were at the start."""
 
@@ -705,20 +720,23 @@ async def _take_tree(fs: ReadHandle, path: str, local: Path, root: Attr, tree: _
             places[entry.path] = (here / entry.name, entry.attr)
         for entry in others:
             try:
-                await _take(fs, entry, here / entry.name, tree.downloads)
+                await _take(fs, entry, here / entry.name, tree)
             except OSError as error:
                 tree.fail(error)
     tree.code = tree.code or skipped.code
 
 
-async def _take(fs: ReadHandle, entry: Entry, local: Path, downloads: list[_Download]) -> None:
+async def _take(fs: ReadHandle, entry: Entry, local: Path, tree: _Tree) -> None:
+    assert entry.attr is not None
+    download = _Download(entry.path, local, entry.attr)
+    is_link_there = os.path.islink(local)  # noqa: ASYNC240, PTH114 - never raises
     if entry.is_symlink():
-        _make_link(local, await fs.readlink(entry.path))
+        if is_link_there or not (tree.update and _is_fetched(download)):
+            _make_link(local, await fs.readlink(entry.path))
     elif entry.is_file():
-        assert entry.attr is not None
-        if os.path.islink(local):  # noqa: ASYNC240, PTH114 - never raises
+        if is_link_there:
             raise _link_in_the_way(local)
-        downloads.append(_Download(entry.path, local, entry.attr))
+        tree.downloads.append(download)
     else:
         message = f"{entry.path} is a device, FIFO or socket"
         raise NotSupported(message, hint="it was skipped")

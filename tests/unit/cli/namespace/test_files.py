@@ -575,6 +575,25 @@ def test_a_text_has_one_byte_order_mark(loopback: str, encoding: str) -> None:
         assert fs.read_bytes(f"/{encoding}") == "1\r\n1\r\n".encode(encoding)
 
 
+def test_update_keeps_a_newer_file_in_the_place_of_a_link(nokv, tmp_path: Path) -> None:
+    links, files = tmp_path / "links", tmp_path / "files"
+    links.mkdir()
+    files.mkdir()
+    for name, time_s in (("newer", 4_000_000_000), ("older", 1)):
+        (links / name).symlink_to("nothing")
+        (files / name).write_text("edited")
+        os.utime(files / name, (time_s, time_s))
+    assert nokv("put", "-ru", f"{links}/.", "/update-links") == (0, "", "")
+    assert nokv("put", "-ru", f"{files}/.", "/update-files") == (0, "", "")
+    assert nokv("put", "-ru", f"{links}/.", "/update-files") == (0, "", "")
+    assert [nokv("cat", f"/update-files/{name}").out for name in ("newer", "older")] == [
+        "edited",
+        "",
+    ]
+    assert nokv("get", "-ru", "/update-links/.", files) == (0, "", "")
+    assert [(files / name).is_symlink() for name in ("newer", "older")] == [False, True]
+
+
 def test_update_copies_only_what_is_missing_or_newer(nokv, tmp_path: Path) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.mkdir()
