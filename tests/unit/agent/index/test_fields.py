@@ -187,6 +187,15 @@ def test_a_series_that_grows_is_read_from_where_the_last_look_ended(kind: str) -
         assert grown.fields == read(kind, data).fields
 
 
+@pytest.mark.parametrize(
+    ("kind", "head", "row"), [("csv", b"n\n", b"%d\n"), ("jsonl", b"", b'{"n": %d}\n')]
+)
+def test_large_integers_remain_exact_in_a_series_that_grows(kind, head, row) -> None:
+    data = head + row % (2**63 - 1) + row % (2**53 + 1) * 10_000
+    found = read(kind, data + row % (2**53 + 3), read(kind, data).state).fields
+    assert [found["n.min"], found["n.max"], found["n.last"]] == [2**53 + 1, 2**63 - 1, 2**53 + 3]
+
+
 def test_infinity_remains_the_maximum_of_a_series_that_grows() -> None:
     first = read("csv", b"loss\ninf\n" + b"0.5\n" * 20_000)
     assert first.state

@@ -10,6 +10,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -43,13 +44,17 @@ _WRAPPED: Final = re.compile(r"(tensor|[aA]rray|np\.\w+)\(\[?[-+.\d].*")
 _THOUSANDS: Final = re.compile(r"[-+]?[1-9]\d{0,2}([,.'\s]\d{3})+([.,]\d+)?")
 
 
+Number = int | float | None
+"""With `float` alone, large integers would be rounded when a state is decoded."""
+
+
 class State(msgspec.Struct, array_like=True):
     """What is known of the complete rows up to an offset."""
 
     end: int = 0
     """Bytes read: the end of the last complete row."""
     rows: int = 0
-    columns: dict[str, tuple[float | None, float | None, float | None]] = {}
+    columns: dict[str, tuple[Number, Number, Number]] = {}
     """Minimum, maximum and last value; None: not a number."""
     header: list[str] = []
     """Of CSV."""
@@ -249,4 +254,7 @@ def _number(text: str, state: State) -> float | None:
         if state.decimal:
             state.report(f"{text[:40]} has another decimal sign than the numbers before it")
         state.decimal = sign
+    if 1 << 53 <= abs(number) <= 1 << 63:
+        with suppress(ValueError):
+            return int(text)
     return int(number) if number.is_integer() and abs(number) < 1 << 53 else number
