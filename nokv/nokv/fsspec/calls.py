@@ -6,7 +6,7 @@ import asyncio
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -99,12 +99,22 @@ def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
+def refuse_foreign(fs: NokvFileSystem, options: Mapping[str, object]) -> None:
+    """Raise TypeError for options of the SDK's methods. Other unknown ones are usual in fsspec."""
+    if options.get("at") not in {None, fs.at}:
+        raise TypeError("`at` is an option of the filesystem: fsspec.filesystem('nokv', at=...)")
+    for name in ("trash", "if_absent", "if_generation"):
+        if options.get(name):
+            raise TypeError(f"fsspec has no option {name!r}; the SDK has: nokv.connect_sync()")
+
+
 def hosted(cls: C) -> C:
     """Class decorator: run the coroutine methods in the client's event loop, from any other."""
 
     def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
         async def run(self: NokvFileSystem, *args: object, **kwargs: object) -> object:
+            refuse_foreign(self, kwargs)
             call = _CALL.get()
             with self.following_name(), call.joined() if call else nullcontext():
                 return await self.owner.host(lambda: method(self, *args, **kwargs))

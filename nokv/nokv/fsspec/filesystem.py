@@ -60,7 +60,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import Connection, blocking, hosted
+from nokv.fsspec.calls import Connection, blocking, hosted, refuse_foreign
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
@@ -77,6 +77,9 @@ TYPES = {FileType.DIRECTORY: "directory", FileType.REGULAR: "file"}
 
 OMITTED = (NotFound, NotADirectory, PermissionDenied)
 """Errors of a directory that a walk leaves out. After others, its result would be wrong."""
+
+
+LEFT_OUT: Final = "is a link to a directory, whose files are left out"
 
 
 def info_of(path: str, attr: Attr) -> Info:
@@ -190,30 +193,30 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             return Writer(client.core, Options(deadline_s))
 
         self._connecting = connecting
-        self._connection = Connection(connecting)
-        self._cluster = addresses, cluster_id
+        self._own = Connection(connecting)
+        self._way = addresses, cluster_id, files, deadline_s, root, asynchronous
 
     @functools.cached_property
-    def _keeper(self) -> NokvFileSystem:
-        """The object that has the connection. The cached ones of all threads share the first's."""
-        alike: list[NokvFileSystem] = [
-            one
-            for one in list(self._cache.values())
-            if (one._cluster, one.storage_args, one.storage_options)  # noqa: SLF001
-            == (self._cluster, self.storage_args, self.storage_options)
-        ]
-        return alike[0] if any(one is self for one in alike) else self
+    def _shared(self) -> Connection | None:
+        """The connection that cached objects share across threads and snapshots; else None."""
+        cached: list[NokvFileSystem] = list(self._cache.values())
+        if all(one is not self for one in cached):
+            return None
+        return next(one._own for one in cached if one._way == self._way)  # noqa: SLF001
 
     @property
     def owner(self) -> Connection:
         """The client, and the thread that runs its event loop. After a fork it connects again."""
-        return self._keeper._connection  # noqa: SLF001
+        return self._shared or self._own
 
     def close(self) -> None:
-        """End the connection and its open files now. A later call connects again."""
-        owner = self.owner
-        self._keeper._connection = Connection(self._connecting)  # noqa: SLF001
-        owner.close()
+        """End the connection and its open files now. A later call connects again.
+
+        This needs `skip_instance_cache=True`, because other objects share their connection.
+        """
+        if self._shared is None:
+            owner, self._own = self._own, Connection(self._connecting)
+            owner.close()
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -356,8 +359,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         found = await super()._find(path, maxdepth, withdirs, detail=True, **kwargs)
         for name, info in found.items() if maxdepth is None else ():
             if stat.S_ISLNK(info.get("mode", 0)) and await reader.is_dir(name):
-                message = f"{name} is a link to a directory, whose files are left out"
-                warnings.warn(f"{message}; a clone would be included", stacklevel=1)
+                warnings.warn(f"{name} {LEFT_OUT}; a clone would be included", stacklevel=1)
                 break
         return found if detail else list(found)
 
@@ -475,6 +477,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         Raises:
             NotSupported: `autocommit` is False outside of a transaction.
         """
+        refuse_foreign(self, kwargs)
         compression = get_compression(path, compression)
         if "r" not in mode and not kwargs.get("autocommit", True) and not self._intrans:
             message = "autocommit=False is not supported"
@@ -502,9 +505,10 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         self, lpath: Any, rpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
     ) -> None:
         refuse_same_names(lpath, rpath)
-        if recursive and is_flattened(lpath, rpath):
-            found = await asyncio.to_thread(LocalFileSystem().expand_path, lpath, recursive=True)
-            refuse_same_names(found, rpath)
+        if recursive and isinstance(rpath, str) and lpath:
+            found = await asyncio.to_thread(_expand_local, lpath)
+            if is_flattened(lpath, rpath):
+                refuse_same_names(found, rpath)
         await super()._put(lpath, rpath, recursive, *args, **kwargs)
 
     async def _put_file(
@@ -699,7 +703,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 found.add(path)
             else:
                 found.update(await self._glob(path))
-        if not found:
+        if paths and not found:
             raise FileNotFoundError(paths)
         return sorted(found)
 
@@ -763,6 +767,17 @@ def refuse_depth(name: str, maxdepth: int | None) -> None:
     if maxdepth is not None:
         message = f"{name} does not support maxdepth, got {maxdepth}"
         raise NotSupported(message, hint="pass the paths that find(path, maxdepth=...) returns")
+
+
+def _expand_local(paths: str | list[str]) -> list[str]:
+    """Return what fsspec uploads of local trees. Warn of a link that it does not follow."""
+    found: list[str] = LocalFileSystem().expand_path(paths, recursive=True)
+    entered = {posixpath.dirname(path) for path in found}
+    for path in map(Path, found):
+        if path.is_symlink() and path.is_dir() and str(path) not in entered:
+            warnings.warn(f"{path} {LEFT_OUT}", stacklevel=1)
+            break
+    return found
 
 
 def _omit(error: OSError) -> None:

@@ -9,6 +9,7 @@ import io
 import multiprocessing
 import pickle
 import sys
+import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -173,21 +174,18 @@ def test_at_reads_a_snapshot(fs: NokvFileSystem, served: str) -> None:
     fs.pipe("/d/a", b"new")
     fs.rm("/d/b")
     old = fsspec.filesystem("nokv", at="before")
-    try:
-        assert old.find("/d") == ["/d/a", "/d/b"]
-        assert old.find("/") == old.glob("/*/*") == old.glob("/**/[ab]") == ["/d/a", "/d/b"]
-        assert (old.glob("/*"), old.du("/")) == (["/d"], 6)
-        assert old.cat("/d/a") == b"old"
-        assert old.cat(["/d/a", "/d/b"]) == {"/d/a": b"old", "/d/b": b"old"}
-        assert fsspec.open("nokv:///d/a", at="before").open().read() == b"old"
-        with pytest.raises(errors.ReadOnly):
-            old.pipe("/d/a", b"changed")
-        with pytest.raises(errors.ReadOnly):
-            old.rm("/d", recursive=True)
-        with pytest.raises(errors.ReadOnly), old.transaction:
-            pass
-    finally:
-        old.owner.close()
+    assert old.find("/d") == ["/d/a", "/d/b"]
+    assert old.find("/") == old.glob("/*/*") == old.glob("/**/[ab]") == ["/d/a", "/d/b"]
+    assert (old.glob("/*"), old.du("/")) == (["/d"], 6)
+    assert old.cat("/d/a") == b"old"
+    assert old.cat(["/d/a", "/d/b"]) == {"/d/a": b"old", "/d/b": b"old"}
+    assert fsspec.open("nokv:///d/a", at="before").open().read() == b"old"
+    with pytest.raises(errors.ReadOnly):
+        old.pipe("/d/a", b"changed")
+    with pytest.raises(errors.ReadOnly):
+        old.rm("/d", recursive=True)
+    with pytest.raises(errors.ReadOnly), old.transaction:
+        pass
     with nokv.connect_sync(served) as client:
         client.snapshots.delete("before")
 
@@ -204,7 +202,6 @@ def test_a_snapshot_that_was_created_again(fs: NokvFileSystem, served: str, how:
                     getattr(old, how)("/d/a")
             assert int(getattr(old, how)("/d/a")) == number
             client.snapshots.delete(old.at)
-    old.owner.close()
 
 
 def test_a_snapshot_that_does_not_exist_is_an_error_everywhere(fs: NokvFileSystem) -> None:
@@ -218,7 +215,6 @@ def test_a_snapshot_that_does_not_exist_is_an_error_everywhere(fs: NokvFileSyste
     for work in (lambda: chunks.get("a"), lambda: chunks.getitems(["a"], on_error="omit")):
         with pytest.raises(errors.SnapshotGone):
             work()
-    missing.owner.close()
 
 
 # ---------------------------------------------------------------- listings
@@ -617,3 +613,37 @@ def test_an_existing_name_is_removed_or_moved_rather_than_its_matches(fs: NokvFi
     assert fs.cat("/*") == {"/b1": b"1", "/c": b"2"}
     fs.rm("/b[12]")
     assert fs.find("/") == ["/c"]
+
+
+def test_options_of_the_sdk_are_not_ignored(fs: NokvFileSystem) -> None:
+    fs.pipe("/a", b"1")
+    for call in (
+        lambda: fs.rm("/a", trash=True),
+        lambda: fs.pipe("/a", b"2", if_absent=True),
+        lambda: fs.cp("/a", "/b", at="old"),
+        lambda: fs.cat("/a", at="old"),
+        lambda: fs.open("/a", at="old"),
+        lambda: fs.ls("/", at="old"),
+        lambda: fs.glob("/*", at="old"),
+    ):
+        with pytest.raises(TypeError):
+            call()
+    fs.rm([])
+    assert fs.cat("/*") == {"/a": b"1"}
+
+
+def test_snapshots_share_a_connection(fs: NokvFileSystem) -> None:
+    assert fsspec.filesystem("nokv", at="one").owner is fs.owner
+    assert fsspec.filesystem("nokv", at="one", root="/d").owner is not fs.owner
+
+
+def test_an_upload_warns_of_a_link_that_it_leaves_out(fs: NokvFileSystem, tmp_path: Path) -> None:
+    for name in ("project", "raw"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "raw/a").touch()
+    (link := tmp_path / "project/data").symlink_to("../raw")
+    with pytest.warns(UserWarning, match="project/data"):
+        fs.put(str(link.parent), "/project", recursive=True)
+    with warnings.catch_warnings(action="error"):
+        fs.put(str(link), "/data", recursive=True)
+    assert fs.find("/") == ["/data/a"]
