@@ -147,6 +147,8 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     else:
         size = output.size(manifest.size_bytes)
         print(f"backup {name} at version {manifest.head.version}, {size}, in {manifest.where}")
+        if path:
+            output.note("the file has only metadata: file contents remain in the object store")
     return 0
 
 
