@@ -7,11 +7,13 @@ import hashlib
 import io
 import os
 import stat
+import threading
 import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import BinaryIO, NamedTuple, Protocol, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 from nokv.errors import InvalidArgument, SourceChanged
 from nokv.objects.port import Data
@@ -29,6 +31,9 @@ wrong contents."""
 
 EAGER_BYTES = 128 * 1024
 """Local files up to this size are opened, read, checked and closed in one call to a thread."""
+
+_turns = WeakKeyDictionary[asyncio.AbstractEventLoop, AbstractContextManager[object]]()
+"""A lock for each event loop. One for the process could be held during a fork."""
 
 
 class Source(Protocol):
@@ -162,8 +167,10 @@ class FileObjectSource:
     remaining: int | None = None
     sparse = False
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, turns: AbstractContextManager[object]) -> None:
+        """`turns` is held during a read, if the file may be a part of another one."""
         self._file = file
+        self._turns = turns if _may_be_part(file) else nullcontext()
         self._threads = Threads(1, thread_name_prefix="nokv-source")
         self.label = str(getattr(file, "name", "file object"))
 
@@ -173,7 +180,7 @@ class FileObjectSource:
         data = bytearray()
         while len(data) < n_bytes:
             wanted = n_bytes - len(data)
-            more: object = await loop.run_in_executor(self._threads, self._file.read, wanted)
+            more: object = await loop.run_in_executor(self._threads, self._read, wanted)
             if more is None:  # no data at the moment, which is not the end
                 message = f"{self.label} is a non-blocking file"
                 raise InvalidArgument(message, hint="call os.set_blocking(file.fileno(), True)")
@@ -184,12 +191,29 @@ class FileObjectSource:
             data += more
         return data
 
+    def _read(self, n_bytes: int) -> object:
+        with self._turns:
+            return self._file.read(n_bytes)
+
     async def finish(self) -> None:
         """Do nothing: there is no state to compare."""
 
     async def close(self) -> None:
         """End the thread. The caller closes the file object."""
         self._threads.shutdown(wait=False)
+
+
+def _may_be_part(file: BinaryIO) -> bool:
+    """Return whether a file object may share a position with others, as members of a tar file do.
+
+    Such an object can seek, but has no descriptor. Streams must not wait for each other.
+    """
+    with suppress(AttributeError, OSError, ValueError):
+        file.fileno()
+        return False
+    with suppress(AttributeError, OSError, ValueError):
+        return file.seekable()
+    return False
 
 
 class FileSource:
@@ -425,7 +449,8 @@ async def open_source(
     if isinstance(source, io.BytesIO) and 0 < source.tell() == source.getbuffer().nbytes:
         warnings.warn("a BytesIO is at its end, so nothing is stored: call seek(0)", stacklevel=1)
     if callable(getattr(source, "read", None)):
-        return FileObjectSource(source)
+        turns = _turns.setdefault(asyncio.get_running_loop(), threading.Lock())
+        return FileObjectSource(source, turns)
     message = f"cannot upload a {type(source).__name__}"
     hint = "pass bytes, a pathlib.Path, a binary file object or an async iterator of bytes"
     raise InvalidArgument(message, hint=hint)

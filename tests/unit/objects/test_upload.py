@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import hashlib
 import io
 import os
 import random
+import tarfile
 import threading
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -31,7 +34,7 @@ from nokv.objects.layout import sums_of
 from nokv.objects.memory import MemoryStore
 from nokv.objects.read import Reader
 from nokv.objects.retry import RetryingStore
-from nokv.objects.source import SourceLike, in_thread
+from nokv.objects.source import SourceLike, in_thread, open_source
 from nokv.objects.upload import SETTLE_S_DEFAULT, UploadAttempt, UploadedBody, Uploader
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import ChunkMap, Extent, ObjectPart
@@ -589,5 +592,33 @@ def test_a_call_in_a_thread_outlasts_repeated_cancellations() -> None:
             may_end.set()
         with pytest.raises(asyncio.CancelledError):
             await task
+
+    asyncio.run(test())
+
+
+def test_members_of_one_archive_are_read_in_turns() -> None:
+    class Yielding(io.BytesIO):
+        def seek(self, *args):
+            position = super().seek(*args)
+            hashlib.sha256(bytes(100_000))  # lets other threads run
+            return position
+
+    contents = [b"%03d" % number * 100 for number in range(100)]
+    with tarfile.open(fileobj=(packed := io.BytesIO()), mode="w") as archive:
+        for number, data in enumerate(contents):
+            member = tarfile.TarInfo(str(number))
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+
+    async def read(file, threads) -> bytes:
+        async with contextlib.AsyncExitStack() as stack:
+            source = await open_source(file, threads)
+            stack.push_async_callback(source.close)
+            return bytes(await source.read(1000))
+
+    async def test() -> None:
+        with tarfile.open(fileobj=Yielding(packed.getvalue())) as tar, ThreadPoolExecutor() as pool:
+            reads = [read(tar.extractfile(member), pool) for member in tar]
+            assert await asyncio.gather(*reads) == contents
 
     asyncio.run(test())
