@@ -23,7 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.mount.ranges import MemoryRanges, Ranges
-from nokv.mount.values import Changes
+from nokv.mount.values import Changes, Ctimes
 from nokv.types.commands import TIME_NOW
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
 from nokv.types.values import Attr
@@ -42,6 +42,11 @@ SET_UID, SET_GID, GROUP_X, PERMISSIONS = 0o4000, 0o2000, 0o010, 0o7777
 def without_set_id(mode: int) -> int:
     """Return a mode without the bits that a write by another user than root clears."""
     return mode & ~(SET_UID | SET_GID) if mode & GROUP_X else mode & ~SET_UID
+
+
+def with_ctime(attr: Attr, ctimes: Ctimes) -> Attr:
+    """Return published attributes with the ctime that the programs of this machine know."""
+    return replace(attr, ctime_ns=ctimes[1]) if ctimes and attr.ctime_ns == ctimes[0] else attr
 
 
 class Unpublished:
@@ -110,6 +115,7 @@ class Contents:
         self.unnamed = False
         self.dirty: Unpublished | None = None
         self.sending: Unpublished | None = None
+        self.ctimes: Ctimes = None
 
     @property
     def changes(self) -> tuple[Unpublished, ...]:
@@ -130,7 +136,7 @@ class Contents:
 
     def shown(self) -> Attr:
         """Return the attributes with the unpublished changes."""
-        attr, size = self.attr, self.attr.size
+        attr, size = with_ctime(self.attr, self.ctimes), self.attr.size
         for one in self.changes:
             size = one.size_after(size)
             ctime_ns = max(attr.ctime_ns, one.changed_ns)
@@ -259,6 +265,9 @@ class Contents:
 
     def published(self, attr: Attr) -> None:
         """Take over the attributes after a publish."""
+        if self.sending is not None:
+            before_ns = with_ctime(self.attr, self.ctimes).ctime_ns
+            self.ctimes = attr.ctime_ns, max(before_ns, self.sending.changed_ns)
         self.sending = None
         self.fresh = False
         self.attr = attr

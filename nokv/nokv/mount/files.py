@@ -666,6 +666,7 @@ class File:
                 raise
             self.at = At(attr.view, attr.inode)
             contents.published(attr)
+            contents.ctimes = None  # a new name changes it
             assert self._local is not None
             self._local.close()
             self._local = None

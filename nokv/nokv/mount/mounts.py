@@ -40,6 +40,10 @@ PATH_XATTR: Final = "system.nokv.path"
 in the namespace. Before the answer, the mount publishes what programs have written, so that a
 command sees it. Snapshots answer ENODATA, and directories outside a private copy EXDEV."""
 
+REFRESH_XATTR: Final = "system.nokv.refresh"
+"""An empty extended attribute of each directory in a mount. Before the answer, the kernel drops all
+attributes, so that programs see what a command has just changed."""
+
 DIED: Final = frozenset({errno.ENOTCONN, errno.ECONNABORTED})
 """Errors of a mount whose process has ended, or ended while it was asked."""
 

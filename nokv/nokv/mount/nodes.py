@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from nokv.client.paths import Components
 from nokv.errors import CrossesView
-from nokv.mount.values import ROOT_NODE, TREE_BITS
+from nokv.mount.values import ROOT_NODE, TREE_BITS, Ctimes
 from nokv.types.limits import DEPTH_MAX, PATH_BYTES_MAX
 from nokv.types.shards import SHARD_BITS
 from nokv.types.values import ROOT_VIEW, At, Attr, FileType
@@ -96,6 +96,8 @@ class Node(Struct, eq=False, gc=False):
     kept: tuple[Attr, float] | None = None
     """The attributes of a directory or an open file, and until when the kernel may use them
     (monotonic). Those of a file may be newer by now: see `File.contents`."""
+    ctimes: Ctimes = None
+    """Those of `Contents`, while the file is not open."""
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
     """The groups in its access list, as the kernel last got it."""
@@ -225,6 +227,10 @@ class Nodes:
         node.gid = attr.gid
         node.is_directory = attr.mode >> 12 == DIRECTORY
         return node
+
+    def given_since(self, since_ns: int) -> list[Node]:
+        """Return the inodes whose attributes the kernel got after a time."""
+        return [node for node in self._nodes.values() if node.given_ns > since_ns or node.kept]
 
     def surplus(self) -> list[Node]:
         """Return files that the kernel should forget now, because it knows too many inodes.

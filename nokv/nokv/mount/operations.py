@@ -39,13 +39,13 @@ from nokv.errors import (
 )
 from nokv.mount.absent import NewDirectories
 from nokv.mount.callers import Callers, groups_in
-from nokv.mount.contents import SET_GID
+from nokv.mount.contents import SET_GID, with_ctime
 from nokv.mount.files import File, Files, Handle
 from nokv.mount.holes import seek
 from nokv.mount.listing import DOTS, PAGE, Listing
 from nokv.mount.locking import Locking
 from nokv.mount.memory import Memory
-from nokv.mount.mounts import PATH_XATTR
+from nokv.mount.mounts import PATH_XATTR, REFRESH_XATTR
 from nokv.mount.nodes import NEVER_NS, NOWHERE, Name, Node, Nodes, st_ino
 from nokv.mount.opening import ELSEWHERE, OPEN_S, Opening
 from nokv.mount.publishing import clear
@@ -549,6 +549,9 @@ class Operations:
         found, now_ns = self._nodes.get(node), time.monotonic_ns()
         if name == PATH_XATTR.encode():
             return await self._where(found)
+        if name == REFRESH_XATTR.encode():
+            self._refresh(now_ns)
+            return b""
         try:
             value = await self._requests.read(GetXattr(found.at, name), self._caller(who, found))
         except NoAttribute:
@@ -575,6 +578,13 @@ class Operations:
             raise NoAttribute
         if found.view == NOWHERE and name != PATH_XATTR.encode():
             raise NoAttribute
+
+    def _refresh(self, now_ns: int) -> None:
+        """Make the kernel ask again for the attributes that it may still use."""
+        for node in () if self._snapshot else self._nodes.given_since(now_ns - 2 * self._valid_ns):
+            if node.kept is not None and node.kept[0].nlink:  # a removed directory has no others
+                node.kept = None
+            self._forget_attributes(node.id)
 
     async def _where(self, node: Node) -> bytes:
         """Return the value of PATH_XATTR."""
@@ -907,7 +917,7 @@ class Operations:
             node = self._nodes.known(opened.node)
             if node is not None:
                 node.version = max(node.version, file.contents.attr.version)
-                node.kept = None
+                node.kept, node.ctimes = None, file.contents.ctimes
             file.close()
 
     async def fallocate(self, handle: int, mode: int, offset: int, length: int) -> None:
@@ -1087,7 +1097,7 @@ class Operations:
                 node = nodes.give(attr, directory.id, name, now_ns)
                 if node.id not in files:
                     self._note(node, attr, now_ns)
-                    entry = Entry(node.id, ino, self._owned(attr), valid_s)
+                    entry = Entry(node.id, ino, self._owned(with_ctime(attr, node.ctimes)), valid_s)
                 else:
                     entry = self._attributes(node, attr, now_ns)
                     if files[node.id].hides_bytes:
@@ -1120,6 +1130,7 @@ class Operations:
             named=named,
             retire=partial(self._nodes.retire, self._nodes.get(node)),
         )
+        file.contents.ctimes = self._nodes.get(node).ctimes
         self._files[node] = file
         return file
 
@@ -1305,6 +1316,8 @@ class Operations:
         file, stored_bytes = self._files.get(node.id), None
         if file is not None:
             attr, stored_bytes = file.contents.shown(), file.stored_bytes
+        else:
+            attr = with_ctime(attr, node.ctimes)
         ino = st_ino(attr.view, attr.inode, self._snapshot)
         return Entry(node.id, ino, self._owned(attr), valid_s, stored_bytes=stored_bytes)
 

@@ -162,3 +162,10 @@ def io_error(error: OSError) -> OSError:
         return error
     reason = error.__cause__ if isinstance(error, UploadFailed) else error
     return OSError(errno.ENOSPC if isinstance(reason, ObjectStoreFull) else errno.EIO, str(error))
+
+
+Ctimes = tuple[int, int] | None
+"""The ctime of a file's last publish by this mount, and the earlier one that programs get instead.
+
+They may have seen that before close(2). If it moved, git would take the file for changed.
+"""

@@ -91,6 +91,29 @@ async def names(fs: Operations, node: int = 1, cookie: int = 0) -> list[bytes]:
     return found
 
 
+def test_close_does_not_change_the_ctime_that_a_program_saw() -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+        entry, handle = await make(fs, b"f", b"one")
+
+        async def ctimes() -> set[int]:
+            listing = (await fs.opendir(ROOT, 1)).handle
+            *_, listed = await fs.readdir(listing, 0, plus=True)
+            await fs.releasedir(listing)
+            found = await fs.getattr(ROOT, entry.node, None), await fs.lookup(ROOT, 1, b"f")
+            return {one.attr.ctime_ns for one in (*found, listed.entry)}
+
+        seen_ns = (await fs.getattr(ROOT, entry.node, None)).attr.ctime_ns
+        await close(fs, handle)
+        assert await ctimes() == {seen_ns}
+        handle = (await fs.open(ROOT, entry.node, os.O_RDONLY)).handle
+        assert await ctimes() == {seen_ns}
+        await close(fs, handle)
+        await client.chmod("/f", 0o600)
+        assert await ctimes() == {(await client.stat("/f")).ctime_ns} != {seen_ns}
+
+    run(test)
+
+
 def test_a_file_from_its_creation_to_its_removal() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster
