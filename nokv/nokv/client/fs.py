@@ -489,7 +489,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         if isinstance(data, os.PathLike):
             found = await asyncio.to_thread(local_tree.check_file, os.fspath(data))
             if found.st_size >= ROOM_BYTES:
-                await check_room(self._core, self._options, path, found.st_size, is_new=if_absent)
+                await self._check_room(path, found.st_size, is_new=if_absent)
             if found.st_size > segments.SEGMENT_BYTES:
                 if if_generation is not None:
                     predicates = (*predicates, GenerationIs(at(path), if_generation))
@@ -506,7 +506,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
                     progress=progress,
                 )
         elif isinstance(data, bytes) and len(data) >= ROOM_BYTES:
-            await check_room(self._core, self._options, path, len(data), is_new=if_absent)
+            await self._check_room(path, len(data), is_new=if_absent)
 
         async def write() -> FileInfo:
             upload = await begin_upload(self._core, self._options.deadline_s)
@@ -664,6 +664,9 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
             ),
             ask=True,
         )
+
+    async def _check_room(self, path: AnyPath, n_bytes: int, *, is_new: bool) -> None:
+        await check_room(self._core, self._options, path, n_bytes, is_new=is_new)
 
     async def _publish_body(
         self,

@@ -311,6 +311,9 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         except NotADirectory:
             info = await self._info(path)
             return [info] if detail else [path]
+        except PermissionDenied as error:
+            error.filename = path
+            raise
         if not detail:
             return [entry.path for entry in entries]
         links = await asyncio.gather(*(self._follow(one) for one in entries if one.is_symlink()))
@@ -438,6 +441,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 async for data in file.chunks():
                     _write_all(lpath, data)
             return
+        if os.path.islink(lpath) and await self.reader.is_symlink(rpath):  # noqa: ASYNC240, PTH114
+            raise both_links(rpath, os.fspath(lpath))
         try:
             await asyncio.to_thread(os.makedirs, Path(lpath).parent, exist_ok=True)
             await self.reader.get_file(rpath, lpath, progress=callback.relative_update)
@@ -525,6 +530,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         if stat.S_ISDIR(found.st_mode):
             await self._makedirs(rpath, exist_ok=True)
             return
+        if os.path.islink(lpath) and await self.writer.is_symlink(rpath):  # noqa: ASYNC240, PTH114
+            raise both_links(lpath, rpath)
         size = found.st_size
         if size > SEGMENT_BYTES:  # it takes several commands
             if self.writer.held is not None:
@@ -762,6 +769,12 @@ def refuse_same_names(sources: str | list[str], target: str | list[str]) -> None
             raise InvalidArgument(message, hint="give the list of their new paths")
 
 
+def both_links(source: str, target: str) -> NotSupported:
+    """Return the error for a copy that would overwrite the file to which an old link leads."""
+    message = f"{source} and {target} are both symbolic links, which fsspec cannot copy"
+    return NotSupported(message, hint=f"remove {target} first; or use nokv put -r or get -r")
+
+
 def refuse_depth(name: str, maxdepth: int | None) -> None:
     """Raise NotSupported if `maxdepth` is given: more would disappear than a caller expects."""
     if maxdepth is not None:
@@ -783,6 +796,8 @@ def _expand_local(paths: str | list[str]) -> list[str]:
 def _omit(error: OSError) -> None:
     if not isinstance(error, OMITTED):
         raise error
+    if isinstance(error, PermissionDenied):
+        warnings.warn(f"{error.filename} is left out: {error.message}", stacklevel=1)
 
 
 def _write_all(file: BinaryIO, data: bytes) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from nokv.client import AsyncClient, FileInfo
@@ -99,6 +100,10 @@ class Writer(AsyncClient):
         elif not exist_ok or not await self.is_dir(path):
             message = f"{path} already exists"
             raise AlreadyExists(message)
+
+    async def _check_room(self, path: AnyPath, n_bytes: int, *, is_new: bool) -> None:
+        with suppress(NotFound):  # the publish creates the parents
+            await super()._check_room(path, n_bytes, is_new=is_new)
 
     async def _publish_body(
         self,

@@ -7,6 +7,7 @@ import contextlib
 import gzip
 import io
 import multiprocessing
+import os
 import pickle
 import sys
 import warnings
@@ -19,6 +20,7 @@ import pytest
 
 import nokv
 from nokv import errors
+from nokv.client.copies import ROOM_BYTES
 from nokv.fsspec import NokvFileSystem
 from nokv.types.commands import Atomic, Clone, Op, Publish, RemoveTree, Rename
 from nokv.types.values import Caller
@@ -647,3 +649,33 @@ def test_an_upload_warns_of_a_link_that_it_leaves_out(fs: NokvFileSystem, tmp_pa
     with warnings.catch_warnings(action="error"):
         fs.put(str(link), "/data", recursive=True)
     assert fs.find("/") == ["/data/a"]
+
+
+def test_large_files_get_their_directories_too(fs: NokvFileSystem, tmp_path: Path) -> None:
+    (large := tmp_path / "large").write_bytes(bytes(ROOM_BYTES))
+    fs.pipe("/one/new/f", bytes(ROOM_BYTES))
+    with fs.transaction:
+        fs.put(str(large), "/two/new/f")
+    assert fs.du("/") == 2 * ROOM_BYTES
+
+
+def test_a_link_is_not_copied_through_a_link(fs: NokvFileSystem, tmp_path: Path) -> None:
+    (tmp_path / "new").write_text("new")
+    (link := tmp_path / "best").symlink_to("new")
+    fs.pipe("/old", b"old")
+    fs.owner.run(fs.writer.symlink("old", "/best"))
+    for copy in (lambda: fs.put(str(link), "/best"), lambda: fs.get("/best", str(link))):
+        with pytest.raises(errors.NotSupported):
+            copy()
+    assert (fs.cat("/old"), link.read_text()) == (b"old", "new")
+
+
+def test_a_closed_directory_is_left_out_with_a_warning(fs: NokvFileSystem, monkeypatch) -> None:
+    fs.pipe({"/table/open/f": b"", "/table/closed/f": b""})
+    fs.owner.run(fs.writer.chmod("/table/closed", 0))
+    monkeypatch.setattr(os, "geteuid", lambda: 4711)
+    monkeypatch.setattr(os, "getuid", lambda: 4711)
+    other = fsspec.filesystem("nokv", skip_instance_cache=True)
+    with pytest.warns(UserWarning, match="/table/closed"):
+        assert other.find("/table") == ["/table/open/f"]
+    other.close()
