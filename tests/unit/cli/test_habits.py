@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -623,11 +624,21 @@ def test_the_hint_of_a_rollback_restores_a_part_of_a_snapshot(nokv) -> None:
     assert nokv("mkdir", "-p", "/entire/part/old").code == 0
     assert nokv("snapshot", "create", "/entire", "--name", "entire").code == 0
     assert nokv("mv", "/entire/part/old", "/entire/part/new").code == 0
-    refused = nokv("rollback", "/entire/part", "entire")
-    assert refused.code == 1
-    for command in refused.err.rpartition(": ")[2].split("&&"):
-        assert nokv(*command.split()[1:]).code == 0
+    assert nokv("quota", "set", "/entire/part", "--entries", "77").code == 0
+
+    def follow_hint(path: str) -> None:
+        refused = nokv("rollback", path, "entire")
+        assert refused.code == 1
+        for command in refused.err.rpartition(": ")[2].split("&&"):
+            assert nokv(*shlex.split(command)[1:]).code == 0
+
+    follow_hint("/entire/part")
     assert nokv("ls", "/entire/part").out == "old\n"
+    assert json.loads(nokv("quota", "get", "--json", "/entire/part").out)["entries_max"] == 77
+    assert nokv("mv", "/entire", "/entire-renamed").code == 0
+    assert nokv("rm", "-r", "/entire-renamed/part").code == 0
+    follow_hint("/entire-renamed/part")
+    assert nokv("ls", "/entire-renamed/part").out == "old\n"
 
 
 def test_diff_shows_that_a_renamed_file_was_also_modified(nokv, tmp_path) -> None:

@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 import posixpath
 import sys
 import time
+from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output, relative
-from nokv.cli.client import Existing, Named, duration_ns, each, warning_if_partial, with_client
+from nokv.cli.client import (
+    Existing,
+    Named,
+    duration_ns,
+    each,
+    stat_or_none,
+    warning_if_partial,
+    with_client,
+)
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
 from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
-    from nokv.types.views import ViewMade, ViewReply
+    from nokv.types.views import SnapshotReply, ViewMade, ViewReply
 
 
 # ---------------------------------------------------------------- clone
@@ -238,26 +249,10 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     try:
         async with relative.awaiting_change(options.path) as is_shown:
             undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
-    except NotADirectory as error:
-        path = options.path
-        copy = output.command(options, "cp", "-p", "--at", options.snapshot, path, path)
-        error.hint = error.own_hint or f"to restore a file: {copy}"
+    except (NotADirectory, InvalidArgument, NotFound) as error:
+        with suppress(NokvError):
+            error.hint = await _other_way(fs, options) or error.hint
         raise
-    except InvalidArgument as error:
-        error.hint = await _hint_for_a_part(fs, options) or error.hint
-        raise
-    except NotFound as error:
-        if await fs.exists(options.path):
-            raise
-        path, snapshot = options.path, options.snapshot
-        shown = await fs.at(snapshot).info()
-        words = ["clone", "--at", snapshot, shown.path_text, path]
-        if path.rstrip("/").startswith(shown.path_text.rstrip("/") + "/"):  # it is only a part
-            words = ["cp", "-a", "--at", snapshot, path, path]
-        restore = output.command(options, *words)
-        if not await fs.exists(parent := posixpath.dirname(path.rstrip("/"))):
-            restore = f"{output.command(options, 'mkdir', '-p', parent)} && {restore}"
-        raise NotFound(error.message, hint=f"if it was removed, restore it: {restore}") from None
     if options.json:
         fields = {"snapshot": options.snapshot, "before": undo, "keep_s": keep_s}
         output.line(output.named("path", options.path) | fields)
@@ -271,16 +266,39 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _hint_for_a_part(fs: AsyncClient, options: argparse.Namespace) -> str:
-    """Return how to restore a directory from a snapshot of one above it; empty in other cases."""
-    path, snapshot = options.path.rstrip("/"), options.snapshot
-    try:
-        past = fs.at(snapshot)
-        above = (await past.info()).path_text.rstrip("/")
-        if not path.startswith(f"{above}/") or not await past.is_dir(path):
-            return ""
-    except NokvError:
-        return ""
-    remove = output.command(options, "rm", "-r", "--trash", path)
-    copy = output.command(options, "cp", "-a", "--at", snapshot, path, path)
-    return f"to restore only this directory: {remove} && {copy}"
+async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
+    """Return how to restore what a rollback refuses: a part of the snapshot, or a removed path."""
+    path, snapshot, past = options.path.rstrip("/"), options.snapshot, fs.at(options.snapshot)
+    shown, command = await past.info(), functools.partial(output.command, options)
+    was, exists = await _path_in(fs, shown, path), await fs.exists(path)
+    if was is None:
+        copy = command("clone", "--at", snapshot, shown.path_text, path)
+        hint = f"{snapshot} has the directory {shown.path_text}; to copy all of it there: {copy}"
+        return "" if exists else hint
+    if was == shown.path_text:
+        restore = "" if exists else command("clone", "--at", snapshot, was, path)
+    elif not await past.exists(was) and not await past.is_symlink(was):
+        return f"{snapshot} does not have {was}"
+    elif await fs.is_dir(path) and await past.is_dir(was):  # it keeps its quota and snapshots
+        empty = command("rm", "-f", "--trash", f"{path}/*", f"{path}/.*")
+        copy = command("cp", "-a", "--at", snapshot, f"{was}/.", path)
+        return f"to restore only this directory: {empty} && {copy}"
+    else:
+        restore = command("cp", "-a", "--at", snapshot, was, path)
+        if exists:
+            return f"to replace it: {command('rm', '--trash', path)} && {restore}"
+    if not await fs.exists(parent := posixpath.dirname(path)):
+        restore = f"{command('mkdir', '-p', parent)} && {restore}"
+    return restore and f"if it was removed, restore it: {restore}"
+
+
+async def _path_in(fs: AsyncClient, snapshot: SnapshotReply, path: str) -> str | None:
+    """Return the name of a path in a snapshot, whose directory may have been renamed; or None."""
+    top = snapshot.path_text.rstrip("/")
+    if f"{path}/".startswith(f"{top}/"):
+        return path
+    for above in map(str, PurePosixPath(path).parents):
+        attr = await stat_or_none(fs, above)
+        if attr is not None and (attr.view, attr.inode) == (snapshot.view, snapshot.inode):
+            return top + path.removeprefix(above)
+    return None
