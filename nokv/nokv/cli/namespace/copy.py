@@ -14,11 +14,12 @@ from nokv.cli.client import (
     add_at,
     basename,
     is_directory,
+    is_link,
     join,
     with_client,
 )
 from nokv.cli.main import EXIT_FAILED, add_cluster, complain
-from nokv.cli.namespace.files import in_parallel, put_directory, put_link
+from nokv.cli.namespace.files import in_parallel, link_in_the_way, put_directory, put_link
 from nokv.cli.namespace.names import follow_target, into_directory, is_same
 from nokv.errors import IsADirectory, NokvError, NotSupported
 
@@ -50,7 +51,12 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
         "-p", "--preserve", action="store_true",
         help="keep modes, times and extended attributes; also owners, if you are root",
     )  # fmt: skip
-    parser.add_argument("-a", "--archive", action="store_true", help="the same as -rp")
+    parser.add_argument(
+        "-a",
+        "--archive",
+        action="store_true",
+        help="like -rp, but copy a SOURCE that is a link as a link",
+    )
     add_at(parser)
     add_cluster(parser)
     parser.set_defaults(run=_run_cp)
@@ -84,14 +90,22 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
     into = await into_directory(fs, shown, options)
     plan = _Plan([], [])
     preserve = options.preserve or options.archive
+    is_recursive = options.recursive or options.archive
     replace = not options.no_replace
     code = 0
     for source in options.sources:
         target = join(options.target, basename(source)) if into else options.target
         try:
-            if not is_directory(attr := await shown.stat(source)):
+            is_blocked = into and is_recursive and await is_link(fs, target)
+            if (is_blocked or options.archive) and await shown.is_symlink(source):
+                await put_link(fs, await shown.readlink(source), target, replace=replace)
+                plan.made.append(_Pair(source, target, await shown.lstat(source)))
+            elif is_blocked:
+                complain(link_in_the_way(target))
+                code = EXIT_FAILED
+            elif not is_directory(attr := await shown.stat(source)):
                 plan.files.append(_Pair(source, target, attr, is_argument=True))
-            elif options.recursive or options.archive:
+            elif is_recursive:
                 code = await _tree(fs, shown, source, target, plan, replace=replace) or code
             else:
                 hint = "copy it with -r, or at once: nokv clone"

@@ -209,7 +209,13 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
     code = 0
     for source in sources:
         try:
-            local = _scan(source, recursive=options.recursive)
+            is_part = into and options.recursive and not source.endswith(("/", "/."))
+            is_blocked = is_part and await is_link(fs, join(options.target, basename(source)))
+            local = (
+                _as_link(source, options.target)
+                if is_blocked
+                else _scan(source, recursive=options.recursive)
+            )
         except OSError as error:
             complain(error)
             code = EXIT_FAILED
@@ -217,13 +223,13 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         for unread in local.errors:
             complain(unread)
             code = EXIT_FAILED
-        note_links_out(source, local.links)
+        note_links_out(source, () if is_blocked else local.links)
         target = join(options.target, local.name) if into else options.target
         if options.update:
             local.links[:] = [
                 one
                 for one in local.links
-                if not await _is_outdated(fs, Path(source, one[0]), join(target, one[0]))
+                if not await _is_outdated(fs, Path(source, one[0]), _below(target, one[0]))
             ]
         failed = await _make_tree(fs, local, target, replace=not options.no_replace)
         if failed:
@@ -308,7 +314,7 @@ async def _put_one(
         hint = f"to store what a command writes: COMMAND | nokv put - {quoted(upload.path)}"
         raise NotSupported(message, hint="it was skipped" if upload.in_tree else hint)
     if upload.in_tree and not options.no_replace and await is_link(fs, upload.path):
-        raise _link_in_the_way(upload.path)
+        raise link_in_the_way(upload.path)
     try:
         await fs.put_file(
             upload.local,
@@ -334,7 +340,7 @@ def note_links_out(top: str, links: Iterable[tuple[str, str]]) -> None:
             return
 
 
-def _link_in_the_way(path: str | Path) -> NotSupported:
+def link_in_the_way(path: str | Path) -> NotSupported:
     """Return the error for a file of a tree that would replace the target of a link."""
     return NotSupported(f"{path} is a symbolic link", hint="remove it, then copy again")
 
@@ -436,6 +442,13 @@ async def put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> N
     else:
         return
     await replace_name(fs, path, text, symbolic=True)
+
+
+def _as_link(source: str, directory: str) -> _Local:
+    """Return a local link that replaces one in a directory. Refuse to write through that one."""
+    if not os.path.islink(source):  # noqa: PTH114 - never raises
+        raise link_in_the_way(join(directory, basename(source)))
+    return _Local(basename(source), [], [(".", os.readlink(source))], [], [])  # noqa: PTH115 - Path drops `./`
 
 
 def _scan(source: str, *, recursive: bool) -> _Local:
@@ -571,7 +584,10 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
         for path in options.paths:
             local = base / (basename(path) or "root") if into else base
             try:
-                await _look(fs, path, local, tree, recursive=options.recursive, new=named)
+                if into and options.recursive and local != base and local.is_symlink():
+                    await _replace_link(fs, path, local)
+                else:
+                    await _look(fs, path, local, tree, recursive=options.recursive, new=named)
             except (NokvError, OSError) as error:
                 complain(error, about=path)
                 tree.code = EXIT_FAILED
@@ -625,6 +641,13 @@ def _finish(directory: _Directory, tree: _Tree) -> None:
         os.utime(directory.local, ns=(directory.attr.atime_ns, directory.attr.mtime_ns))
     except OSError as error:
         tree.fail(error)
+
+
+async def _replace_link(fs: ReadHandle, path: str, local: Path) -> None:
+    """Replace a local link with the link at a path. Refuse to write through it."""
+    if not stat.S_ISLNK((await fs.lstat(path)).mode):
+        raise link_in_the_way(local)
+    _make_link(local, await fs.readlink(path))
 
 
 async def _look(
@@ -735,7 +758,7 @@ async def _take(fs: ReadHandle, entry: Entry, local: Path, tree: _Tree) -> None:
             _make_link(local, await fs.readlink(entry.path))
     elif entry.is_file():
         if is_link_there:
-            raise _link_in_the_way(local)
+            raise link_in_the_way(local)
         tree.downloads.append(download)
     else:
         message = f"{entry.path} is a device, FIFO or socket"

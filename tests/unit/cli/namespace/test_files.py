@@ -642,3 +642,30 @@ def test_no_replace_uploads_no_file_that_exists(nokv, tmp_path: Path, monkeypatc
     assert nokv("put", "-n", tmp_path / "once", "/").code == 0
     monkeypatch.setattr(files, "_put_one", None)
     assert nokv("put", "-n", tmp_path / "once", "/").code == 1
+
+
+@pytest.mark.parametrize("command", ["put", "get", "cp"])
+@pytest.mark.parametrize("is_link", [True, False])
+def test_a_link_in_the_target_is_not_written_through(
+    nokv, tmp_path: Path, command, is_link
+) -> None:
+    top = f"/through-{command}-{is_link}"
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / f"{name}.pt").write_text(name)
+        (tmp_path / name / "best").symlink_to(f"{name}.pt")
+    if not is_link:
+        (tmp_path / "new/best").unlink()
+        (tmp_path / "new/best").write_text("new")
+    assert nokv("publish", tmp_path, top).code == 0
+    source, target = (tmp_path if command == local else top for local in ("put", "get"))
+    done = nokv(command, "-r", f"{source}/new/best", f"{source}/new/new.pt", f"{target}/old")
+    assert done.code == (0 if is_link else 1)
+    names = ("old.pt", "new.pt", "best")
+    found = [
+        (tmp_path / "old" / name).read_text()
+        if command == "get"
+        else nokv("cat", f"{top}/old/{name}").out
+        for name in names
+    ]
+    assert found == ["old", "new", "new" if is_link else "old"]
