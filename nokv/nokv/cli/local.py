@@ -582,12 +582,19 @@ def _down(options: argparse.Namespace) -> int:
     for directory in mounts_of(folder.addresses):
         output.note(f"{directory} is still mounted, and programs there wait for the nodes")
     if options.remove:
+        store = folder.store
+        if (
+            (own := folder.path / "store").is_dir()
+            and not Path(store.bucket).exists()
+            and store.kind == "local"
+        ):
+            store = store._replace(bucket=str(own))  # the folder was moved
         remove(folder)
         rest = "; other files remain in it" if folder.path.exists() else ""
         print(f"removed {'the cluster in ' if rest else ''}{folder.path}{rest}")
         if not folder.owns_store:
             print(
-                f"its objects remain in {_place(folder.store)}: a new cluster needs another place;"
+                f"its objects remain in {_place(store)}: a new cluster needs another place;"
                 " or delete them, if no other cluster uses them"
             )
     return 0
