@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import signal
 import subprocess
@@ -116,6 +117,38 @@ def test_a_mount_of_a_snapshot(mount: Namespace) -> None:
     assert "Read-only" in mount.run("touch", f"{mount.directory}/f").stderr
     mount.nokv("snapshot", "delete", "s")
     assert "Stale file handle" in mount.run("ls", f"{mount.directory}/absent").stderr
+
+
+def test_a_command_in_the_mount_shows_its_change_at_once(mount: Namespace) -> None:
+    """Within one process, so that the kernel's second does not pass."""
+    code = """import os, pathlib
+from nokv.cli.main import main
+os.chdir(os.environ["M"])
+os.makedirs("refreshed/out")
+pathlib.Path("refreshed/long").write_text("longer")
+for number in range(3):
+    (file := pathlib.Path("refreshed/out/f")).write_text("1")
+    assert file.stat().st_size == 1
+    assert main(["cp", "refreshed/long", str(file)]) == 0
+    assert file.stat().st_size == 6
+assert main(["mv", "refreshed/out", "refreshed/aside"]) == 0
+assert not file.exists()"""
+    mount.shell(f"{sys.executable} -c {shlex.quote(code)}")
+
+
+def test_an_uncached_mount_shows_every_change_at_once(namespace: Namespace) -> None:
+    namespace.mount("--uncached")
+    code = """import nokv, os, pathlib
+fs, top = nokv.connect_sync(), pathlib.Path(os.environ["M"], "uncached")
+(top / "d").mkdir(parents=True)
+for size in range(1, 4):
+    fs.write_bytes("/uncached/d/f", bytes(size))
+    assert (top / "d/f").stat().st_size == len((top / "d/f").read_bytes()) == size
+    assert [one.stat().st_size for one in os.scandir(top / "d")] == [size]
+fs.rename("/uncached/d", "/uncached/aside")
+assert not (top / "d/f").exists()"""
+    namespace.shell(f"{sys.executable} -c {shlex.quote(code)}")
+    namespace.unmount()
 
 
 def test_absent_names_are_remembered(namespace: Namespace) -> None:

@@ -28,6 +28,7 @@ from nokv.cli.relative import (
     path_if_known,
     present_cluster,
     present_mount,
+    refresh_mount,
     resolve,
 )
 from nokv.errors import (
@@ -235,7 +236,10 @@ def with_client(
         resolve(options, relative)
         _resolve_named(options)
         token = cluster_token(options) if operator else ""
-        return asyncio.run(_connected(work, options, token))
+        code = asyncio.run(_connected(work, options, token))
+        if not only_reads:
+            refresh_mount()
+        return code
 
     return run
 

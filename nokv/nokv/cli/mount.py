@@ -60,6 +60,12 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         "directory", type=filled, metavar="DIR", help="an existing directory of this machine"
     )
     parser.add_argument(
+        "--uncached",
+        action="store_true",
+        help="ask the cluster for names and attributes each time, instead of keeping them for a"
+        " second; slower, but git then sees at once what another machine has saved",
+    )
+    parser.add_argument(
         "--absent-ttl",
         type=seconds,
         default=0.0,
@@ -154,6 +160,7 @@ def _mount(options: argparse.Namespace) -> int:
         message = f"the packages of the mount are not installed: {error}"
         raise ConfigError(message, hint=f"pip install 'nokv[{extra}]'") from None
     from nokv.mount.mounts import check, check_absent_names
+    from nokv.mount.operations import VALID_S
     from nokv.mount.run import run
     from nokv.types.values import Caller
     from nokv.wire.address import is_loopback, parse_address
@@ -200,6 +207,7 @@ def _mount(options: argparse.Namespace) -> int:
         subdir=options.subdir,
         snapshot=options.snapshot,
         squash=options.squash,
+        valid_s=0.0 if options.uncached else VALID_S,
         absent_s=options.absent_ttl,
         memory_bytes=options.memory,
         read_only=options.read_only,

@@ -134,6 +134,21 @@ def await_mount(options: argparse.Namespace) -> None:
     options.mount_answers = True
 
 
+def refresh_mount() -> None:
+    """Let the present mount show at once how a command has changed files.
+
+    With the old size of a file, git would store only a part of it.
+    """
+    if top := present_mount():
+        from nokv.mount.mounts import REFRESH_XATTR
+
+        def ask() -> None:
+            with suppress(OSError):
+                os.getxattr(top, REFRESH_XATTR)
+
+        _within(GLANCE_S, ask)
+
+
 def _within(timeout_s: float, ask: Callable[[], None]) -> bool:
     """Run a call to a mount, which cannot be cancelled. Return whether it ended in time."""
     asking = threading.Thread(target=ask, daemon=True)

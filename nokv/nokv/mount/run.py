@@ -31,7 +31,7 @@ from nokv.mount.memory import Memory, reuse_blocks
 from nokv.mount.metrics import Metrics
 from nokv.mount.mounts import MS_NOEXEC, MS_RDONLY, device_of, find_mount, unmount
 from nokv.mount.notifier import aborted_if_killed
-from nokv.mount.operations import MEMORY_BYTES, Operations
+from nokv.mount.operations import MEMORY_BYTES, VALID_S, Operations
 from nokv.mount.requests import Requests
 from nokv.mount.snapshots import SnapshotDirectory
 from nokv.mount.top import Cover, Top, find_in_snapshot, find_top
@@ -64,6 +64,7 @@ async def run(
     subdir: AnyPath = "/",
     snapshot: str = "",
     squash: str = "",
+    valid_s: float = VALID_S,
     absent_s: float = 0.0,
     memory_bytes: int = MEMORY_BYTES,
     read_only: bool = False,
@@ -82,6 +83,7 @@ async def run(
         subdir: the directory of the namespace that is the root of the mount.
         snapshot: show the state in this snapshot, and renew its lease.
         squash: treat `root` or `all` users as nobody.
+        valid_s: how long the kernel may cache names and attributes.
         absent_s: how long the kernel may remember that a name is absent.
         memory_bytes: limit for what was written and not stored yet, and for what was read ahead.
         read_only: refuse all changes.
@@ -110,6 +112,7 @@ async def run(
                     *(fs, device, top, lambda: ready(device.consequences)),
                     wait_s=wait_s,
                     squash=squash,
+                    valid_s=valid_s,
                     absent_s=absent_s,
                     memory_bytes=memory_bytes,
                     pages=pages,
@@ -124,6 +127,7 @@ async def answer(
     *,
     wait_s: float,
     squash: str = "",
+    valid_s: float = VALID_S,
     absent_s: float = 0.0,
     memory_bytes: int = MEMORY_BYTES,
     pages: dict[str, Callable[[], Answer]] | None = None,
@@ -138,6 +142,7 @@ async def answer(
         operations = Operations(
             fs,
             top,
+            valid_s=valid_s,
             absent_s=absent_s,
             memory=Memory(memory_bytes),
             wait_s=wait_s,

@@ -7,7 +7,7 @@ import os
 import posixpath
 import shlex
 import stat
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
@@ -26,7 +26,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_cluster
-from nokv.cli.relative import await_mount, has_local_target
+from nokv.cli.relative import await_mount, awaiting_change, has_local_target
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -279,7 +279,11 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
 
                 await refuse_own_target(fs, source, target)
         try:
-            await fs.rename(source, target, replace=replace, exchange=options.exchange)
+            is_relative = getattr(options, "mount_answers", False)  # or the present mount may hang
+            async with (
+                awaiting_change(source) if is_relative and is_directory(moved) else nullcontext()
+            ):
+                await fs.rename(source, target, replace=replace, exchange=options.exchange)
         except (CrossesShard, CrossesView):
             if options.exchange:
                 raise
