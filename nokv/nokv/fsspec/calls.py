@@ -9,13 +9,15 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from fsspec.exceptions import FSTimeoutError
 
 from nokv.client.sync import Owner
+from nokv.errors import SnapshotGone
 
 if TYPE_CHECKING:
+    from nokv.client import SnapshotView
     from nokv.fsspec.filesystem import NokvFileSystem
 
 C = TypeVar("C", bound=type)
@@ -62,6 +64,21 @@ class _Call:
 
 
 _CALL: Final = ContextVar[_Call | None]("call", default=None)
+
+_IS_INNER: Final = ContextVar("is_inner", default=False)
+"""Whether a method was called by another one."""
+
+
+async def check_name(fs: NokvFileSystem) -> None:
+    """Raise SnapshotGone if `at` no longer names the snapshot that a filesystem has read.
+
+    Reads would not fail as long as a clone or a rolled-back directory keeps its state.
+    """
+    if fs.at is not None:
+        known, now = cast("SnapshotView", fs.reader), fs.owner.client().at(fs.at)
+        if (await known.info()).version != (await now.info()).version:
+            message = f"snapshot {fs.at!r} was deleted and created again"
+            raise SnapshotGone(message)
 
 
 def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -117,7 +134,16 @@ def hosted(cls: C) -> C:
             refuse_foreign(self, kwargs)
             call = _CALL.get()
             with self.following_name(), call.joined() if call else nullcontext():
-                return await self.owner.host(lambda: method(self, *args, **kwargs))
+                return await self.owner.host(lambda: checked(self, *args, **kwargs))
+
+        async def checked(self: NokvFileSystem, *args: object, **kwargs: object) -> object:
+            if not _IS_INNER.get():
+                await check_name(self)
+            token = _IS_INNER.set(True)
+            try:
+                return await method(self, *args, **kwargs)
+            finally:
+                _IS_INNER.reset(token)
 
         return run
 

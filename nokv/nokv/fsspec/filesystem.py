@@ -60,7 +60,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import Connection, blocking, hosted, refuse_foreign
+from nokv.fsspec.calls import Connection, blocking, check_name, hosted, refuse_foreign
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
@@ -455,6 +455,9 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         del kwargs  # about caches and transactions
         if mode == "rb":
             with self.following_name():
+                if self.at is not None:
+                    self.owner.client()
+                    self.owner.run(check_name(self))
                 raw = open_file(self.owner, self.reader, path, mode, 0)
             return NokvFile(self, cast("ReaderFile", raw), block_size)
         if mode == "xb" and self.exists(path):  # the file's close checks it again, atomically

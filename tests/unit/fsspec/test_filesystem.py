@@ -193,7 +193,8 @@ def test_at_reads_a_snapshot(fs: NokvFileSystem, served: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["cat", "read_text"])
-def test_a_snapshot_that_was_created_again(fs: NokvFileSystem, served: str, how: str) -> None:
+@pytest.mark.parametrize("is_cloned", [False, True])
+def test_a_snapshot_that_was_created_again(fs, served: str, how: str, is_cloned: bool) -> None:
     old = fsspec.filesystem("nokv", at=f"latest-{how}")
     with nokv.connect_sync(served) as client:
         for number in (1, 2):
@@ -203,6 +204,8 @@ def test_a_snapshot_that_was_created_again(fs: NokvFileSystem, served: str, how:
                 with pytest.raises(errors.SnapshotGone):
                     getattr(old, how)("/d/a")
             assert int(getattr(old, how)("/d/a")) == number
+            if is_cloned:
+                client.clone("/d", f"/clone-{number}", at=old.at)
             client.snapshots.delete(old.at)
 
 
