@@ -53,5 +53,5 @@ def _cat_s(addresses: str, paths: Sequence[str]) -> float:
     found = fs.cat(list(paths))
     took_s = time.perf_counter() - start_s
     assert len(found) == FILES
-    fs.owner.close()
+    fs.close()
     return took_s

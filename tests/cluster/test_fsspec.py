@@ -24,9 +24,9 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def shared_fs(nokv_cluster: LocalCluster) -> Iterator[NokvFileSystem]:
-    fs = fsspec.filesystem("nokv", cluster=nokv_cluster.addresses)
+    fs = fsspec.filesystem("nokv", cluster=nokv_cluster.addresses, skip_instance_cache=True)
     yield fs
-    fs.owner.close()
+    fs.close()
 
 
 class NokvFixtures(AbstractFixtures):
