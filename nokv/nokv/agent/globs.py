@@ -1,22 +1,20 @@
-"""Which names a glob means."""
+"""Match file names against a glob with braces."""
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable
-from itertools import product
 from typing import Final
 
 from nokv.client.entries import matcher
 from nokv.errors import InvalidArgument
 
 GLOBS_MAX: Final = 100
-"""Most globs that one with braces stands for."""
+"""Maximum number of globs that the braces of one expand to."""
 
 
 def matching(glob: str) -> Callable[[str], bool]:
-    """Return a function that tells whether a name matches, for example `*.py` or `*.{yml,yaml}`.
+    """Return a function that checks whether a name matches, for example `*.py` or `*.{yml,yaml}`.
 
     Raises:
         InvalidArgument: the glob is one of paths, or has too many braces.
@@ -25,10 +23,19 @@ def matching(glob: str) -> Callable[[str], bool]:
     if "/" in names:
         message = f"{glob!r} has a directory, and is compared with names only"
         raise InvalidArgument(message, hint="pass the directory as path, and a glob such as *.py")
-    parts = re.split(r"\{([^{}]*)\}", names)
-    choices = [part.split(",") if number % 2 else [part] for number, part in enumerate(parts)]
-    if math.prod(map(len, choices)) > GLOBS_MAX:
-        message = f"{glob!r} stands for more than {GLOBS_MAX} globs"
-        raise InvalidArgument(message, hint="ask several times")
-    globs = [matcher("".join(one)) for one in product(*choices)]
-    return lambda name: any(one.match(name) for one in globs)
+    globs = {names}
+    while (further := {new for one in globs for new in _expanded(one)}) != globs:
+        globs = further
+        if len(globs) > GLOBS_MAX:
+            message = f"{glob!r} expands to more than {GLOBS_MAX} globs"
+            raise InvalidArgument(message, hint="ask several times")
+    patterns = [matcher(one) for one in globs]
+    return lambda name: any(one.match(name) for one in patterns)
+
+
+def _expanded(glob: str) -> list[str]:
+    """Return a glob for each choice of the first pair of braces that contains no other pair."""
+    found = re.search(r"\{([^{}]*)\}", glob)
+    if found is None:
+        return [glob]
+    return [glob[: found.start()] + one + glob[found.end() :] for one in found[1].split(",")]

@@ -555,6 +555,22 @@ def test_flags_of_grep_and_units_of_cat(nokv, tmp_path: Path) -> None:
     assert nokv("grep", "-rnE", "ne+dle", "/flagged").out.endswith("needle\n")
 
 
+def test_the_trash_lists_what_a_pattern_matches(nokv) -> None:
+    for path in ("/bin1/a.x/in", "/bin1/b.x", "/bin1/c.y", "/bin2/d.x"):
+        nokv("mkdir", "-p", path)
+        nokv("rm", "--trash", path)
+    found = nokv("trash", "list", "--json", "/bin1/*.x").json()
+    assert [one["path"] for one in found] == ["/bin1/a.x/in", "/bin1/b.x"]
+
+
+def test_a_diff_of_one_file_names_it(nokv, tmp_path: Path) -> None:
+    (tmp_path / "f").write_text("text")
+    nokv("mkdir", "-p", "/single/d")
+    nokv("snapshot", "create", "/single", "--name", "single")
+    nokv("put", tmp_path / "f", "/single/d/f")
+    assert nokv("diff", "single", "/single", "d/f").out == "A  d/f\n"
+
+
 def test_trash_takes_an_existing_directory_literally(nokv) -> None:
     for top in ("/lot[1]", "/lot1"):
         nokv("mkdir", "-p", f"{top}/d")

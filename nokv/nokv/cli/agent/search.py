@@ -30,7 +30,12 @@ def add_grep(parser: argparse.ArgumentParser) -> None:
         "-r", "-R", "-n", "-E", action="store_true", dest="habit",
         help="accepted as in grep(1): the search is always recursive, numbered and extended",
     )  # fmt: skip
-    parser.add_argument("--files", metavar="GLOB", help="search only files with such names")
+    parser.add_argument(
+        "--files",
+        action="append",
+        metavar="GLOB",
+        help="search only files with such names; may be repeated",
+    )
     parser.add_argument(
         "--where", metavar="CONDITION",
         help="search only below directories in PATH that nokv find --rows directories has for this",
@@ -50,6 +55,9 @@ def add_grep(parser: argparse.ArgumentParser) -> None:
 def _grep(options: argparse.Namespace) -> int:
     if options.ignore_case:
         options.pattern = f"(?i){options.pattern}"
+    if options.files:
+        globs = ",".join(options.files)
+        options.files = f"{{{globs}}}" if len(options.files) > 1 else globs
     return with_verb("grep", _show_matches)(options)
 
 

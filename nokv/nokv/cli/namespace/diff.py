@@ -90,8 +90,10 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
             totals.add(change)
             if options.json:
                 output.line(fields_of(change))
-            else:
-                print(line_of(change, sizes=options.stat))
+                continue
+            is_file = all(one.file_type != 0o4 for one in (change.before, change.after) if one)
+            path = change.path or (options.path if is_file else "")
+            print(line_of(change._replace(path=path), sizes=options.stat))
     except InvalidArgument as error:
         error.hint = for_part or error.hint
         raise

@@ -7,6 +7,7 @@ import posixpath
 import re
 import time
 from collections.abc import Collection
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
@@ -44,7 +45,7 @@ def add_trash(parser: argparse.ArgumentParser) -> None:
     listing = add_action(actions, "list", "list your entries in the trash; root sees all entries")
     listing.add_argument(
         "path", nargs="?", type=Named, default=None, metavar="PATH",
-        help="only entries that were at or below this path",
+        help="only entries that were at or below this path, or the paths that match this pattern",
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)
@@ -90,8 +91,12 @@ def _entry(text: str) -> str:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    inside = join(posixpath.normpath(options.path), "") if options.path else ""
-    for row in await fs.trash.list():
+    rows = await fs.trash.list()
+    inside: tuple[str, ...] = ("",)
+    if options.path:
+        paths = {str(one) for row in rows for one in _with_ancestors(_path(row))}
+        inside = tuple(join(path, "") for path in await _matching(fs, paths, options.path))
+    for row in rows:
         if UNDO_RECORDS.match(row.path) or not f"{_path(row)}/".startswith(inside):
             continue
         if options.json:
@@ -112,6 +117,10 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             continue
         print(f"{_id(row):>12}  {_when(row)}  {output.shown(_path(row))}  {_contents(row)}")
     return 0
+
+
+def _with_ancestors(path: str) -> list[PurePosixPath]:
+    return [PurePosixPath(path), *PurePosixPath(path).parents]
 
 
 def _when(row: TrashRow) -> str:

@@ -63,3 +63,11 @@ def test_grep_fails_if_it_cannot_read_something(nokv, tmp_path, monkeypatch):
         done = nokv("grep", "hit", f"/unread{path}", "--json")
         assert (done.code, json.loads(done.out)["unread"]) == (1, f"/unread{unread}")
     assert nokv("grep", "hit", "/unread/binary").code == 0
+
+
+def test_grep_searches_the_files_of_every_glob(nokv, tmp_path):
+    for name in ("a.txt", "b.csv", "c.tsv", "d.log"):
+        (tmp_path / name).write_text(f"in {name}\n")
+    assert nokv("publish", tmp_path, "/globs").code == 0
+    done = nokv("grep", "in", "/globs", "--files", "*.txt", "--files", "*.{csv,tsv}")
+    assert [line.split()[-1] for line in done.out.splitlines()] == ["a.txt", "b.csv", "c.tsv"]
