@@ -311,7 +311,7 @@ class SnapshotGone(VersionNotPinned):
 
     # Not a FileNotFoundError: zarr would take each chunk for unwritten, and return zeros.
     code = 34
-    default_hint = "list the snapshots: nokv snapshot list"
+    default_hint = "snapshots expire unless they are held; list them: nokv snapshot list"
 
 
 class CursorTooOld(NokvError):

@@ -9,6 +9,8 @@ COMMAND_LINE: Final = {
     "compare a directory below, or without expanding": "compare a directory below, or --shallow",
     "connect again": "run the command again",
     "give nanoseconds since 1970, or NOW": "leave -p out: the time of the file is out of range",
+    "list the snapshots: nokv snapshot list": "snapshots expire unless they are held; list them:"
+    " nokv snapshot list",
     "skip it: skip_special=True, --skip-special": "skip it: --skip-special",
     "create it first: mkdir(parents=True), nokv mkdir -p": "add -p to create it",
     "open it and pass the file object": "pipe its bytes: nokv put - PATH",

@@ -193,7 +193,8 @@ RULES: Final[Mapping[str, Rule]] = {
         lambda value: _several(value) and all(map(_text, value)), "a list of str"
     ),
     "SourceLike": Rule(
-        _body, "contiguous bytes, a pathlib.Path, a binary file object or an async iterator"
+        _body,
+        "bytes, a contiguous memoryview, a pathlib.Path, a binary file object or an async iterator",
     ),
     "Time": Rule(_whole(TIME_NOW, UINT63_MAX), "nanoseconds since 1970, or NOW"),
     "TlsFiles": Rule(lambda value: isinstance(value, TlsFiles), "nokv.TlsFiles(ca, cert, key)"),

@@ -484,11 +484,11 @@ class DiffHandle(ViewHandle):
     # ------------------------------------------------------------ past generations
 
     async def history(self, path: AnyPath) -> list[Generation]:
-        """Return the generations of a file that can still be read, newest first.
+        """Return the generations of a file that can still be read.
 
-        These are the current one and those that snapshots, clones, backups, pins and open files
-        retain. `revert` accepts those with `Generation.revertible`. What `cite` keeps is another
-        file, and is not listed.
+        The current one comes first. Those that snapshots, clones, backups, pins and open files
+        retain follow, newest first. `revert` accepts those with `Generation.revertible`. What
+        `cite` keeps is another file, and is not listed.
 
         Raises:
             NotFound: the file does not exist now; read it in a snapshot instead.

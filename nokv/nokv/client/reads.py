@@ -584,7 +584,7 @@ class ReadHandle:
         """Download many files as `get_file` does, small ones much faster.
 
         Yield (path, attributes) of each file, or (path, error) if its download failed. The order
-        may differ from that of `files`.
+        may differ from that of `files`. The asynchronous client downloads while you iterate.
 
         Args:
             files: pairs of a path and a local path.

@@ -372,6 +372,16 @@ def _in_batches(read_many: F) -> F:
     return cast("F", call)
 
 
+def _at_once(method: F) -> F:
+    """Make a generator method do all its work when it is called, as its results may be ignored."""
+
+    @functools.wraps(method)
+    def call(*args: object, **kwargs: object) -> Iterator[object]:
+        return iter(list(method(*args, **kwargs)))
+
+    return cast("F", call)
+
+
 def _sync_iterator(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]], items: int = ITEMS
 ) -> Callable[Concatenate[Facade[Any], P], Iterator[T]]:
@@ -489,7 +499,7 @@ class SyncReadHandle(Facade[R]):
     read_many = _in_batches(_sync_iterator(ReadHandle.read_many, 1))
     read_text = _sync(ReadHandle.read_text)
     get_file = _sync(ReadHandle.get_file)
-    get_files = _sync_iterator(ReadHandle.get_files)
+    get_files = _at_once(_sync_iterator(ReadHandle.get_files))
 
     def watch(
         self,

@@ -194,6 +194,12 @@ def test_iterators_cross_their_batches(fs: Client) -> None:
         list(fs.scandir("/gone"))
 
 
+def test_get_files_downloads_without_a_loop(fs: Client, tmp_path: Path) -> None:
+    fs.put("/f", b"text")
+    fs.get_files([("/f", tmp_path / "copy")])
+    assert (tmp_path / "copy").read_bytes() == b"text"
+
+
 def test_threads(fs: Client) -> None:
     def work(number: int) -> bytes:
         fs.put(f"/{number}", noise(20_000, number))
