@@ -116,6 +116,7 @@ FOREIGN_OPTIONS: Final = {
     "client_kwargs",
     "encoding",
     "errors",
+    "hf",
     "newline",
 }
 """Options of files and of other filesystems, which datasets passes to every filesystem."""
@@ -566,8 +567,16 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     # ------------------------------------------------------------ copying, moving and removing
 
+    def _refuse_transaction(self, verb: str) -> None:
+        """Raise NotSupported in a transaction, whose failure could not undo the change."""
+        if self.writer.held is not None:
+            message = f"a transaction cannot {verb} files; it only writes them"
+            hint = "do this outside it; or write to a new directory, and move that when it is done"
+            raise NotSupported(message, hint=hint)
+
     async def _cp_file(self, path1: str, path2: str, **kwargs: object) -> None:
         del kwargs
+        self._refuse_transaction("copy")
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         if await self.writer.is_dir(source):
             await self._makedirs(target, exist_ok=True)
@@ -583,6 +592,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
+        self._refuse_transaction("copy")
         refuse_same_names(path1, path2)
         if recursive and is_flattened(path1, path2):
             refuse_same_names(await self._expand_path(path1, recursive=True), path2)
@@ -612,6 +622,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **kwargs: object,
     ) -> None:
         del recursive, kwargs
+        self._refuse_transaction("move")
         refuse_depth("mv", maxdepth)
         if not isinstance(path2, str):
             pairs = list(zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True))
@@ -640,6 +651,11 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 await self._move(source, target)
 
     mv = blocking(_mv)
+
+    async def _mv_file(self, path1: str, path2: str) -> None:
+        """Rename a file. fsspec would copy and remove it, also if both paths lead to it."""
+        self._refuse_transaction("move")
+        await self._rename(self._strip_protocol(path1), self._strip_protocol(path2))
 
     async def _move(self, source: str, target: str, top: Attr | None = None) -> None:
         """Move a file or directory. As in a copy, a directory is merged into an existing one.
@@ -695,6 +711,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **kwargs: object,
     ) -> None:
         del batch_size, kwargs
+        self._refuse_transaction("remove")
         refuse_depth("rm", maxdepth)
         paths = await self._named(path)
         if recursive:
@@ -719,6 +736,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _rm_file(self, path: str, **kwargs: object) -> None:
         del kwargs
+        self._refuse_transaction("remove")
         await self.writer.unlink(self._strip_protocol(path))
 
     async def _rm_tree(self, path: str) -> None:
@@ -728,6 +746,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await self.writer.unlink(path)
 
     async def _rmdir(self, path: str) -> None:
+        self._refuse_transaction("remove")
         await self.writer.rmdir(self._strip_protocol(path))
 
     rmdir = blocking(_rmdir)

@@ -682,3 +682,10 @@ def test_a_closed_directory_is_left_out_with_a_warning(fs: NokvFileSystem, monke
     with pytest.warns(UserWarning, match="/table/closed"):
         assert other.find("/table") == ["/table/open/f"]
     other.close()
+
+
+def test_a_file_that_is_moved_onto_itself_remains(fs: NokvFileSystem) -> None:
+    fs.pipe("/f", b"data")
+    asyncio.run(fs._mv_file("/f", "nokv:///f"))
+    asyncio.run(fs._mv_file("/f", "/d/g"))
+    assert fs.cat("/", recursive=True) == {"/d/g": b"data"}

@@ -93,6 +93,14 @@ def test_an_exception_discards_everything(fs: NokvFileSystem) -> None:
         (lambda fs: fs.pipe_file("/taken", b"new", mode="create"), errors.AlreadyExists),
         (lambda fs: fs.pipe("/taken/b", b""), errors.NotADirectory),
         (lambda fs: fs.open("/taken", "ab"), errors.NotSupported),
+        (lambda fs: fs.rm("/taken"), errors.NotSupported),
+        (lambda fs: fs.rm("/", recursive=True), errors.NotSupported),
+        (lambda fs: fs.rm_file("/taken"), errors.NotSupported),
+        (lambda fs: fs.rmdir("/d"), errors.NotSupported),
+        (lambda fs: fs.mv("/d/a", "/taken"), errors.NotSupported),
+        (lambda fs: fs.rename("/taken", "/moved"), errors.NotSupported),
+        (lambda fs: fs.cp("/taken", "/copy"), errors.NotSupported),
+        (lambda fs: fs.cp_file("/taken", "/copy"), errors.NotSupported),
     ],
 )
 def test_one_bad_write_discards_everything(
