@@ -282,3 +282,27 @@ def test_the_list_shows_the_peer_address_of_the_settings(capsys) -> None:
     with LocalCluster.start(1, settings=settings) as cluster:
         assert nokv_main(["member", "list", "--json", "--cluster", cluster.addresses]) == 0
     assert json.loads(capsys.readouterr().out)["peer"] == "127.0.0.1:9"
+
+
+def test_a_node_with_a_wrong_address_for_clients_gets_no_vote(capsys) -> None:
+    with LocalCluster.start(1, settings=WITHOUT_WORKER) as cluster:
+        settings = cluster.folder.node_path(1) / "node.toml"
+        own = ["--config", str(settings), "--cluster", cluster.addresses, "--timeout", "2"]
+        *ports, wrong = free_ports(4, random.Random())
+        config = cluster.folder.path / "node-2" / "node.toml"
+        config.parent.mkdir()
+        config.write_text(
+            f'data_dir = "data"\n[peer]\nlisten = "127.0.0.1:{ports[0]}"\n'
+            f'[rpc]\nlisten = "127.0.0.1:{ports[1]}"\n[http]\nlisten = "127.0.0.1:{ports[2]}"\n'
+        )
+        join = str(config.parent / "join.json")
+        assert nokv_main(["member", "join-file", join, "--config", str(settings)]) == 0
+        assert nokv_main(["init", "--config", str(config), "--join", join, "--node", "2"]) == 0
+        lines = capsys.readouterr().out.splitlines()
+        (add,) = [shlex.split(one)[1:] for one in lines if one.startswith("nokv member add 2 ")]
+        cluster.folder.members = (*cluster.folder.members, NodePorts(2, *ports))
+        cluster.start_node(2)
+        for command in ([*add, "--rpc", f"127.0.0.1:{wrong}"], ["member", "promote", "2"]):
+            assert nokv_main([*command, *own]) == 1
+            assert f"127.0.0.1:{wrong}" in capsys.readouterr().err
+        assert asyncio.run(members(cluster)) == {1: True, 2: False}

@@ -114,6 +114,12 @@ def _quorum(seen: list[Seen], subject: str = "quorum") -> Finding:
                 text += f", but cannot reach node {', '.join(cut)}"
                 return Finding("warning", subject, text, advice)
             return Finding("ok", subject, f"{text} and reaches all others")
+    silent = {one.address for one in seen if one.status is None}
+    for status in (one.status for one in seen if one.status is not None):
+        if status.leader_address in silent:
+            text = f"the nodes follow node {status.leader}, which does not answer"
+            advice = "unless it has just stopped, correct its address: [members] in node.toml"
+            return Finding("failure", subject, f"{text} at {status.leader_address}", advice)
     is_new = all(one.hello is None or one.hello.volume is None for one in seen)
     needed = "all nodes, which must meet once" if is_new else "a majority of the nodes"
     advice = f"start {needed}, and check that their peer ports are reachable"

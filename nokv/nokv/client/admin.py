@@ -173,6 +173,37 @@ class Admin:
             message = f"{rpc} is node {status.node} with incarnation {status.incarnation}"
             raise ChangeRefused(message, hint="use the values that nokv init --join printed")
 
+    async def check_learner(self, node: int, timeout_s: float) -> None:
+        """Raise ChangeRefused if a learner runs, but does not answer at its address for clients.
+
+        As a voter it could become a leader that no client finds. Wait up to `timeout_s` seconds
+        for the leader to reach it; if it does not, `promote` refuses the learner.
+        """
+        waiting = _Waiting(timeout_s)
+        while not (member := await self.member(node)).voter:
+            peers = (await self.status()).peers
+            if any(peer.node == node and peer.connected for peer in peers):
+                await self._check_address(member)
+                return
+            if not await waiting.pause(_not_caught_up(node, None)):
+                return
+
+    async def _check_address(self, member: Member) -> None:
+        starting = _Waiting(min(CONNECT_S, self._timeout_s))
+        while True:
+            try:
+                other = (await self._status_at(member.rpc, 0)).node
+            except Unavailable as error:
+                reason = error.message
+            else:
+                if other == member.node:
+                    return
+                reason = f"node {other} answers there"
+            if not await starting.pause(reason):
+                message = f"node {member.node} runs, but not at {member.rpc}: {reason}"
+                hint = "open that port; or remove the learner, and add a node with the right --rpc"
+                raise ChangeRefused(message, hint=hint)
+
     async def promote(self, node: int) -> None:
         """Make a learner a voter. Raise ChangeRefused if it has not caught up."""
         await self._change(PromoteMember(node))

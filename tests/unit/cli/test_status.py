@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from nokv.cli.cluster_checks import _backups, _disks, _lags, _node
+from nokv.cli.cluster_checks import _backups, _disks, _lags, _node, _quorum
 from nokv.cli.status import SLOW_DISK, Seen, _row, look, trouble
 from nokv.errors import ConfigError
 from nokv.types.reads import BackupRow, VolumeReply
@@ -36,6 +36,15 @@ def test_what_keeps_a_node_from_being_ready() -> None:
     assert trouble(answered(2, volume=None), seen) == "it has no state yet"
     assert trouble(answered(2, leader=0), seen) == "it knows no leader"
     assert trouble(Seen("a", None, None, "refused"), seen) == "unreachable: refused"
+
+
+def test_a_leader_with_a_wrong_address_is_named() -> None:
+    follower = answered(2, leader=6)
+    status = msgspec.structs.replace(follower.status, leader_address="wrong:1")
+    found = _quorum([follower._replace(status=status), Seen("wrong:1", None, None, "refused")])
+    assert found.level == "failure"
+    assert "node 6" in found.text
+    assert "wrong:1" in found.text
 
 
 def test_a_slow_disk_is_shown() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -235,9 +236,10 @@ async def _add(admin: Admin, options: argparse.Namespace) -> int:
 async def _promote(admin: Admin, options: argparse.Namespace) -> int:
     node = options.node
     if not options.shard:
+        end_s = time.monotonic() + WAIT_S
+        await admin.check_learner(node, WAIT_S if options.wait else 0.0)
         if options.wait:
-            await admin.member(node)
-            await admin.wait_and_promote(node, WAIT_S)
+            await admin.wait_and_promote(node, max(1, round(end_s - time.monotonic())))
         else:
             await admin.promote(node)
         print(f"node {node} is a voter")
