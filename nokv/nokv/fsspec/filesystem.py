@@ -182,6 +182,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         self.at = at
         self.holding: Writer | None = None
         """Holds back the writes of the open transaction."""
+        self._is_guest = False
         self._snapshot: tuple[AsyncClient | None, SnapshotView | None] = None, None
         addresses, cluster_id = find_cluster(cluster, cluster_id)
         config = ClientConfig(deadline_s=deadline_s)
@@ -255,14 +256,32 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
         Raises:
             ReadOnly: the filesystem shows a snapshot.
+            NotSupported: it was forked or pickled during a transaction.
         """
         if self.at is not None:
             message = f"this filesystem shows the snapshot {self.at!r}"
             raise ReadOnly(message)
         client = self.owner.client()
         assert isinstance(client, Writer)
-        # After a fork, the transaction belongs to the parent.
-        return self.holding if self.holding and self.holding.core is client.core else client
+        if self._is_guest or (self.holding and self.holding.core is not client.core):
+            message = "this is a copy of a filesystem whose transaction it cannot take part in"
+            hint = "write in the process that began it; or let the workers write a new directory"
+            raise NotSupported(message, hint=hint)
+        return self.holding or client
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickling. A copy that is made during a transaction must not write past it."""
+        if self.holding is None and not self._is_guest:
+            return cast("tuple[object, ...]", super().__reduce__())
+        return self._guest, (self.storage_args, self.storage_options)
+
+    @classmethod
+    def _guest(cls, args: tuple[Any, ...], options: dict[str, Any]) -> NokvFileSystem:
+        fs = cls(*args, **options)
+        if fs.holding is None:
+            fs = cls(*args, **options, skip_instance_cache=True)
+            fs._is_guest = True
+        return fs
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from nokv.client.syncfiles import READ_BUFFER_BYTES, ReaderFile
+from nokv.errors import Stale
 
 if TYPE_CHECKING:
     from nokv.fsspec.filesystem import NokvFileSystem
@@ -19,13 +20,31 @@ class NokvFile(io.BufferedReader):
         self.fs = fs
         self.path = raw.name
         self.size = raw.attr.size
+        self.generation = raw.attr.generation
 
     def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
         """Support pickling: the other process opens the file again, at the same position."""
-        return _reopen, (self.fs, self.path, self.tell())
+        return _reopen, (self.fs, self.path, self.generation, self.tell())
 
 
-def _reopen(fs: NokvFileSystem, path: str, position: int) -> NokvFile:
+class _Replaced(io.RawIOBase):
+    """A copy of a file that has changed. An error during unpickling would hang a process pool."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__()
+        self.name = self.path = path
+
+    def _refuse(self, *_: object) -> NoReturn:
+        message = f"{self.name} has changed since the original of this file object was opened"
+        raise Stale(message, hint="open it again, or read a snapshot")
+
+    readable = seekable = readinto = seek = tell = _refuse
+
+
+def _reopen(fs: NokvFileSystem, path: str, generation: int, position: int) -> io.IOBase:
     file: NokvFile = fs.open(path)
+    if file.generation != generation:
+        file.close()
+        return _Replaced(path)
     file.seek(position)
     return file

@@ -51,18 +51,22 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
         """Publish the writes, or discard them.
 
         Raises:
-            InvalidArgument: a file is still open; nothing was published.
+            InvalidArgument: a file is still open, or the connection ended; nothing was published.
             NokvError: the errors of `Writer.publish_held`.
         """
-        fs, writer = self.fs, self.fs.writer
+        fs, writer = self.fs, self.fs.holding
+        is_own = writer is not None and writer.core is fs.owner.client().core
         unfinished = [file for file in self.files if not file.closed]
         for file in unfinished:
             file.abort()
         fs.holding = None
         self.files = deque()
-        if writer.held is not None:
+        if is_own:
             self.files.append(HeldWrites(fs, writer, writer.held))
         super().complete(commit and not unfinished)
+        if commit and writer is not None and not is_own:
+            message = "the transaction began before a fork or `close`; nothing was published"
+            raise InvalidArgument(message, hint="end it where it began, before closing")
         if commit and unfinished:
             message = f"{unfinished[0].name} is still open at the end of the transaction"
             raise InvalidArgument(message, hint="close all files inside the transaction")

@@ -304,7 +304,11 @@ def test_an_open_file_is_one_generation(fs: NokvFileSystem) -> None:
         file.seek(3)
         again = pickle.loads(pickle.dumps(file))
         assert file.read() == b"old" * 9_999
-    assert again.read() == b""
+    with pytest.raises(errors.Stale):
+        again.read()
+    with fs.open("/f") as file:
+        file.seek(1)
+        assert pickle.loads(pickle.dumps(file)).read() == b"ew"
     assert fs.read_block("/f", 1, 5) == b"ew"
 
 
@@ -545,6 +549,27 @@ def test_other_processes_use_the_same_object(fs: NokvFileSystem, method: str) ->
         child.join()
     assert [child.exitcode for child in children] == [0, 0]
     assert fs.cat(["/d/0", "/d/1"]) == {"/d/0": b"0" * 50_000, "/d/1": b"1" * 50_000}
+
+
+def in_a_worker_of_a_transaction(fs: NokvFileSystem) -> None:
+    assert fs.cat("/shard") == b"old"
+    with pytest.raises(errors.NotSupported):
+        fs.pipe("/shard", b"new")
+    fsspec.filesystem("nokv").pipe("/log", b"")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_other_processes_cannot_write_past_a_transaction(fs: NokvFileSystem, method: str) -> None:
+    fs.pipe("/shard", b"old")
+    with fs.transaction:
+        assert pickle.loads(pickle.dumps(fs)) is fs
+        context = multiprocessing.get_context(method)
+        child = context.Process(target=in_a_worker_of_a_transaction, args=(fs,))
+        child.start()
+        child.join()
+    assert child.exitcode == 0
+    assert fs.cat("/*") == {"/log": b"", "/shard": b"old"}
 
 
 def test_a_move_of_lists_replaces_no_file_that_it_has_yet_to_move(fs: NokvFileSystem) -> None:

@@ -219,3 +219,14 @@ def test_threads_take_part_through_the_object(fs: NokvFileSystem) -> None:
         pool.submit(fs.pipe, "/part", b"1").result()
         assert not fs.exists("/part")
     assert fs.cat("/part") == b"1"
+
+
+def test_a_transaction_whose_connection_was_closed_fails(fs: NokvFileSystem) -> None:
+    own = fsspec.filesystem("nokv", skip_instance_cache=True)
+    own.start_transaction()
+    own.pipe("/a", b"1")
+    own.close()
+    with pytest.raises(errors.InvalidArgument):
+        own.end_transaction()
+    own.pipe("/b", b"")
+    assert fs.find("/") == ["/b"]
