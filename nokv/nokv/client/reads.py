@@ -156,7 +156,8 @@ class ReadHandle:
     async def locate(self, path: AnyPath) -> tuple[At, int]:
         """Return the address of a path, for use in predicates, and the version read.
 
-        Version 0 is the present.
+        That is the version of this handle, 0 for the present. For a file's own, use `stat`:
+        `VersionIs(at, attr.version)`, `GenerationIs(at, attr.generation)`.
         """
         return await self._at(path), self._options.at_version
 

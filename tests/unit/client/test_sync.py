@@ -200,6 +200,15 @@ def test_get_files_downloads_without_a_loop(fs: Client, tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == b"text"
 
 
+def test_an_asynchronous_client_changes_nothing_from_another_loop(fs: Client) -> None:
+    fs.mkdir("/before")
+    client = fs._owner.client()
+    for call in (client.mkdir("/d"), client.write_bytes("/f", bytes(10_000)), client.stat("/")):
+        with pytest.raises(InvalidArgument, match="event loop"):
+            asyncio.run(call)
+    assert fs.listdir("/") == ["before"]
+
+
 def test_threads(fs: Client) -> None:
     def work(number: int) -> bytes:
         fs.put(f"/{number}", noise(20_000, number))

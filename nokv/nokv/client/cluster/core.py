@@ -267,6 +267,7 @@ class Core:
         Raises:
             Unavailable, DeadlineExceeded: no leader answered in time.
         """
+        self.router.check_loop()
         session = self.session_now
         if session is not None and session.valid:
             return session
@@ -386,6 +387,7 @@ class Core:
         local: bool = False,
     ) -> Result | None:
         """Run a command in `session`. Return None if the session ended and it was never applied."""
+        self.router.check_loop()
         if not local and (self.shard or self.router.sharded):
             op, predicates = await self.here((op, predicates), caller)
         stream = session.stream

@@ -166,10 +166,17 @@ class Router:
         self._watch: asyncio.Task[None] | None = None
         self._reported = False
         self._closed = False
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._first: Router | None = None
         """Of a further shard: the router of shard 0, which knows all nodes."""
 
     # ------------------------------------------------------------ life
+
+    def check_loop(self) -> None:
+        """Raise InvalidArgument in another event loop, where a call would fail once it is sent."""
+        if self._loop is not None and asyncio.get_running_loop() is not self._loop:
+            message = "this client was connected in another event loop"
+            raise InvalidArgument(message, hint="connect in each loop, or use nokv.connect_sync")
 
     async def start(self, timeout_s: float) -> None:
         """Connect to a node that knows its volume.
@@ -180,7 +187,7 @@ class Router:
             WrongCluster: a node belongs to another cluster.
             Forbidden: the cluster has another token.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         self._watch = loop.create_task(self._ping_forever(), name="nokv-router-watch")
         began = loop.time()
         end = began + timeout_s
@@ -538,6 +545,7 @@ class Router:
             Unavailable, DeadlineExceeded: no leader answered in time.
             NokvError: the leader's error.
         """
+        self.check_loop()
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         attempt = 0
@@ -612,6 +620,7 @@ class Router:
             DeadlineExceeded, Unavailable: no node answered in time.
             NokvError: the error of the read.
         """
+        self.check_loop()
         if self.root:
             query = confine(query, self.root)
         connection = self.pick() if node is None else node.live
