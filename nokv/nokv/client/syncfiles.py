@@ -525,7 +525,8 @@ class SyncWatch:
     def open(self) -> Self:
         """Start the watch. Raises the errors of `Watch.open`."""
         self._owner.run(self._here().open())
-        self.cursor = self._watch.cursor
+        if not self._changes:
+            self.cursor = self._watch.cursor
         return self
 
     def take(self, limit: int = TAKE, timeout_s: float | None = None) -> list[Change]:

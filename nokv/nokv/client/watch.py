@@ -203,11 +203,14 @@ class Watch:
     # ------------------------------------------------------------ life
 
     async def open(self) -> Self:
-        """Start the watch. All later changes are reported.
+        """Start the watch, unless it was closed. All later changes are reported.
 
         Raises:
             NotFound, PermissionDenied, InvalidArgument, CursorTooOld, Stale, Unavailable.
         """
+        if self._closed:
+            message = "a closed watch cannot be opened again"
+            raise InvalidArgument(message, hint="start a new one with since=changes.cursor")
         if self._stream is None:
             await routed(self._core, self._options, self._root, self._begin)
         return self

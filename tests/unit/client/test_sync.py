@@ -209,6 +209,15 @@ def test_an_asynchronous_client_changes_nothing_from_another_loop(fs: Client) ->
     assert fs.listdir("/") == ["before"]
 
 
+def test_a_closed_watch_is_not_opened_again(fs: Client) -> None:
+    with fs.watch("/") as changes:
+        fs.mkdir("/d")
+    with pytest.raises(InvalidArgument, match="closed"):
+        changes.open()
+    with fs.watch("/", since=changes.cursor) as again:
+        assert next(again).path == "/d"
+
+
 def test_threads(fs: Client) -> None:
     def work(number: int) -> bytes:
         fs.put(f"/{number}", noise(20_000, number))
