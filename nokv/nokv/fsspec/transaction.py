@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from fsspec.asyn import sync
 from fsspec.transaction import Transaction
 
 from nokv.errors import InvalidArgument
@@ -24,12 +23,15 @@ class HeldWrites:
         self._held = held
 
     def commit(self) -> None:
-        """Make them visible in one change. Raises the errors of `Writer.publish_held`."""
-        sync(self._fs.loop, self._writer.publish_held)
+        """Make them visible in one change. Raises the errors of `Writer.publish_held`.
+
+        Ctrl-C must cancel this, because fsspec then calls `discard`.
+        """
+        self._fs.owner.run(self._writer.publish_held())
 
     def discard(self) -> None:
         """Delete what they uploaded."""
-        sync(self._fs.loop, self._held.release)
+        self._fs.owner.clean_up(self._held.release())
 
 
 class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
@@ -55,11 +57,11 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
             NokvError: the errors of `Writer.publish_held`.
         """
         fs, writer = self.fs, self.fs.holding
+        fs.holding = None  # first, or after Ctrl-C later writes would wait for ever
         is_own = writer is not None and writer.core is fs.owner.client().core
         unfinished = [file for file in self.files if not file.closed]
         for file in unfinished:
             file.abort()
-        fs.holding = None
         self.files = deque()
         if is_own:
             self.files.append(HeldWrites(fs, writer, writer.held))

@@ -17,6 +17,7 @@ from fsspec.asyn import sync
 import nokv
 from nokv import errors
 from nokv.fsspec import NokvFileSystem
+from nokv.fsspec.writer import Held, Writer
 from nokv.types.commands import Atomic, LeaseUploads, Op
 from nokv.types.limits import ATOMIC_MAX
 
@@ -70,6 +71,30 @@ def test_nothing_goes_on_after_ctrl_c(fs: NokvFileSystem, tmp_path: Path) -> Non
     assert len(tasks) < 50
     assert fs.cat("/d", recursive=True) == old
     gc.collect()
+
+
+def test_ctrl_c_during_the_commit_leaves_the_old_file(fs: NokvFileSystem, monkeypatch) -> None:
+    missing, release, deleted = Writer._missing, Held.release, asyncio.Event()
+    commits = []
+
+    async def interrupted(writer: Writer, directories):
+        commits.append(asyncio.current_task())
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        await deleted.wait()
+        return await missing(writer, directories)
+
+    async def releasing(held: Held) -> None:
+        await release(held)
+        deleted.set()
+
+    fs.pipe("/checkpoint", b"old")
+    monkeypatch.setattr(Writer, "_missing", interrupted)
+    monkeypatch.setattr(Held, "release", releasing)
+    with pytest.raises(KeyboardInterrupt), fs.transaction:
+        fs.pipe("/checkpoint", b"new" * 100_000)
+    fs.owner.run(asyncio.wait(commits))
+    assert commits[0].cancelled()
+    assert fs.cat("/checkpoint") == b"old"
 
 
 def test_an_exception_discards_everything(fs: NokvFileSystem) -> None:

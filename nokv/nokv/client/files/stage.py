@@ -28,6 +28,11 @@ class Stage:
         self._left = False
         """Whether its block has ended."""
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether its block has ended."""
+        return self._left
+
     def sent(self) -> None:
         """Record that the swap is being sent. Its outcome decides whether the stage is dropped."""
         self._swap_open = True

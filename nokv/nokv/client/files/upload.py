@@ -138,6 +138,11 @@ class BodyUpload:
             umask,
         )
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it was ended, so that its objects may be deleted."""
+        return self._released
+
     def sent(self) -> None:
         """Record that the publish is being sent.
 
@@ -218,6 +223,11 @@ class Carried(Protocol):
         """The session that it belongs to."""
         ...
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it was ended, so that no command may use it any more."""
+        ...
+
     def sent(self) -> None:
         """Record that the command is being sent."""
         ...
@@ -254,6 +264,7 @@ async def propose_uploads(
         for one in carried:
             one.answered(outcome)
 
+    assert not any(one.is_given_up for one in carried), "a publish of objects that are deleted"
     answer = stream.submit(op, timeout_s=deadline_s, predicates=predicates, on_settled=settled)
     for one in carried:
         one.sent()
