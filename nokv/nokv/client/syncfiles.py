@@ -17,7 +17,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeVar
 
-from nokv.client.arguments import checked_methods
+from nokv.client.arguments import check, checked_methods
 from nokv.client.files.file_objects import AsyncReader, AsyncWriter
 from nokv.client.files.locks import AsyncLock
 from nokv.client.files.upload import FileInfo
@@ -531,13 +531,19 @@ class SyncWatch:
 
     def take(self, limit: int = TAKE, timeout_s: float | None = None) -> list[Change]:
         """Wait for changes and return up to `limit` of them, as `Watch.take`."""
-        if self._changes:  # the iterator has fetched them
-            found = [self._changes.popleft() for _ in range(min(limit, len(self._changes)))]
-            self.cursor = found[-1].cursor if found else self.cursor
-            return found
-        found = self._owner.run(self._here().take(limit, timeout_s))
-        self.cursor = self._watch.cursor
+        check("take", "limit", "int", limit)
+        if not self._changes:
+            self._owner.run(self._fetch(self._here(), limit, timeout_s))
+        fetched = list(self._changes)
+        found, rest = fetched[:limit], deque(fetched[limit:])
+        cursor = self._watch.cursor if not rest else found[-1].cursor if found else self.cursor
+        self._changes, self.cursor = rest, cursor
         return found
+
+    async def _fetch(self, watch: Watch, limit: int, timeout_s: float | None) -> None:
+        """Store changes instead of returning them, because a signal may interrupt the caller."""
+        if not self._changes:
+            self._changes.extend(await watch.take(limit, timeout_s))
 
     def close(self) -> None:
         """Stop the watch."""
@@ -572,7 +578,7 @@ class SyncWatch:
     def __next__(self) -> Change:
         """Wait for the next change and return it."""
         if not self._changes:
-            self._changes.extend(self._owner.run(self._here().take(TAKE)))
+            self._owner.run(self._fetch(self._here(), TAKE, None))
             if not self._changes:
                 raise StopIteration
         change = self._changes.popleft()

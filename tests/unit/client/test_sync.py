@@ -218,6 +218,24 @@ def test_a_closed_watch_is_not_opened_again(fs: Client) -> None:
         assert next(again).path == "/d"
 
 
+@pytest.mark.parametrize("take", [next, lambda changes: changes.take()[0]])
+def test_an_interrupted_watch_loses_no_change(fs: Client, monkeypatch, take) -> None:
+    def interrupted(work) -> None:
+        run(work)
+        raise KeyboardInterrupt  # just as the result is handed over
+
+    with fs.watch("/") as changes:
+        fs.mkdir("/d")
+        run, before = fs._owner.run, changes.cursor
+        with monkeypatch.context() as patch:
+            patch.setattr(fs._owner, "run", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                take(changes)
+        assert changes.cursor == before
+        fs.mkdir("/e")
+        assert take(changes).path == "/d"
+
+
 def test_threads(fs: Client) -> None:
     def work(number: int) -> bytes:
         fs.put(f"/{number}", noise(20_000, number))
