@@ -84,6 +84,7 @@ class Session:
         self._margin_ns = MARGIN_NS + opened.ttl_ns // DRIFT_PARTS
         self._valid_until_ns = first_attempt_ns + opened.ttl_ns - self._margin_ns
         self._dead: NokvError | None = None
+        self._lapsed = False
         self._closing = False
         self._frame = 0
         self._full_since_s = (-1, 0.0)
@@ -131,8 +132,13 @@ class Session:
 
     @property
     def valid(self) -> bool:
-        """Whether the session is certainly alive, so that uploads and downloads may start."""
-        return self._dead is None and self._clock_ns() < self._valid_until_ns
+        """Whether the session is certainly alive, so that uploads and downloads may start.
+
+        Once this was False, a late renewal changes nothing: the caller has given up its locks.
+        """
+        if self._clock_ns() >= self._valid_until_ns:
+            self._lapsed = True
+        return self._dead is None and not self._lapsed
 
     @property
     def left_s(self) -> float:
@@ -172,6 +178,8 @@ class Session:
             except TimeoutError:
                 pass
             self._renewed.clear()
+            if self._lapsed:  # a renewal would only keep its locks from others
+                break
             try:
                 await self.renew(interval_s)
             except SessionExpired as error:

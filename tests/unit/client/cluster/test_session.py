@@ -58,7 +58,9 @@ def test_validity_counts_from_sending_and_ends_a_margin_early() -> None:
             assert session.valid
             clock.ns += 1
             assert not session.valid
-            clock.ns -= 10 * S
+            await session.close()
+            session = await open_session(fs, clock)
+            clock.ns += 20 * S
             original = running.renew
 
             def slow(call: object, marks: object) -> None:
@@ -74,6 +76,25 @@ def test_validity_counts_from_sending_and_ends_a_margin_early() -> None:
             assert not session.valid
             with pytest.raises(SessionExpired):
                 session.check()
+            await session.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_a_late_renewal_helps_only_if_nobody_saw_the_end(is_noticed: bool) -> None:
+    """A lock that is released after the end sends no command, so the session must expire."""
+
+    async def main() -> None:
+        async with client() as (_, fs):
+            clock = Clock()
+            session = await open_session(fs, clock)
+            await asyncio.sleep(0)  # its renewals begin
+            clock.ns += 30 * S - MARGIN_NS // 2
+            if is_noticed:
+                assert not session.valid
+            await session.renew(5)
+            assert session.valid != is_noticed
             await session.close()
 
     asyncio.run(main())
