@@ -295,16 +295,19 @@ class Worker:
     @contextlib.contextmanager
     def _using_store(self, duty: str) -> Iterator[None]:
         """Remember whether a round of a duty fails in the object store, for `nokv status`."""
+        problem = ""
         try:
             yield
         except ObjectStoreError as error:
-            if not isinstance(error, ForeignVolume):  # `_gone` reports that
-                if not self._store_errors:
-                    log.warning("the object store cannot be used: %s", error)
-                self._store_errors[duty] = str(error)
+            problem = "" if isinstance(error, ForeignVolume) else str(error)  # `_gone` reports that
             raise
-        if self._store_errors.pop(duty, "") and not self._store_errors:
-            log.info("the object store is available again")
+        finally:
+            if problem:
+                if not self._store_errors:
+                    log.warning("the object store cannot be used: %s", problem)
+                self._store_errors[duty] = problem
+            elif self._store_errors.pop(duty, "") and not self._store_errors:
+                log.info("the object store is available again")
 
     async def _check_mine(self) -> None:
         cluster = self.identity.cluster

@@ -143,6 +143,15 @@ def test_a_store_that_fails_later_is_reported_until_it_works(tmp_path: Path) -> 
     asyncio.run(main())
 
 
+@pytest.mark.allow_logs("the object store cannot be used")
+def test_another_error_of_a_duty_ends_its_report_of_the_store(tmp_path: Path) -> None:
+    worker = make_worker(tmp_path, MemoryStore())
+    for error, is_reported in ((ObjectStoreUnavailable("down"), True), (Unavailable("x"), False)):
+        with pytest.raises(type(error)), worker._using_store("backups"):
+            raise error
+        assert bool(worker._store_errors) == is_reported
+
+
 @pytest.mark.allow_logs("has the volume: it was told")
 def test_a_cluster_that_was_stated_to_be_gone_deletes_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
