@@ -467,7 +467,9 @@ def test_a_node_that_is_not_ready_is_shown(nokv: Nokv) -> None:
         address = cluster.folder.member(gone).rpc_address
         status = nokv("status", "--cluster", cluster.addresses)
         assert status.code == 0
-        assert f"{address}  unreachable" in status.out
+        assert [str(gone), address, "unreachable:"] in [
+            line.split()[:3] for line in status.out.splitlines()
+        ]
         assert status.out.count("  ready") == 2
         doctor = nokv("doctor", "--json", "--cluster", cluster.addresses)
         found = {one["subject"]: one for one in doctor.json()}

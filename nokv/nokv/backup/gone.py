@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.backup.manage import names_of
+from nokv.backup.manage import names_of, restored
 from nokv.errors import ForeignVolume, ObjectMissing
 from nokv.objects.port import ObjectStore
 
@@ -55,6 +55,12 @@ async def stated(store: ObjectStore, volume: str) -> frozenset[str]:
     """Return all clusters that were declared gone. Raises ObjectStoreError."""
     names = await names_of(store, f"{GONE}{volume}/")
     return frozenset(name.rpartition("/")[2].removesuffix(".json") for name in names)
+
+
+async def unadopted(store: ObjectStore, volume: str) -> set[str]:
+    """Return the restored clusters whose original was not declared gone, as after a drill."""
+    gone = await stated(store, volume)
+    return {cluster for of, cluster in await restored(store, volume) if of and of not in gone}
 
 
 async def statements(store: ObjectStore, volume: str) -> dict[str, str]:

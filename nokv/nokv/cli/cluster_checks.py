@@ -91,7 +91,8 @@ def _are_all_members(answered: list[Seen]) -> bool:
 def _node(one: Seen) -> Finding:
     if one.status is None:
         advice = one.advice or "check the address, start the node, or read its log"
-        return Finding("failure", f"node at {one.address}", f"no answer: {one.error}", advice)
+        text = f"no answer from node {one.node}" if one.node else "no answer"
+        return Finding("failure", f"node at {one.address}", f"{text}: {one.error}", advice)
     subject = f"node {one.status.node} at {one.address}"
     if one.trouble:
         return Finding("failure", subject, f"not ready: {one.trouble}", "read its log")

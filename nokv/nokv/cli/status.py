@@ -54,6 +54,8 @@ class Seen(NamedTuple):
     """Why the node is not ready; empty if it is."""
     advice: str = ""
     """What to do if the node cannot be reached; may be empty."""
+    node: int = 0
+    """The number that the other nodes know for this address; 0 if they know none."""
 
     @property
     def free_bytes(self) -> int | None:
@@ -117,7 +119,10 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
             if other.node not in numbers and other.address not in seen
         }
     nodes = sorted(seen.values(), key=_order)
-    return [one._replace(trouble=trouble(one, nodes)) for one in nodes]
+    known = {other.address: other.node for one in nodes if one.hello for other in one.hello.nodes}
+    return [
+        one._replace(trouble=trouble(one, nodes), node=known.get(one.address, 0)) for one in nodes
+    ]
 
 
 def trouble(one: Seen, seen: list[Seen]) -> str:
@@ -312,7 +317,7 @@ def _fields(one: Seen, commit: int) -> dict[str, Any]:
 def _row(one: Seen, commit: int) -> tuple[str, ...]:
     status = one.status
     if status is None:
-        return ("?", one.address, one.trouble, *[""] * 6)
+        return (str(one.node or "?"), one.address, one.trouble, *[""] * 6)
     lag = str(max(0, commit - status.applied_index))
     free = "?" if one.free_bytes is None else output.size(one.free_bytes)
     state = f"not ready: {output.shown(one.trouble)}" if one.trouble else "ready"

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.client import (
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from nokv.objects.port import ObjectStore
     from nokv.types.reads import BackupRow, BackupsReply
     from nokv.types.values import Volume
+
+OF_A_COPY: Final = "of a restored cluster that has not adopted the volume"
 
 
 def add_backup(parser: argparse.ArgumentParser) -> None:
@@ -184,6 +186,7 @@ def _run_list(options: argparse.Namespace) -> int:
 
 async def _list_stored(options: argparse.Namespace) -> int:
     """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
+    from nokv.backup.gone import unadopted
     from nokv.backup.manage import manifests
 
     store = await _store_of(options)
@@ -192,18 +195,21 @@ async def _list_stored(options: argparse.Namespace) -> int:
         found = await manifests(store, on_damaged=damaged.append)
         if not (found or damaged):
             await _need_volume(store, options.store)
+        volumes = {one.head.volume.volume for one in found}
+        copies = {cluster for volume in volumes for cluster in await unadopted(store, volume)}
     finally:
         await store.close()
     for error in damaged:
         complain(error)
     for one in found:
-        if options.json:
-            output.line(_fields(one))
-            continue
         head = one.head
+        if options.json:
+            output.line(_fields(one) | {"unadopted": head.cluster in copies})
+            continue
         age = output.duration(max(0, time.time_ns() - head.created_ns) / 1e9)
         what = f"{head.name}/{head.cluster}  version {head.version}"
-        print(f"{what}  {output.size(one.size_bytes)}  {age} old  {output.shown(one.where)}")
+        where = output.shown(one.where) + (f"  ({OF_A_COPY})" if head.cluster in copies else "")
+        print(f"{what}  {output.size(one.size_bytes)}  {age} old  {where}")
     return EXIT_FAILED if damaged else 0
 
 
@@ -402,6 +408,7 @@ def _restore(options: argparse.Namespace) -> int:
 
 async def _restored(options: argparse.Namespace) -> int:
     from nokv.admin.restore import restore
+    from nokv.backup.gone import unadopted
     from nokv.backup.manage import verify_stream
     from nokv.objects.open import open_store
     from nokv.server.config import load
@@ -431,6 +438,9 @@ async def _restored(options: argparse.Namespace) -> int:
                 held=not options.unheld,
                 name=options.source,
             )
+            if head.cluster in await unadopted(store, head.volume.volume):
+                text = f"this is a backup {OF_A_COPY}"
+                output.note(text, "if that was a drill, restore a backup of the original instead")
         finally:
             await store.close()
     volume = made.identity.cluster.volume.volume

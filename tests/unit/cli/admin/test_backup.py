@@ -16,7 +16,16 @@ import pytest
 from tests.unit.backup.test_format import backup, head
 from tests.unit.state.shard import VOLUME
 
-from nokv.backup.format import MANIFEST, PART_BYTES, Manifest, encode_head, place, read_head
+from nokv.backup.format import (
+    MANIFEST,
+    PART_BYTES,
+    Manifest,
+    encode_head,
+    mark_of,
+    place,
+    read_head,
+)
+from nokv.backup.gone import state_gone
 from nokv.backup.manage import marks_of
 from nokv.cli.main import main
 from nokv.objects.local import LocalStore
@@ -119,6 +128,21 @@ def test_a_damaged_one_is_refused(
         assert re.match(f"nokv: ({where_it_is})", printed.err)
         assert "Traceback" not in printed.err
     assert not (folder / "data").exists()
+
+
+def test_the_backup_of_a_drill_is_marked_until_it_adopts(folder: Path, capsys) -> None:
+    def is_marked() -> bool:
+        assert main(["backup", "list", "--store", "local:store", "--json"]) == 0
+        return json.loads(capsys.readouterr().out)["unadopted"]
+
+    bucket = LocalStore(folder / "store")
+    assert not is_marked()
+    original = place(msgspec.structs.replace(head(), cluster="original"))
+    asyncio.run(bucket.put(mark_of(original, head().cluster), b"{}"))
+    assert is_marked()
+    asyncio.run(state_gone(bucket, VOLUME.volume, ["original"], by=head().cluster))
+    assert not is_marked()
+    asyncio.run(bucket.close())
 
 
 def test_one_that_is_not_there(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
