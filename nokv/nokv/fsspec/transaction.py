@@ -39,6 +39,7 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
 
     files: deque[Any]
     """The files that were opened for writing; at the end `HeldWrites`."""
+    _writer: Writer | None = None
 
     def start(self) -> None:
         """Hold back all writes. Raise InvalidArgument if another transaction is open."""
@@ -46,8 +47,13 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
         if writer.held is not None:
             message = "this filesystem already has an open transaction"
             raise InvalidArgument(message, hint="use one made with skip_instance_cache=True")
-        self.fs.holding = writer.holding()
         super().start()
+        self.fs.holding = self._writer = writer.holding()
+
+    def __exit__(self, *error: object) -> None:
+        """End the transaction first, or after Ctrl-C later writes would be held back for ever."""
+        self.fs.holding = None
+        super().__exit__(*error)
 
     def complete(self, commit: bool = True) -> None:
         """Publish the writes, or discard them.
@@ -56,14 +62,16 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
             InvalidArgument: a file is still open, or the connection ended; nothing was published.
             NokvError: the errors of `Writer.publish_held`.
         """
-        fs, writer = self.fs, self.fs.holding
-        fs.holding = None  # first, or after Ctrl-C later writes would wait for ever
+        fs, writer = self.fs, self._writer
+        fs.holding = self._writer = None
         is_own = writer is not None and writer.core is fs.owner.client().core
         unfinished = [file for file in self.files if not file.closed]
         for file in unfinished:
             file.abort()
         self.files = deque()
         if is_own:
+            assert writer is not None
+            assert writer.held is not None
             self.files.append(HeldWrites(fs, writer, writer.held))
         super().complete(commit and not unfinished)
         if commit and writer is not None and not is_own:
