@@ -114,6 +114,9 @@ def _quorum(seen: list[Seen], subject: str = "quorum") -> Finding:
                 advice = "start them, or repair the network between the nodes"
                 text += f", but cannot reach node {', '.join(cut)}"
                 return Finding("warning", subject, text, advice)
+            if sum(member.voter for member in one.status.members) == 2:
+                advice = "add a third: nokv member add"
+                return Finding("warning", subject, f"{text}; two voters survive no failure", advice)
             return Finding("ok", subject, f"{text} and reaches all others")
     silent = {one.address for one in seen if one.status is None}
     for status in (one.status for one in seen if one.status is not None):
@@ -213,7 +216,14 @@ def _clocks(answered: list[Seen]) -> Finding:
 
 async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int) -> None:
     from nokv.client.connect import connect
-    from nokv.types.reads import BackupsReply, GetUsage, ListBackups, UsageReply
+    from nokv.types.reads import (
+        BackupsReply,
+        GetOrigin,
+        GetUsage,
+        ListBackups,
+        OriginReply,
+        UsageReply,
+    )
     from nokv.types.values import At
 
     try:
@@ -229,6 +239,11 @@ async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int) -> None:
             took_ms = (time.perf_counter() - started_s) * 1e3
             tell(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
             tell(await _volume_store(fs.volume))
+            origin = await fs.core.read(GetOrigin())
+            assert isinstance(origin, OriginReply)
+            if not origin.adopted:
+                advice = "if its original is gone for good: nokv volume adopt"
+                tell(Finding("warning", "volume", "it is restored, and frees no space", advice))
             kept = await fs.core.read(ListBackups())
             assert isinstance(kept, BackupsReply)
             for finding in _backups(kept.rows, time.time_ns(), backup_every_ms):
