@@ -144,7 +144,9 @@ def test_tools_name_the_shards(cluster: LocalCluster, capfd: pytest.CaptureFixtu
     metrics = cluster.folder.member(1).http_address, "/metrics"
     asyncio.run(until(lambda: b'nokv_raft_term{shard="1"}' in probe(*metrics)[1]))
     assert b"nokv_backup_last_seconds 0" in probe(*metrics)[1]
-    assert nokv("backup", "create", config).code == 0
+    assert nokv("snapshot", "create", "/there", "--name", "there").code == 0
+    assert nokv("backup", "create", "--name", "of-all", config).code == 0
+    assert nokv("snapshot", "list", "--json", "/there").json()[0]["backup_names"] == ["of-all"]
     asyncio.run(until(lambda: b"nokv_backup_last_seconds 0" not in probe(*metrics)[1]))
     checked = nokv("fsck", "--json", config)
     assert checked.code == 0

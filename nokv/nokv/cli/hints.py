@@ -21,6 +21,7 @@ COMMAND_LINE: Final = {
     " current state",
     "publish files with put": "copy single files with nokv put",
     "read it inside fs.pinned()": "read a snapshot: nokv snapshot create, then --at NAME",
+    "read one of those, or pin it: fs.pinned(path)": "read one of those, or the live tree",
     "resolve it first: posixpath.normpath": "write the path without '..'",
     "say where to restore it to": "restore it elsewhere: --to PATH",
     'use mode "merge", or publish to a directory in it': "use --merge, or publish to a directory in"

@@ -42,6 +42,7 @@ from nokv.types.commands import (
 )
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.results import Done
+from nokv.types.shards import shard_of
 
 BACKUPS_MAX = 1024
 """Limit of backups in a volume. Each one pins every view."""
@@ -58,6 +59,11 @@ def backups_of(source: Rows) -> Iterator[tuple[int, Backup]]:
     start, end = keys.BACKUP_PREFIX, keys.after_prefix(keys.BACKUP_PREFIX)
     for key, value in source.scan(Family.META, start, end):
         yield int.from_bytes(key[len(keys.BACKUP_PREFIX) :], "big"), decode_backup(value)
+
+
+def given_name(number: int, record: Backup) -> str:
+    """Return the name that users know. On further shards, the record's has a random suffix."""
+    return (shard_of(number) and record.name.rpartition("-")[0]) or record.name
 
 
 def origin_of(source: Rows) -> Origin | None:

@@ -17,7 +17,7 @@ import msgspec
 from nokv.state.bodies.extents import holds_of, size_of
 from nokv.state.bodies.packs import count_holds
 from nokv.state.context import JOB_ORPHAN, JOB_TRIM, JOB_UNPIN, JOB_VIEW
-from nokv.state.ops.backup import backups_of
+from nokv.state.ops.backup import backups_of, given_name
 from nokv.state.ops.collect import (
     CHUNKS_A_STEP,
     PAGE_COST_MAX,
@@ -107,7 +107,7 @@ def _holders(source: Shard) -> _Holders:
         tuple(sorted((s.floor, number) for number, s in live)),
         leases,
         {one.snapshot: name for name, one in snapshots_of(source)},
-        {number: one.name for number, one in backups_of(source)},
+        {number: given_name(number, one) for number, one in backups_of(source)},
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from nokv.errors import PermissionDenied
 from nokv.state.context import ended_at, load_usage
-from nokv.state.ops.backup import need_backup
+from nokv.state.ops.backup import given_name, need_backup
 from nokv.state.ops.collect import counters_of
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import pins_at
@@ -87,7 +87,7 @@ def _snapshot_reply(source: Shard, name: str, s: Snapshot, cluster_ns: int) -> S
         len(backups),
         s.maker,
         tuple(_path_of_view(source, number) for number in clones[:HOLDERS_MAX]),
-        tuple(need_backup(source, number).name for number in backups[:HOLDERS_MAX]),
+        tuple(given_name(number, need_backup(source, number)) for number in backups[:HOLDERS_MAX]),
         s.identity,
     )
 

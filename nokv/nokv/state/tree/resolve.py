@@ -123,7 +123,7 @@ def _need_here(source: Source, at: At, view: int, todo: list[bytes]) -> None:
     if shard and source.at_version != PRESENT:
         path = told(path_of(shard_of(source), view, ROOT_INODE))
         message = f"{path} is on shard {shard}, and only snapshots of itself show its contents"
-        raise CrossesShard(message, hint="read one of those, or the live tree")
+        raise CrossesShard(message, hint="read one of those, or pin it: fs.pinned(path)")
     if shard:
         raise Border(Routed(shard, tree_at(view, tuple(reversed(todo)), follow=at.follow)))
 
