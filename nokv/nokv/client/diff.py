@@ -316,7 +316,12 @@ class DiffHandle(ViewHandle):
             more, after = True, b""
             while more:
                 read = Diff(one.at, two.at, one.version, two.version, after, PAGE)
-                page = expect(await self._ask(read), DiffReply)
+                try:
+                    page = expect(await self._ask(read), DiffReply)
+                except PermissionDenied:
+                    if not new:
+                        raise
+                    break  # a closed view is left out, like a closed directory
                 for row in page.rows:
                     put = _placed(row, old, new)
                     if row.kind == DiffKind.ENTERED:

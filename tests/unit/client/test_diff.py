@@ -223,6 +223,20 @@ def test_a_move_between_an_open_and_a_closed_directory_is_half_a_move() -> None:
     asyncio.run(test())
 
 
+def test_a_closed_workspace_is_left_out_like_a_directory() -> None:
+    async def test() -> None:
+        async with client() as (running, fs), running.connect(caller=Caller(1000, 1000)) as user:
+            await fs.mkdir("/home")
+            for path, mode in (("/home/closed", 0o700), ("/home/open", 0o755)):
+                await fs.workspaces.create(path, mode=mode)
+            await fs.snapshots.create("/home", "one")
+            for path in ("/home/closed/x", "/home/open/y"):
+                await fs.create(path)
+            assert await told(user, "one") == ["A open/y"]
+
+    asyncio.run(test())
+
+
 @pytest.mark.parametrize("mode", [0o700, 0o744, 0o711])
 def test_a_directory_that_is_closed_on_one_side_has_no_rows(mode: int) -> None:
     async def test() -> None:
