@@ -19,10 +19,10 @@ from nokv.client.cluster.session import Session
 from nokv.client.entries import copied_mode, file_type
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import FileInfo, checked, propose_uploads
-from nokv.client.paths import AnyPath, components, encode_name, join, split, split_file
+from nokv.client.paths import AnyPath, Components, components, encode_name, join, split, split_file
 from nokv.client.paths import at as address
 from nokv.client.reads import ReadHandle, shown_path
-from nokv.client.views import ViewHandle
+from nokv.client.views import ViewHandle, umask_in
 from nokv.errors import (
     AlreadyExists,
     CopyTooLarge,
@@ -104,10 +104,10 @@ class CopyHandle(ViewHandle):
 
     # ------------------------------------------------------------ copies
 
-    def _mode_of_copy(self, attr: Attr) -> int:
+    async def _mode_of_copy(self, attr: Attr, directory: Components) -> int:
         caller = self._options.caller or self._core.caller
         mode = copied_mode(attr.mode, (attr.uid, attr.gid), (caller.uid, caller.gid))
-        return mode & ~self._core.config.umask
+        return mode & ~await umask_in(self._core, self._options, directory)
 
     async def _copy_here(
         self, source: AnyPath, target: AnyPath, at: str | None, *, replace: bool, follow: bool
@@ -119,7 +119,7 @@ class CopyHandle(ViewHandle):
                 parent, name = await self._followed(target)
         origin = await _origin(self if at is None else self.at(at), source)
         mode = CopyMode.REPLACE if replace else CopyMode.CREATE
-        bits = self._mode_of_copy(origin.attr)
+        bits = await self._mode_of_copy(origin.attr, parent)
         op = Copy(origin.where, At(0, 1, parent), name, int(mode), bits, origin.version)
         async with reading_snapshots(self._core, self._options, (at or "", origin.version)):
             made = await routed(
@@ -158,6 +158,10 @@ class CopyHandle(ViewHandle):
         """
         origin = await _origin(self if at is None else self.at(at), source)
         left = FILE_BYTES_MAX if length is None else length
+        if at is None and abs(source_offset - target_offset) < left:
+            there = await self.stat(target)
+            if (there.view, there.inode) == (origin.attr.view, origin.attr.inode):
+                left = min(left, there.size - source_offset)  # only that much can overlap
         copied = 0
         while left > copied:
             begin = source_offset + copied, target_offset + copied
@@ -525,8 +529,10 @@ def _attribute_ops(
     times = {"atime_ns": attr.atime_ns, "mtime_ns": attr.mtime_ns}
     if file_type(attr) == FileType.SYMLINK:
         return [SetAttr(place, uid=owner[0], gid=owner[1], **times)]
-    before = attr.uid, attr.gid
-    mode = copied_mode(attr.mode, before, before if is_root else (caller.uid, caller.gid))
+    after = attr.uid if is_root else caller.uid, attr.gid if in_group else caller.gid
+    mode = copied_mode(attr.mode, (attr.uid, attr.gid), after)
+    if in_group and file_type(attr) == FileType.DIRECTORY:  # here the bit lends no rights
+        mode |= attr.mode & stat.S_ISGID
     ops: list[InnerOp] = [RemoveXattr(place, ACCESS_LIST)]  # inherited from the new parent
     if xattrs:  # setting them needs w, which the final mode or access list may lack
         ops.append(SetAttr(place, mode=0o700))

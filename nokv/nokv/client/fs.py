@@ -52,7 +52,7 @@ from nokv.client.readonly import PinnedView
 from nokv.client.reads import shown_path
 from nokv.client.runs import RunHandle
 from nokv.client.trash import TrashHandle
-from nokv.client.views import plain_path
+from nokv.client.views import plain_path, umask_in
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -485,7 +485,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         """
         kind = _publish_mode(if_generation, if_absent=if_absent)
         refuse_text(data)
-        split_file(path)  # before the upload
+        parent, _ = split_file(path)  # before the upload
         if isinstance(data, os.PathLike):
             found = await asyncio.to_thread(local_tree.check_file, os.fspath(data))
             if found.st_size >= ROOM_BYTES:
@@ -499,7 +499,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
                     path,
                     data,
                     found,
-                    mode=mode & ~self._umask,
+                    mode=mode & ~await umask_in(self._core, self._options, parent),
                     create=if_absent,
                     predicates=predicates,
                     mtime_ns=mtime_ns,
@@ -590,7 +590,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         async with past.open(source) as reader:
             body = reader.body
             data = WithHoles(reader.chunks()) if body.has_holes else reader.chunks()
-            mode = self._mode_of_copy(body.attr)
+            mode = await self._mode_of_copy(body.attr, split_file(target)[0])
             return await self.write_bytes(target, data, mode=mode, if_absent=not replace)
 
     async def put_file(
@@ -650,7 +650,7 @@ class AsyncClient(DiffHandle, CopyHandle, TrashHandle, ShardHandle, RunHandle):
         def planned(local: str | os.PathLike[str], path: AnyPath) -> PlannedFile:
             found, (parent, name) = local_tree.check_file(os.fspath(local)), split_file(path)
             mtime_ns = local_tree.mtime_of(found) if keep_times else NOW
-            mode = local_tree.mode_of(found) & ~self._umask
+            mode = local_tree.mode_of(found)
             return PlannedFile((*parent, name), Path(local), found.st_size, mode, mtime_ns, found)
 
         plan = await asyncio.to_thread(lambda: [planned(*pair) for pair in files])

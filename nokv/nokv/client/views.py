@@ -79,6 +79,9 @@ from nokv.types.views import (
     WorkspaceCreate,
 )
 
+HAS_DEFAULT_LIST: Final = 2
+"""A bit of `Attr.acls`."""
+
 LEASE_S: Final = 7 * 86_400.0
 """Default lease of a snapshot, and of the automatic snapshot of a rollback."""
 
@@ -153,6 +156,16 @@ async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[boo
                 message = f"a shard does not answer: it may have a snapshot named {name!r} too"
                 core.shards.on_silent(Unavailable(message))
         yield is_taken
+
+
+async def umask_in(core: Core, options: Options, directory: Components) -> int:
+    """Return the umask for a command that cannot carry one: 0 below a default access list."""
+    if core.config.umask:
+        with suppress(NotFound, NotADirectory, PermissionDenied):  # the command reports it
+            _, value = await ask(core, options, GetAttr(At(0, 1, directory)))
+            if expect(value, AttrReply).attr.acls & HAS_DEFAULT_LIST:
+                return 0
+    return core.config.umask
 
 
 @checked_methods
@@ -279,7 +292,8 @@ class Workspaces(Part):
             AlreadyExists: the name is taken.
         """
         parent, name = split(path)
-        op = WorkspaceCreate(At(0, 1, parent), name, mode & ~self._core.config.umask)
+        umask = await umask_in(self._core, self._options, parent)
+        op = WorkspaceCreate(At(0, 1, parent), name, mode & ~umask)
         return expect((await self._do(op)).value, ViewMade)
 
     async def list(self) -> tuple[ViewReply, ...]:

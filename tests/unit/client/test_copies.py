@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 from tests.unit.client.loopback import Cluster, Fault, client
 
-from nokv.client import AsyncClient
+from nokv.client import AsyncClient, ClientConfig
+from nokv.client.moving import copy_attributes
 from nokv.errors import (
     AlreadyExists,
     CrossesView,
@@ -26,6 +27,7 @@ from nokv.errors import (
     SourceChanged,
 )
 from nokv.objects.memory import MemoryStore
+from nokv.state.tree import acl
 from nokv.types.commands import Command, Exists
 from nokv.types.copies import CopyRange
 from nokv.types.limits import CHUNK_BYTES
@@ -337,6 +339,55 @@ def test_a_quota_is_known_before_anything_is_uploaded(tmp_path: Path) -> None:
     run(test)
 
 
+@pytest.mark.parametrize(
+    ("is_directory", "owner", "expected"),
+    [
+        (False, (5, 100), 0o2775),
+        (False, (6, 100), 0o775),
+        (False, (5, 200), 0o775),
+        (True, (6, 100), 0o2775),
+        (True, (6, 200), 0o775),
+    ],
+)
+def test_a_user_preserves_the_set_group_id_bit_of_a_team(is_directory, owner, expected) -> None:
+    async def test(fs: AsyncClient, running: Cluster) -> None:
+        await fs.chmod("/", 0o777)
+        async with running.connect(caller=Caller(5, 5, (100,))) as user:
+            for client_of, path in ((fs, "/source"), (user, "/copy")):
+                await (client_of.mkdir if is_directory else client_of.create)(path)
+            await fs.chown("/source", *owner)
+            await fs.chmod("/source", 0o2775)
+            attr = await fs.stat("/source")
+            await copy_attributes(user, user, "/source", "/copy", attr, follow=False)
+        assert stat.S_IMODE((await fs.stat("/copy")).mode) == expected
+
+    run(test)
+
+
+@pytest.mark.parametrize(("has_list", "expected"), [(False, 0o600), (True, 0o660)])
+def test_a_default_list_replaces_the_umask(tmp_path: Path, has_list, expected) -> None:
+    local = {name: tmp_path / name for name in ("tiny", "packed", "packed-too")}
+    for name, path in local.items():
+        path.write_bytes(b"x" if name == "tiny" else BIG)
+        path.chmod(0o664)
+    rights = {acl.Tag.USER_OBJ: 7, acl.Tag.GROUP_OBJ: 7, acl.Tag.OTHER: 0}
+    default = acl.encode(tuple(acl.Entry(tag, bits, acl.NO_ID) for tag, bits in rights.items()))
+
+    async def test(fs: AsyncClient, running: Cluster) -> None:
+        await fs.mkdir("/d")
+        await fs.write_bytes("/source", b"x", mode=0o664)
+        if has_list:
+            await fs.setxattr("/d", "system.posix_acl_default", default)
+        async with running.connect(config=ClientConfig(umask=0o077)) as strict:
+            await strict.put_files([(path, f"/d/{name}") for name, path in local.items()])
+            await strict.copy("/source", "/d/copy")
+            await strict.workspaces.create("/d/workspace", mode=0o664)
+        modes = [stat.S_IMODE(one.attr.mode) async for one in fs.scandir("/d", attrs=True)]
+        assert modes == [expected] * 5
+
+    run(test)
+
+
 @pytest.mark.parametrize(("uid", "expected"), [(0, 0o6755), (5, 0o755)])
 def test_a_copy_keeps_set_id_bits_only_for_their_owner(uid: int, expected: int) -> None:
     async def main() -> None:
@@ -407,5 +458,19 @@ def test_one_stream_for_two_files_is_refused() -> None:
     async def test(fs: AsyncClient, _: Cluster) -> None:
         with pytest.raises(InvalidArgument):
             await fs.publish("/twice", dict.fromkeys("ab", io.BytesIO(b"text")))
+
+    run(test)
+
+
+@pytest.mark.parametrize("length", [None, 100])
+def test_a_range_ends_with_its_file_before_it_can_overlap(length) -> None:
+    async def test(fs: AsyncClient, _: Cluster) -> None:
+        await fs.write_bytes("/f", b"hello")
+        with pytest.raises(InvalidArgument):
+            await fs.copy_range("/f", "/f", target_offset=4, length=length)
+        assert await fs.copy_range("/f", "/f", target_offset=6, length=length) == 5
+        assert await fs.read("/f") == b"hello\0hello"
+        assert await fs.copy_range("/f", "/f", source_offset=9, length=length) == 2
+        assert await fs.read("/f") == b"lollo\0hello"
 
     run(test)

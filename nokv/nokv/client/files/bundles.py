@@ -48,12 +48,14 @@ class Bundle:
         else:
             await self.upload.upload(self._packed, inline=False, sha256=False, progress=progress)
 
-    def ops(self, base: At, mode: PublishMode) -> list[InnerOp]:
+    def ops(self, base: At, mode: PublishMode, umask: int = 0) -> list[InnerOp]:
         """Return the operations that publish the files below `base`, all for the same command."""
         if self._packed is None:
             (file,) = self.files
             parent, name = below(base, file.path[:-1]), file.path[-1]
-            one = self.upload.op(parent, name, mode, file_mode=file.mode, mtime_ns=file.mtime_ns)
+            one = self.upload.op(
+                parent, name, mode, file_mode=file.mode, mtime_ns=file.mtime_ns, umask=umask
+            )
             return [one]
         assert self.upload.body is not None, "publish before upload"
         (chunk,) = self.upload.body.chunks
@@ -72,6 +74,7 @@ class Bundle:
                 offset,
                 sha256=sha256,
                 mtime_ns=file.mtime_ns,
+                umask=umask,
             )
             ops.append(op)
             offset += file.size

@@ -178,7 +178,8 @@ async def publish_files(
     ]
     try:
         await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
-        op, uploads = Atomic(tuple(_file_ops(At(), stored, mode))), _uploads(stored)
+        ops = [op for bundle in stored for op in bundle.ops(At(), mode, core.config.umask)]
+        op, uploads = Atomic(tuple(ops)), _uploads(stored)
         result = await propose_uploads(core, session, op, uploads, (), options.deadline_s)
         values = iter(expect(checked(_naming(result, op, At())).value, AtomicDone).values)
         infos = {file.path: info for one in stored for file, info in one.infos(values)}
