@@ -409,8 +409,10 @@ class LocalStore:
             found = self.root.stat()
             if found.st_uid != os.geteuid():
                 if not found.st_mode & 0o011:
-                    closed = "it is closed to other users; only groups can share one for writing"
-                    return f"{closed}; to let them read: chmod 755 {self.root}"
+                    return (
+                        "the store is closed to other users; use a mount, or share the store with a"
+                        f" group; or let all users read every file's data: chmod 755 {self.root}"
+                    )
                 if found.st_mode & 0o010 and found.st_gid in {os.getegid(), *os.getgroups()}:
                     both = f"chgrp -R {found.st_gid} {self.root}; chmod -R g+rwX {self.root}"
                     return f"to let its group read and write all that is in it: {both}"

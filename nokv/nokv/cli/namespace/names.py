@@ -278,6 +278,8 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 from nokv.client.moving import refuse_own_target
 
                 await refuse_own_target(fs, source, target)
+        if is_directory(moved) and not options.exchange and replace and await fs.is_file(target):
+            raise NotADirectory(f"{target} is not a directory, so a directory cannot replace it")
         try:
             is_relative = getattr(options, "mount_answers", False)  # or the present mount may hang
             async with (

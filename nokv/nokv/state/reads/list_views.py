@@ -45,7 +45,10 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
     try:
         need_open(source, caller, snapshot)
     except PermissionDenied as error:
-        hint = "if it was removed, or its parent replaced, only root and the maker may read it"
+        hint = (
+            "that also holds if it was removed, its parent was replaced, or it was moved after a"
+            " rollback or replacement; root or the maker can clone the snapshot for you"
+        )
         raise PermissionDenied(error.message, hint=hint) from None
     return _snapshot_reply(source, request.name, snapshot, cluster_ns)
 
