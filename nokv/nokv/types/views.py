@@ -219,7 +219,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     views: int
     """Number of views that it keeps."""
     clones: int
-    """Number of clones that depend on it."""
+    """Number of clones of its contents, also those made from another snapshot that has the same."""
     cluster_ns: int
     """Cluster time of the reply."""
     alone_bytes: int = 0
@@ -230,7 +230,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     maker: int = 0
     """uid of its maker."""
     clone_paths: tuple[bytes, ...] = ()
-    """Paths of up to 16 of those clones; empty for one that was removed."""
+    """Paths of up to 16 of those clones, if the caller may know them; empty for a removed one."""
     backup_names: tuple[str, ...] = ()
     """Names of up to 16 of those backups."""
     identity: tuple[int, int] = (0, 0)

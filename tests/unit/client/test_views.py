@@ -554,3 +554,20 @@ def test_a_pinned_view_also_shows_clones_while_there_is_room(
         assert len(running.machine._txn.pins(0)) == 1, "that of the clone"
 
     run(test)
+
+
+def test_a_snapshot_names_only_later_clones_that_the_caller_may_know() -> None:
+    async def main() -> None:
+        async with client() as (running, fs), running.connect(caller=Caller(5, 5)) as user:
+            await fs.mkdir("/d")
+            await fs.mkdir("/closed", mode=0o700)
+            await fs.snapshots.create("/d", "first")
+            await fs.rollback("/d", "first")
+            await fs.snapshots.create("/d", "later")
+            assert (await fs.snapshots.get("later")).clones == 0
+            await fs.clone("/d", "/closed/secret", at="first")
+            assert (await fs.snapshots.get("first")).clone_paths == (b"/d", b"/closed/secret")
+            found = await user.snapshots.get("first")
+            assert (found.clones, found.clone_paths) == (2, (b"/d",))
+
+    asyncio.run(main())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -50,7 +50,7 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
             " rollback or replacement; root or the maker can clone the snapshot for you"
         )
         raise PermissionDenied(error.message, hint=hint) from None
-    return _snapshot_reply(source, request.name, snapshot, cluster_ns)
+    return _snapshot_reply(source, caller, request.name, snapshot, cluster_ns)
 
 
 def list_snapshots(source: Shard, caller: Caller, request: ListSnapshots) -> SnapshotsReply:
@@ -66,12 +66,14 @@ def list_snapshots(source: Shard, caller: Caller, request: ListSnapshots) -> Sna
     for name, one in page[:limit]:
         if rows and views >= PAGE_MAX:
             break
-        rows.append(_snapshot_reply(source, name, one, cluster_ns))
+        rows.append(_snapshot_reply(source, caller, name, one, cluster_ns))
         views += 1 + len(one.nested)
     return SnapshotsReply(tuple(rows), len(page) > len(rows))
 
 
-def _snapshot_reply(source: Shard, name: str, s: Snapshot, cluster_ns: int) -> SnapshotReply:
+def _snapshot_reply(
+    source: Shard, caller: Caller, name: str, s: Snapshot, cluster_ns: int
+) -> SnapshotReply:
     clones, backups = _clones(source, s), _backups(source, s)
     return SnapshotReply(
         s.snapshot,
@@ -89,16 +91,17 @@ def _snapshot_reply(source: Shard, name: str, s: Snapshot, cluster_ns: int) -> S
         alone(source, s).size_bytes,
         len(backups),
         s.maker,
-        tuple(_path_of_view(source, number) for number in clones[:HOLDERS_MAX]),
+        tuple(_paths_of_views(source, caller, clones[:HOLDERS_MAX])),
         tuple(given_name(number, need_backup(source, number)) for number in backups[:HOLDERS_MAX]),
         s.identity,
     )
 
 
 def _clones(source: Shard, snapshot: Snapshot) -> list[int]:
-    """Return the views that have the snapshot's contents as their origin."""
+    """Return the views made since the snapshot that have its contents as their origin."""
     pins = pins_at(source, *origin_at(source, snapshot.view, snapshot.version))
-    return [pin.clone for _, pin in pins if pin.clone]
+    views = {pin.clone: source.view(pin.clone) for _, pin in pins if pin.clone}
+    return [number for number, one in views.items() if not one or one.created > snapshot.version]
 
 
 def _backups(source: Shard, snapshot: Snapshot) -> list[int]:
@@ -111,11 +114,14 @@ def _backups(source: Shard, snapshot: Snapshot) -> list[int]:
     return found
 
 
-def _path_of_view(source: Shard, number: int) -> bytes:
-    """Return the current path of a view, or b"" if nothing leads to it."""
-    record = source.view(number)
-    gone = record is None or record.holder is None or ended_at(source, number)
-    return b"" if record is None or gone else _path(source, number, record.root)
+def _paths_of_views(source: Shard, caller: Caller, numbers: list[int]) -> Iterator[bytes]:
+    """Yield the paths that the caller may know; b"" for a view that nothing leads to."""
+    for number in numbers:
+        record = source.view(number)
+        if record is None or record.holder is None or ended_at(source, number):
+            yield b""
+        elif _shown(source, caller, *record.holder[:2]):
+            yield _path(source, number, record.root)
 
 
 def _path(source: Shard, view: int, directory: int) -> bytes:
