@@ -11,6 +11,7 @@ from nokv.agent.context import Context
 from nokv.agent.index import verbs as index
 from nokv.client import AsyncClient
 from nokv.client.sync import Client, run_with
+from nokv.errors import InvalidArgument
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -86,6 +87,9 @@ class Verbs(Generic[C]):
     cite = Verb(arguments.Cite, cite.cite, writes=True)
 
     def __init__(self, fs: C, *, at: str | None = None) -> None:
+        if not isinstance(fs, AsyncClient | Client):
+            message = f"Verbs needs a connected client, got {type(fs).__name__}"
+            raise InvalidArgument(message, hint="to read a snapshot: Verbs(fs, at=NAME)")
         self.fs: C = fs
         self._at = at
 

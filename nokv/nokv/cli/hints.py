@@ -33,4 +33,4 @@ COMMAND_LINE: Final = {
 
 def for_command_line(hint: str) -> str:
     """Return the command-line version of a hint, or the hint itself if it needs no other words."""
-    return COMMAND_LINE.get(hint, hint)
+    return COMMAND_LINE.get(hint, hint).replace("rows=directories", "--rows directories")

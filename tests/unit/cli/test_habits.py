@@ -563,6 +563,14 @@ def test_the_trash_lists_what_a_pattern_matches(nokv) -> None:
     assert [one["path"] for one in found] == ["/bin1/a.x/in", "/bin1/b.x"]
 
 
+def test_a_rollback_reports_rights_that_it_changes(nokv) -> None:
+    nokv("mkdir", "-m", "755", "/reopened")
+    nokv("snapshot", "create", "/reopened", "--name", "reopened")
+    assert nokv("rollback", "/reopened", "reopened").err == ""
+    nokv("chmod", "700", "/reopened")
+    assert "755" in nokv("rollback", "/reopened", "reopened").err
+
+
 def test_a_diff_of_one_file_names_it(nokv, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("text")
     nokv("mkdir", "-p", "/single/d")

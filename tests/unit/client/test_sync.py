@@ -25,6 +25,7 @@ import pytest
 from tests.unit.client.loopback import ROOT, Cluster, cluster
 
 import nokv
+from nokv.agent import Verbs
 from nokv.client import AsyncClient, ClientConfig, PinnedView, SnapshotView
 from nokv.client.files.file_objects import AsyncReader
 from nokv.client.placing import ShardSet
@@ -544,3 +545,8 @@ def test_a_log_that_is_open_at_exit_is_reported(served: Served) -> None:
         logging.basicConfig(stream=fs.open("/open.log", "w"))"""
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stderr.count(b"/open.log") == 1
+
+
+def test_verbs_refuse_a_snapshot_for_a_client(fs: Client) -> None:
+    with pytest.raises(InvalidArgument):
+        Verbs(fs.at("any"))

@@ -110,7 +110,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     rows = await fs.snapshots.list(options.path)
     if options.path and not rows:
         sys.stderr.write(
-            f"nokv: no snapshot has a path at or below {output.shown(options.path)}\n"
+            f"nokv: no snapshot that you may read is at or below {output.shown(options.path)}\n"
             "hint: a snapshot keeps the path that it was made with, also that of a link or of a"
             " moved directory; to list all, omit PATH\n"
         )

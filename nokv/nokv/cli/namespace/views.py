@@ -28,6 +28,7 @@ from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotFound, Usa
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
+    from nokv.types.values import Attr
     from nokv.types.views import SnapshotReply, ViewMade, ViewReply
 
 
@@ -246,6 +247,7 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     if not options.path.strip("/"):
         copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
         raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
+    before = await stat_or_none(fs, options.path)
     try:
         async with relative.awaiting_change(options.path) as is_shown:
             undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
@@ -253,6 +255,11 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
         with suppress(NokvError):
             error.hint = await _other_way(fs, options) or error.hint
         raise
+    after = await stat_or_none(fs, options.path)
+    if before and after and _rights(before) != _rights(after):
+        text = f"it has its rights of that time again: {_rights(after)}, was {_rights(before)}"
+        is_lost = fs.core.caller.uid not in {0, after.uid}
+        output.note(text, f"only uid {after.uid} or root can undo this" if is_lost else "")
     if options.json:
         fields = {"snapshot": options.snapshot, "before": undo, "keep_s": keep_s}
         output.line(output.named("path", options.path) | fields)
@@ -264,6 +271,10 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
     if is_shown:
         print("programs that work in it must enter it again: cd .")
     return 0
+
+
+def _rights(attr: Attr) -> str:
+    return f"mode {attr.mode & 0o7777:o} of {attr.uid}:{attr.gid}"
 
 
 async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
