@@ -136,7 +136,7 @@ class Owner:
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling: the copy connects by itself."""
-        return Owner, (self._connecting,)
+        return Connection, (self._connecting,)
 
     def client(self) -> AsyncClient:
         """Return the client. Connect it at the first call in this process.
@@ -289,6 +289,19 @@ class Owner:
         self._lock = threading.Lock()
         self._loop = self._thread = self._client = None
         self.epoch += 1
+
+
+class Connection(Owner):
+    """A client that ends with the last object that uses it.
+
+    Nobody closes a filesystem of fsspec, or the copy of a client that a pool passes to each task.
+    A client of `connect_sync` remains instead, because it may hold locks.
+    """
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Close the client. Its loop starts that, because this thread may hold any lock."""
+        if self._loop is not None and not is_finalizing():
+            self._loop.call_soon_threadsafe(self.close)
 
 
 def _closed() -> Unavailable:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -13,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from fsspec.exceptions import FSTimeoutError
 
-from nokv.client.sync import Owner
 from nokv.errors import SnapshotGone
 
 if TYPE_CHECKING:
@@ -21,18 +19,6 @@ if TYPE_CHECKING:
     from nokv.fsspec.filesystem import NokvFileSystem
 
 C = TypeVar("C", bound=type)
-
-
-class Connection(Owner):
-    """A client that ends with the last filesystem or file that uses it.
-
-    Users of fsspec do not close filesystems. The SDK's clients remain, because they may hold locks.
-    """
-
-    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """Close the client. Its loop starts that, because this thread may hold any lock."""
-        if self._loop is not None and not is_finalizing():
-            self._loop.call_soon_threadsafe(self.close)
 
 
 class _Call:

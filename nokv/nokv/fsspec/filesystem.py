@@ -42,6 +42,7 @@ from nokv.client.files.segments import SEGMENT_BYTES
 from nokv.client.moving import copy_tree, move_data, refuse_own_target
 from nokv.client.paths import components, decode_name, encode_name
 from nokv.client.reads import ReadHandle
+from nokv.client.sync import Connection
 from nokv.client.syncfiles import ReaderFile, TextWriterFile, open_file
 from nokv.errors import (
     AlreadyExists,
@@ -60,7 +61,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import Connection, blocking, check_name, hosted, refuse_foreign
+from nokv.fsspec.calls import blocking, check_name, hosted, refuse_foreign
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction

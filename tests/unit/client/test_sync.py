@@ -8,6 +8,7 @@ import inspect
 import io
 import itertools
 import os
+import pickle
 import random
 import signal
 import subprocess
@@ -550,3 +551,15 @@ def test_a_log_that_is_open_at_exit_is_reported(served: Served) -> None:
 def test_verbs_refuse_a_snapshot_for_a_client(fs: Client) -> None:
     with pytest.raises(InvalidArgument):
         Verbs(fs.at("any"))
+
+
+def test_a_pickled_copy_ends_when_it_is_dropped(fs: Client) -> None:
+    fs.put("/f", b"text")
+    fs.snapshots.create("/", "one")
+    copy = pickle.loads(pickle.dumps(fs.at("one")))
+    assert copy.read("/f") == b"text"
+    thread = copy._owner._thread
+    del copy
+    gc.collect()
+    thread.join(60)
+    assert not thread.is_alive()
