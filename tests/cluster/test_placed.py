@@ -761,6 +761,20 @@ def test_diff_and_history_of_a_replaced_directory(run: Run) -> None:
     run(work)
 
 
+def test_a_diff_by_name_skips_a_placed_directory_of_a_snapshot(run: Run) -> None:
+    async def work(fs: AsyncClient) -> None:
+        await fs.snapshots.create("/data", "above")
+        await fs.publish("/plain", {"v/f": b""})
+        for sides in (("above", "/plain"), ("/plain", "above")):
+            assert not [one async for one in fs.diff(*sides) if one.path.split("/")[0] == "v"]
+        with pytest.raises(CrossesShard):
+            await anext(fs.diff("above", "/data", "v"))
+        await fs.snapshots.delete("above")
+        await fs.remove_tree("/plain")
+
+    run(work)
+
+
 def test_a_name_goes_to_one_shard(run: Run) -> None:
     async def work(fs: AsyncClient) -> None:
         paths = ["/data/v/one", "/another"]

@@ -16,7 +16,13 @@ from msgspec import structs
 
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.confine import CONFINED_FORMAT
-from nokv.client.cluster.options import expect, find_snapshot, reading_snapshots, snapshot_address
+from nokv.client.cluster.options import (
+    ask,
+    expect,
+    find_snapshot,
+    reading_snapshots,
+    snapshot_address,
+)
 from nokv.client.entries import file_type
 from nokv.client.files.bodies import read_at
 from nokv.client.paths import (
@@ -287,6 +293,11 @@ class DiffHandle(ViewHandle):
         if isinstance(where, str) and not where.startswith("/"):
             check("diff", "left or right", "str", where)
             found = await find_snapshot(self._core, self._options, where)
+            if below and self._core.router.sharded:  # raises CrossesShard in a placed directory
+                with suppress(NotFound, NotADirectory, PermissionDenied):
+                    inner = snapshot_address(self._core, found, (*below, b"."))
+                    past = self._options._replace(at_version=found.version)
+                    await ask(self._core, past, GetAttr(inner, found.version))
             return _Side(snapshot_address(self._core, found, below), found.version, where)
         return _Side(At(0, 1, components(where) + below), PRESENT)
 
@@ -367,6 +378,8 @@ class DiffHandle(ViewHandle):
         while waiting:
             one, two, above = waiting.pop()
             async for name, a, b in self._pairs(one, two):
+                if await self._is_left_out(one, a) or await self._is_left_out(two, b):
+                    continue
                 there = _below(above, name)
                 was = None if a is None or there in departed else await self._counted(one, a, b)
                 now = None if b is None or there in arrived else await self._counted(two, b, a)
@@ -382,6 +395,12 @@ class DiffHandle(ViewHandle):
                     _append(rows, row)
                 if was.file_type == now.file_type == FileType.DIRECTORY:
                     waiting.append((one.inside(was), two.inside(now), there))
+
+    async def _is_left_out(self, side: _Side, attr: Attr | None) -> bool:
+        """Return whether this is a placed directory in a snapshot, which lacks its contents."""
+        if attr is None or not attr.view or side.version == PRESENT:
+            return False
+        return self._core.router.sharded and attr.view in await self._core.shards.placed()
 
     async def _pairs(
         self, one: _Side, two: _Side
@@ -479,7 +498,7 @@ class DiffHandle(ViewHandle):
             with suppress(PermissionDenied):
                 async for name, attr in self._entries(where):
                     there = _below(above, name)
-                    if there in told:
+                    if there in told or await self._is_left_out(where, attr):
                         continue
                     seen = _seen(attr)
                     yield there, seen
