@@ -49,6 +49,7 @@ from nokv.errors import (
     ObjectStoreDenied,
     ObjectStoreUnavailable,
     OutcomeUnknown,
+    SnapshotGone,
     Stale,
     Unavailable,
     UploadFailed,
@@ -69,7 +70,13 @@ Progress = Callable[[int], None]
 PARALLEL: Final = 8
 """Files copied in parallel."""
 
-CONCERNS_ALL: Final = (ForeignVolume, ObjectStoreDenied, ObjectStoreUnavailable, Unavailable)
+CONCERNS_ALL: Final = (
+    ForeignVolume,
+    ObjectStoreDenied,
+    ObjectStoreUnavailable,
+    SnapshotGone,
+    Unavailable,
+)
 """Errors that every other file would meet too, some of them after a minute."""
 
 UNDECIDED: Final = (*CONCERNS_ALL, DeadlineExceeded, OutcomeUnknown, UploadFailed)

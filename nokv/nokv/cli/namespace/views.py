@@ -100,7 +100,8 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     )
     create.add_argument(
         "--from", dest="source", type=Existing, default=None, metavar="SOURCE",
-        help="start with a copy of this directory (default: empty)",
+        help="make a clone of this directory instead; unless that is in a workspace, the clone"
+        " keeps data from outside it. To avoid this, fill an empty workspace with nokv cp -a",
     )  # fmt: skip
     _add_snapshot(create, "--at")
     create.add_argument(
@@ -145,6 +146,9 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     made = await fs.clone(source, path, at=options.at)
     _tell(options, made, f"{output.shown(path)} is a copy of ", source)
     await _note_owner(fs, path)
+    if not options.json and (found := await stat_or_none(fs, source)) and not found.view:
+        text = "as a clone of an ordinary directory, it keeps data that is deleted elsewhere"
+        output.note(text, "to avoid this, fill an empty workspace with nokv cp -a")
     return 0
 
 
