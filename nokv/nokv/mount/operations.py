@@ -853,7 +853,7 @@ class Operations:
         """Raise Stale if a written file has lost its name because its directory was replaced.
 
         Nobody will find what was written. A program that removes a file, or replaces it, may go on
-        with the old one. But after a rollback, no program has done that.
+        with the old one. But no program has done that after a rollback or a restore.
         """
         node = self._nodes.get(opened.node)
         if self._may_be_trashed(opened):
@@ -865,6 +865,11 @@ class Operations:
             await self._requests.read(GetAttr(directory.at))
         else:  # the root of the mount, which has gone on with another directory
             raise Stale("the file's directory was replaced")
+        try:
+            await self._requests.read(GetAttr(node.at))
+        except Stale:
+            return
+        raise Stale("the file has returned from the trash without what was written to it")
 
     def _may_be_trashed(self, opened: Handle) -> bool:
         """Return whether a file is written in a view that was not seen at a path recently."""

@@ -902,6 +902,26 @@ def test_open_files_continue_in_the_next_session() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("trashed", ["/d", "/d/f"])
+def test_a_writer_learns_that_its_file_came_back_without_its_writes(trashed: str) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del cluster
+        await client.publish("/d", {"f": b"old"})
+        directory = await fs.lookup(ROOT, 1, b"d")
+        file = await fs.lookup(ROOT, directory.node, b"f")
+        handle = (await fs.open(ROOT, file.node, os.O_WRONLY)).handle
+        entry = await client.trash.put(trashed)
+        await write(fs, handle, 0, b"new")
+        await fs._handles[handle].file.publish()
+        await client.trash.restore(entry)
+        with pytest.raises(Stale):
+            await fs.fsync(handle)
+        with pytest.raises(Stale):
+            await fs.flush(handle, 0)
+
+    run(test)
+
+
 def test_sizes_beyond_the_limit_are_refused() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster, client
