@@ -571,6 +571,18 @@ def test_a_rollback_reports_rights_that_it_changes(nokv) -> None:
     assert "755" in nokv("rollback", "/reopened", "reopened").err
 
 
+def test_an_update_leaves_equal_links_alone(nokv, tmp_path: Path) -> None:
+    (tmp_path / "current").symlink_to("./v1")
+    nokv("mkdir", "/equal")
+    inodes = set()
+    for _ in range(2):
+        assert nokv("put", "-ru", f"{tmp_path}/.", "/equal/.").code == 0
+        assert nokv("get", "-ru", "/equal/.", tmp_path).code == 0
+        (there,) = nokv("ls", "--json", "-l", "/equal").json()
+        inodes.add((there["inode"], (tmp_path / "current").lstat().st_ino))
+    assert len(inodes) == 1
+
+
 def test_a_diff_of_one_file_names_it(nokv, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("text")
     nokv("mkdir", "-p", "/single/d")

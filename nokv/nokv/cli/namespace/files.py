@@ -9,6 +9,7 @@ import dataclasses
 import errno
 import io
 import os
+import re
 import select
 import stat
 import sys
@@ -231,7 +232,8 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             complain(unread)
             code = EXIT_FAILED
         note_links_out(source, () if is_blocked else local.links)
-        target = join(options.target, local.name) if into else options.target
+        directory = re.sub(r"(/\.?)+$", "/", options.target)
+        target = join(directory, local.name) if into else options.target
         if options.update:
             local.links[:] = [
                 one
@@ -448,7 +450,8 @@ async def put_link(fs: AsyncClient, text: str, path: str, *, replace: bool) -> N
             raise
     else:
         return
-    await replace_name(fs, path, text, symbolic=True)
+    if not (await fs.is_symlink(path) and await fs.readlink(path) == text):
+        await replace_name(fs, path, text, symbolic=True)
 
 
 def _as_link(source: str, directory: str) -> _Local:
@@ -714,6 +717,8 @@ def _make_link(local: Path, target: str) -> None:
     """Create a symbolic link. Replace a file or link, but nothing else."""
     aside = local.with_name(f".nokv-{os.urandom(8).hex()}")
     try:
+        if local.is_symlink() and os.readlink(local) == target:  # noqa: PTH115 - Path drops `./`
+            return
         if os.path.lexists(local) and not (local.is_symlink() or local.is_file()):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         aside.symlink_to(target)
