@@ -769,6 +769,7 @@ def test_a_diff_by_name_skips_a_placed_directory_of_a_snapshot(run: Run) -> None
             assert not [one async for one in fs.diff(*sides) if one.path.split("/")[0] == "v"]
         with pytest.raises(CrossesShard):
             await anext(fs.diff("above", "/data", "v"))
+        assert "other shards" in (await Verbs(fs, at="above").find("/data")).note
         await fs.snapshots.delete("above")
         await fs.remove_tree("/plain")
 

@@ -229,7 +229,7 @@ class Snapshots(Part):
 
         Raises:
             NotFound: the snapshot does not exist.
-            NotPermitted: only its creator, the directory's owner and root may do this.
+            NotPermitted: only its creator, the directory's owner at that time and root may do this.
         """
         op = SnapshotRenew(name, lease_ns(ttl_s, hold=hold))
         return expect((await self._do_for(name, op)).value, SnapshotMade)

@@ -6,13 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from nokv.agent import arguments
 from nokv.agent.answers import Table
 from nokv.agent.context import Context
 from nokv.agent.index import queries
 from nokv.agent.index.folder import database, delete_unused, load_rules
 from nokv.agent.index.index import Index, Tree
-from nokv.client.paths import components
+from nokv.client.paths import components, encode_name
+from nokv.client.readonly import SnapshotView
 
 T = TypeVar("T")
 
@@ -20,7 +23,7 @@ T = TypeVar("T")
 async def find(context: Context, wanted: arguments.Find) -> Table:
     """Return the files or directories that fulfil a condition."""
     path = context.path(wanted.path)
-    return await ask(
+    return await _table(
         context,
         path,
         partial(
@@ -38,7 +41,7 @@ async def find(context: Context, wanted: arguments.Find) -> Table:
 async def aggregate(context: Context, wanted: arguments.Aggregate) -> Table:
     """Return counts and other measures, by groups."""
     path = context.path(wanted.path)
-    return await ask(
+    return await _table(
         context,
         path,
         partial(
@@ -57,7 +60,18 @@ async def catalog(context: Context, wanted: arguments.Catalog) -> Table:
     """Return the fields below a directory."""
     path = context.path(wanted.path)
     question = partial(queries.catalog, path=path, rows=wanted.rows, limit=wanted.limit)
-    return await ask(context, path, question)
+    return await _table(context, path, question)
+
+
+async def _table(context: Context, path: str, question: Callable[[Tree], Table]) -> Table:
+    """Answer a question, with a note on the placed directories that a snapshot leaves out."""
+    table = await ask(context, path, question)
+    if isinstance(context.fs, SnapshotView):
+        placed = await context.client.core.shards.below(encode_name(path))
+        if placed:
+            text = f"not in the snapshot: {len(placed)} directories on other shards"
+            return replace(table, note="; ".join(filter(None, (table.note, text))))
+    return table
 
 
 async def ask(context: Context, path: str, question: Callable[[Tree], T]) -> T:
