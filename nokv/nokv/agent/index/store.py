@@ -274,12 +274,13 @@ class Store:
         """
         db = self.db
         assert page.root is not None
-        cursor, ahead, seen_version = db.execute(
-            "SELECT cursor, ahead, i.version FROM trees t LEFT JOIN nodes i ON i.id=t.node"
-            " WHERE t.id=?",
+        cursor, ahead, *seen_root = db.execute(
+            "SELECT cursor, ahead, i.view, i.inode, i.version FROM trees t"
+            " LEFT JOIN nodes i ON i.id=t.node WHERE t.id=?",
             (tree,),
         ).fetchone()
-        same = seen_version == page.root.attr.version and not page.events
+        root = page.root.attr
+        same = seen_root == [root.view, root.inode, root.version] and not page.events
         if same and page.cursor - cursor < IDLE_VERSIONS:
             return self._is_complete(tree)  # a transaction costs more than to read these again
         with self._write():

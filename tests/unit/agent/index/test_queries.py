@@ -98,6 +98,16 @@ def test_conditions(verbs: Verbs[Client], where: str, found: str | type[NokvErro
             runs(verbs, where)
 
 
+def test_a_link_that_switches_between_directories_of_one_version(fs: Client) -> None:
+    fs.publish("/p", {"v1/a": b"", "v1/x": b"", "v2/b": b""})
+    fs.rename("/p/v1/x", "/p/v2/x")
+    assert fs.stat("/p/v1").version == fs.stat("/p/v2").version
+    for target, names in (("v1", "a"), ("v2", "bx"), ("v1", "a")):
+        fs.symlink(target, "/p/new")
+        fs.rename("/p/new", "/p/latest")
+        assert "".join(row[0][-1] for row in Verbs(fs).find("/p/latest", sort="name").rows) == names
+
+
 def test_every_file_has_a_name_a_size_and_a_time(fs: Client) -> None:
     """Also if files have fields with these names."""
     fs.publish("/d", {"1/a.json": b'{"name": "x", "size": 99, "n": 1}', "2/b.txt": b"text"})
