@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from nokv.agent.index.fields.formats import span
+from nokv.agent.index.fields.formats import HEADERS, bytes_max, span
 from nokv.agent.index.store import Wanted
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, expect, query
@@ -42,14 +42,19 @@ LOST: Final = Content(sys.maxsize, 0)
 """The file is gone, closed or replaced. The next events say how."""
 
 
-async def read_contents(core: Core, options: Options, files: Sequence[Wanted]) -> list[Content]:
-    """Return the bytes of each file that `extract` needs."""
+async def read_contents(
+    core: Core, options: Options, files: Sequence[Wanted], *, is_late: bool
+) -> list[Content]:
+    """Return the bytes of each file that `extract` needs.
+
+    `is_late`: read a large file that has changed meanwhile as a whole, instead of giving it up.
+    """
     found = await _read_small(core, options, files)
     limit = asyncio.Semaphore(PARALLEL)
 
     async def read(number: int) -> None:
         async with limit:
-            found[number] = await _read_parts(core, options, files[number])
+            found[number] = await _read_parts(core, options, files[number], is_late=is_late)
 
     await asyncio.gather(*(read(number) for number in range(len(files)) if number not in found))
     return [found[number] for number in range(len(files))]
@@ -106,7 +111,7 @@ async def _read_maps(
     return maps
 
 
-async def _read_parts(core: Core, options: Options, wanted: Wanted) -> Content:
+async def _read_parts(core: Core, options: Options, wanted: Wanted, *, is_late: bool) -> Content:
     """Read what `span` asks for."""
     found = Content(0, wanted.generation)
     try:
@@ -114,7 +119,11 @@ async def _read_parts(core: Core, options: Options, wanted: Wanted) -> Content:
             at = At(wanted.view, wanted.inode)
             attr, data = await read_at(core, options, at, *part)
             if attr.generation != wanted.generation:
-                return LOST
+                if not is_late or wanted.kind in HEADERS:
+                    return LOST
+                attr, data = await read_at(core, options, at, 0, bytes_max(wanted.kind))
+                span(wanted.kind, attr.size, data)  # refuses one that is too large now
+                return Content(attr.version, attr.generation, data)
             found = Content(attr.version, attr.generation, data)
     except GONE:
         return LOST

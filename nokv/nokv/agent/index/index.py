@@ -71,7 +71,10 @@ DEADLINE_S: Final = 5.0
 """How long a question may take once the index is up to date."""
 
 ROUNDS_MAX: Final = 50
-"""Then a file that changes all the time is shown newer than the others."""
+"""Then a file that changes all the time is shown newer than the others.
+
+As many again may follow, until nothing is replaced or removed while it is read.
+"""
 
 LISTINGS: Final = 16
 """Pages of directories that are read together."""
@@ -265,15 +268,16 @@ class Index:
         is_complete = False
         if at_version:
             await in_thread(store.set_root, tree, SeenInode(attr, 5, 0))
-        for _ in range(ROUNDS_MAX):
+        for number in range(1, 2 * ROUNDS_MAX + 1):
             self._newest = 0
             if not at_version:
                 cursor, is_complete = await self._replay(store, tree, cursor, root)
             if is_complete:
                 break
             await self._list(store, tree)
-            await self._read(store, tree)
-            if at_version or self._newest <= cursor:
+            await self._read(store, tree, is_late=number >= ROUNDS_MAX)
+            is_whole = self._newest != sys.maxsize
+            if at_version or self._newest <= cursor or (number >= ROUNDS_MAX and is_whole):
                 break
         return tree
 
@@ -325,7 +329,7 @@ class Index:
 
     # ------------------------------------------------------------ fields
 
-    async def _read(self, store: Store, tree: int) -> None:
+    async def _read(self, store: Store, tree: int, *, is_late: bool) -> None:
         """Read the fields of all files that need it. The next ones arrive while some are stored."""
         while True:
             missing = await in_thread(store.missing, tree, FILES)
@@ -339,7 +343,9 @@ class Index:
             try:
                 for some in _together(missing.files):
                     wanted = [one for one, _ in some]
-                    contents = await read_contents(self._core, self._options, wanted)
+                    contents = await read_contents(
+                        self._core, self._options, wanted, is_late=is_late
+                    )
                     self._newest = max(self._newest, *(one.version for one in contents))
                     if storing is not None:
                         await storing

@@ -647,7 +647,7 @@ class Store:
     def save(self, tree: int, found: Sequence[Read]) -> None:
         """Store the fields of files, and give them to their names.
 
-        A file that changed while it was read has no fields until its event comes.
+        A file that changed while it was read has the newer fields until its event comes.
         """
         with self._write():
             whole = [(one, one.extracted) for one in found if one.extracted is not None]
@@ -656,10 +656,13 @@ class Store:
             files, gone, bases = [], [], []
             for one in found:
                 wanted = one.wanted
-                if one.extracted is None or one.generation != wanted.generation:
+                if one.extracted is None:
                     gone += [(name,) for name in one.names]
                     continue
-                number = sets[wanted.inode, wanted.generation, wanted.kind, ""]
+                number = sets[wanted.inode, one.generation, wanted.kind, ""]
+                if one.generation != wanted.generation:
+                    self._show_newer(one, number)
+                    continue
                 files += [(number, name) for name in one.names]
                 if one.extracted.state:
                     place = wanted.inode, wanted.view, tree
@@ -670,6 +673,15 @@ class Store:
             self.db.executemany(f"UPDATE names SET file=? WHERE id=? AND NOT EXISTS ({own})", files)
             where = "inode=? AND view=? AND tree=?"
             self.db.executemany(f"UPDATE nodes SET base=?, kept=? WHERE {where}", bases)
+
+    def _show_newer(self, one: Read, number: int) -> None:
+        """Give names the set of a generation that their node does not know yet."""
+        wanted = one.wanted
+        own = "SELECT i.own FROM names n JOIN nodes i ON i.id=n.node WHERE n.id=?"
+        for name in one.names:
+            (text,) = self.db.execute(own, (name,)).fetchone()
+            merged = text and self._sets.merge(wanted.inode, one.generation, wanted.kind, text)
+            self.db.execute("UPDATE names SET file=? WHERE id=?", (merged or number, name))
 
 
 def _keep(event: Event, kept: dict[Place, tuple[int, int]]) -> None:

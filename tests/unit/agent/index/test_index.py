@@ -110,7 +110,9 @@ def test_snapshots_are_answered_and_parse_nothing_again(
     parsed: list[object] = []
     read = following.read_contents
     monkeypatch.setattr(
-        following, "read_contents", lambda *args: parsed.extend(args[2]) or read(*args)
+        following,
+        "read_contents",
+        lambda *args, **how: parsed.extend(args[2]) or read(*args, **how),
     )
     fs.write_bytes("/d/a.json", b'{"n": 3}')
     fs.clone("/d", "/d/copy")
@@ -214,8 +216,8 @@ def test_a_log_that_grows_is_read_from_where_the_last_look_ended(
     read = following.read_contents
     lengths: list[int] = []
 
-    async def note(*args: object) -> object:
-        contents = await read(*args)  # type: ignore[arg-type]
+    async def note(*args: object, **how: bool) -> object:
+        contents = await read(*args, **how)  # type: ignore[arg-type]
         lengths.extend(len(one.data) for one in contents)
         return contents
 
@@ -230,6 +232,30 @@ def test_a_log_that_grows_is_read_from_where_the_last_look_ended(
     fs.truncate("/d/m.jsonl", 9)
     fs.append("/d/m.jsonl", (line % 3) * 20_000)
     assert found(fs, "n.max") == {"m.jsonl": 3}
+
+
+@pytest.mark.parametrize("lines", [1, 20_000])
+@pytest.mark.parametrize("has_own", [False, True])
+def test_a_log_that_grows_before_every_read_is_not_left_out(
+    fs: Client, monkeypatch: pytest.MonkeyPatch, lines: int, has_own: bool
+) -> None:
+    line, read, client = b'{"n": 1}\n', following.read_contents, fs._owner.client()
+    fs.publish("/d", {"m.jsonl": line * lines})
+    if has_own:
+        fs.set_fields("/d/m.jsonl", kind="metrics")
+
+    async def too_late(*args: object, **how: bool) -> object:
+        await client.append("/d/m.jsonl", line)
+        return await read(*args, **how)
+
+    monkeypatch.setattr(following, "ROUNDS_MAX", 3)
+    with monkeypatch.context() as patch:
+        patch.setattr(following, "read_contents", too_late)
+        assert found(fs, "n.max") == {"m.jsonl": 1}
+        assert not has_own or found(fs, "kind") == {"m.jsonl": "metrics"}
+    fs.append("/d/m.jsonl", b'{"n": 2}\n')
+    assert found(fs, "n.max") == {"m.jsonl": 2}
+    assert found(fs, "rows") == {"m.jsonl": fs.read("/d/m.jsonl").count(b"\n")}
 
 
 def test_any_transaction_may_be_the_last(fs: Client, monkeypatch: pytest.MonkeyPatch) -> None:
