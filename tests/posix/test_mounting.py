@@ -313,6 +313,16 @@ os.listdir('clone'); main(['rm', '-r', 'clone']); assert not main(['clone', 'sou
     assert mount.shell(script) == "text\n"
 
 
+def test_the_old_path_ends_with_a_move_by_absolute_paths(mount: Namespace) -> None:
+    script = f"""
+        cd /; mkdir -p $M/swap/tmp $M/swap/last; echo old > $M/swap/last/w; echo new > $M/swap/tmp/w
+        {sys.executable} -c "from nokv.cli.main import main; import os
+os.stat('$M/swap/tmp/w')
+assert not main(['mv', '--exchange', '/swap/tmp', '/swap/last']); os.unlink('$M/swap/tmp/w')"
+        {sys.executable} -m nokv cat /swap/last/w"""
+    assert mount.shell(script) == "new\n"
+
+
 def test_a_local_link_to_a_file_of_a_mount(mount: Namespace, tmp_path: Path) -> None:
     nokv = f"{sys.executable} -m nokv"
     script = f"""

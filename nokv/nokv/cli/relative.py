@@ -7,7 +7,7 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,8 @@ from nokv.cli.output import note
 from nokv.errors import DeadlineExceeded, ReadOnly, UsageError, quoted
 from nokv.types.limits import SYMLINK_HOPS_MAX
 
+REMEMBERED_S: Final = 1.05
+"""A little longer than the kernel remembers a name of a mount."""
 POLL_S: Final = 0.05
 POLLS: Final = 40
 GLANCE_S: Final = 2.0
@@ -306,6 +308,17 @@ def mounts_of(addresses: str) -> list[str]:
 
     source = f"nokv:{addresses}"
     return [top for top, one in mount_table().items() if one.source.partition("/")[0] == source]
+
+
+async def outwait_mounts(addresses: Collection[str]) -> None:
+    """Wait until this machine's mounts of a cluster forget old names. They are not touched."""
+    from nokv.mount.mounts import FILESYSTEM, mount_table
+
+    with suppress(OSError):  # not Linux
+        sources = [one.source for one in mount_table().values() if one.filesystem == FILESYSTEM]
+        named = [source.removeprefix("nokv:").partition("/")[0].split(",") for source in sources]
+        if any(address in addresses for some in named for address in some):
+            await asyncio.sleep(REMEMBERED_S)
 
 
 def _mount_of(local: Path) -> _Mount:

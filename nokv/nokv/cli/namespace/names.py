@@ -26,7 +26,7 @@ from nokv.cli.client import (
     with_client,
 )
 from nokv.cli.main import add_cluster
-from nokv.cli.relative import await_mount, awaiting_change, has_local_target
+from nokv.cli.relative import await_mount, awaiting_change, has_local_target, outwait_mounts
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -261,6 +261,8 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
     elif len(options.sources) > 1:
         raise UsageError("--exchange and --no-target-directory take one SOURCE")
 
+    unseen: list[str] = []
+
     async def one(source: str) -> None:
         target = join(options.target, basename(source)) if into else options.target
         replace = not options.no_replace
@@ -286,6 +288,8 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
                 awaiting_change(source) if is_relative and is_directory(moved) else nullcontext()
             ):
                 await fs.rename(source, target, replace=replace, exchange=options.exchange)
+            if is_directory(moved) and not is_relative:
+                unseen.append(source)
         except (CrossesShard, CrossesView):
             if options.exchange:
                 raise
@@ -298,7 +302,10 @@ async def _mv(fs: AsyncClient, options: argparse.Namespace) -> int:
             await move_data(fs, source, target, replace=replace)
             output.note(f"{target} is a copy in another view: programs must reopen its files")
 
-    return await each(options.sources, one, target=options.target)
+    code = await each(options.sources, one, target=options.target)
+    if unseen:  # or `rm OLD/f` in a mount would remove the moved file
+        await outwait_mounts({node.address for node in fs.core.router.nodes})
+    return code
 
 
 async def _tidy(fs: AsyncClient, source: str, targets: set[str]) -> bool:
