@@ -998,7 +998,7 @@ class Operations:
         unchanged = GenerationIs(places[0], here.file.contents.attr.generation)
         try:
             result = await self._requests.do(op, ROOT, there.file.lock_session, (unchanged,))
-        except GenerationMismatch:  # `read` knows which contents the program gets
+        except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP)) from None
         copied = expect(result.value, Copied)
         if copied.attr is not None:

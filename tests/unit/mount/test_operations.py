@@ -997,6 +997,20 @@ def test_a_copy_of_a_range_moves_no_data() -> None:
     run(test)
 
 
+def test_the_kernel_copies_an_open_file_that_was_removed() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del cluster
+        await client.write_bytes("/f", b"old")
+        source = (await fs.open(ROOT, (await fs.lookup(ROOT, 1, b"f")).node, os.O_RDONLY)).handle
+        _, target = await make(fs, b"g")
+        await client.remove("/f")
+        with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
+            await fs.copy_file_range(source, 0, target, 0, 9)
+        assert await fs.read(source, 0, 9) == b"old"
+
+    run(test)
+
+
 def test_fallocate_lets_the_file_grow() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster
