@@ -763,15 +763,15 @@ def test_diff_and_history_of_a_replaced_directory(run: Run) -> None:
 
 def test_a_diff_by_name_skips_a_placed_directory_of_a_snapshot(run: Run) -> None:
     async def work(fs: AsyncClient) -> None:
-        await fs.snapshots.create("/data", "above")
-        await fs.publish("/plain", {"v/f": b""})
-        for sides in (("above", "/plain"), ("/plain", "above")):
+        await fs.snapshots.create("/data", "by-name")
+        await fs.publish("/by-name", {"v/f": b""})
+        for sides in (("by-name", "/by-name"), ("/by-name", "by-name")):
             assert not [one async for one in fs.diff(*sides) if one.path.split("/")[0] == "v"]
         with pytest.raises(CrossesShard):
-            await anext(fs.diff("above", "/data", "v"))
-        assert "other shards" in (await Verbs(fs, at="above").find("/data")).note
-        await fs.snapshots.delete("above")
-        await fs.remove_tree("/plain")
+            await anext(fs.diff("by-name", "/data", "v"))
+        assert "other shards" in (await Verbs(fs, at="by-name").find("/data")).note
+        await fs.snapshots.delete("by-name")
+        await fs.remove_tree("/by-name")
 
     run(work)
 

@@ -147,6 +147,7 @@ def test_tools_name_the_shards(cluster: LocalCluster, capfd: pytest.CaptureFixtu
     assert nokv("snapshot", "create", "/there", "--name", "there").code == 0
     assert nokv("backup", "create", "--name", "of-all", config).code == 0
     assert nokv("snapshot", "list", "--json", "/there").json()[0]["backup_names"] == ["of-all"]
+    assert nokv("snapshot", "delete", "there").code == 0
     asyncio.run(until(lambda: b"nokv_backup_last_seconds 0" not in probe(*metrics)[1]))
     checked = nokv("fsck", "--json", config)
     assert checked.code == 0
