@@ -316,9 +316,14 @@ async def outwait_mounts(addresses: Collection[str]) -> None:
 
     with suppress(OSError):  # not Linux
         sources = [one.source for one in mount_table().values() if one.filesystem == FILESYSTEM]
-        named = [source.removeprefix("nokv:").partition("/")[0].split(",") for source in sources]
+        named = [_addresses_in(source).split(",") for source in sources]
         if any(address in addresses for some in named for address in some):
             await asyncio.sleep(REMEMBERED_S)
+
+
+def _addresses_in(source: str) -> str:
+    """Return the addresses in the source of one of our mounts, `nokv:ADDRESSES/PATH`."""
+    return source.removeprefix("nokv:").partition("/")[0]
 
 
 def _mount_of(local: Path) -> _Mount:
@@ -332,8 +337,7 @@ def _mount_of(local: Path) -> _Mount:
     for top in map(str, (local, *local.parents)):
         if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:
-                addresses = mounted.source.removeprefix("nokv:").partition("/")[0]
-                return _Mount(top, addresses, mounted.is_read_only)
+                return _Mount(top, _addresses_in(mounted.source), mounted.is_read_only)
             break
     return _Mount()
 

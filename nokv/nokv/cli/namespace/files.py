@@ -213,6 +213,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             )
         return 0
     into = await is_target_directory(fs, options.target, len(sources), tree=tree)
+    directory = re.sub(r"(/\.?)+$", "/", options.target)
     uploads: list[_Upload] = []
     code = 0
     for source in sources:
@@ -232,7 +233,6 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             complain(unread)
             code = EXIT_FAILED
         note_links_out(source, () if is_blocked else local.links)
-        directory = re.sub(r"(/\.?)+$", "/", options.target)
         target = join(directory, local.name) if into else options.target
         if options.update:
             local.links[:] = [

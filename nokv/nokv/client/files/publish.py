@@ -178,7 +178,7 @@ async def publish_files(
     ]
     try:
         await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
-        ops = [op for bundle in stored for op in bundle.ops(At(), mode, core.config.umask)]
+        ops = _file_ops(At(), stored, mode, core.config.umask)
         op, uploads = Atomic(tuple(ops)), _uploads(stored)
         result = await propose_uploads(core, session, op, uploads, (), options.deadline_s)
         values = iter(expect(checked(_naming(result, op, At())).value, AtomicDone).values)
@@ -601,8 +601,10 @@ def _weight(op: InnerOp) -> int:
     return len(encode(op)) + LEVEL_BYTES * len(place.path)
 
 
-def _file_ops(base: At, stored: Iterable[Bundle], mode: PublishMode) -> list[InnerOp]:
-    return [op for bundle in stored for op in bundle.ops(base, mode)]
+def _file_ops(
+    base: At, stored: Iterable[Bundle], mode: PublishMode, umask: int = 0
+) -> list[InnerOp]:
+    return [op for bundle in stored for op in bundle.ops(base, mode, umask)]
 
 
 def _uploads(stored: Iterable[Bundle]) -> list[BodyUpload]:
