@@ -32,6 +32,8 @@ def inherit_identity(step: Step, old: Inode, new: Inode) -> None:
     """Give a new directory the identity and attributes of the one that it replaces."""
     step.continued[new.key] = old.key
     new.identity = step.state.identity(old)
+    new.first = old.first or old.number
+    step.state.follow(old.key, new.key)
     new.mode, new.uid, new.gid, new.flags = old.mode, old.uid, old.gid, old.flags
     new.access_list, new.default_list = old.access_list, old.default_list
     new.xattrs, new.quota = dict(old.xattrs), old.quota

@@ -47,6 +47,8 @@ class View:
     """Every (view, version) from which it was copied, directly or through others."""
     dead: int = 0
     """Version at which it was removed; 0 while it is alive."""
+    restorer: int | None = None
+    """The user whose rollback made it."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,8 @@ class Snapshot:
     """Copies of the whole views."""
     maker: int
     """uid of the user who created it."""
+    place: Key | None
+    """The newest inode of the directory; None if it was made under state format 1."""
 
     def is_over(self, cluster_ns: int) -> bool:
         """Return whether its lease has expired."""
@@ -180,6 +184,12 @@ class State:
         renewed = replace(snapshot, until_cluster_ns=until_cluster_ns)
         self.snapshots[snapshot.name] = renewed
         return renewed
+
+    def follow(self, old: Key, new: Key) -> None:
+        """Let the snapshots of a directory follow it to its new inode."""
+        for name, snapshot in self.snapshots.items():
+            if snapshot.place == old:
+                self.snapshots[name] = replace(snapshot, place=new)
 
     def copies(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
         """Yield (version, copies of views) for everything that can be read at a version."""

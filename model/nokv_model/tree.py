@@ -65,6 +65,8 @@ class Inode:
     default_list: Acl | None = None
     identity: Key | None = None
     """Of a directory that took over the identity of the one it replaced."""
+    first: int = 0
+    """Of such a directory and its copies: the number of its first inode."""
     shard: int = 0
     """Of the root of a view: the shard that has its contents, if that is another one."""
     maker: int = 0

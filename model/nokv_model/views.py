@@ -119,6 +119,7 @@ def _taken(
         automatic=automatic,
         shown=shown,
         maker=maker,
+        place=directory.key if step.state.format > FIRST_STATE_FORMAT else None,
     )
     step.state.snapshots[name] = snapshot
     return snapshot
@@ -346,6 +347,7 @@ def _replace(
     require_room(step, parent, more + int(replaces < 0))
     step.remove(parent, op.name)
     root = _copied(step, snapshot.shown, source, snapshot.version, identity, replaces)
+    step.state.follow(directory.key, root.key)
     root.quota, root.maker = directory.quota, directory.maker
     step.attach(parent, op.name, root)
     step.event(EventKind.ROLLBACK, root, (parent, op.name), to_name=op.snapshot.encode())
@@ -370,6 +372,7 @@ def _copied(
     origins = shown.views_below(source)
     _require_few(origins)
     require_here(shown, source)
+    by_rollback = identity is not None and step.state.format > FIRST_STATE_FORMAT
     first = step.state.next_view
     copied = shown.clone(source, {origin: first + at for at, origin in enumerate(origins)})
     step.forest.inodes.update(copied.inodes)
@@ -384,6 +387,7 @@ def _copied(
             identity if top and identity else root.key,
             replaces if top else -1,
             ((origin, version), *step.state.views[origin].origins),
+            restorer=step.caller.uid if by_rollback else None,
         )
         enter(step, view)
     for inode in copied.inodes.values():

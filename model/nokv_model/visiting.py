@@ -42,17 +42,28 @@ def is_open(state: State, caller: Caller, snapshot: Snapshot) -> bool:
     """Return whether the caller is root, made the snapshot, or can reach its directory now."""
     if access.is_root(caller) or caller.uid == snapshot.maker:
         return True
-    directory = snapshot.root
+    directory = snapshot.place or snapshot.root
     if not may_reach(state.forest, Caller(), directory):
         try:
             at = At(ROOT_VIEW, ROOT_INODE, _names(snapshot.path))
             found = Resolver(state.forest, Caller()).resolve(at)
         except NokvError:
             return False
-        if not found.is_directory or state.identity(found) != snapshot.identity:
+        if not found.is_directory or not _counts(state, caller, snapshot, found):
             return False
         directory = found.key
     return may_reach(state.forest, caller, directory)
+
+
+def _counts(state: State, caller: Caller, snapshot: Snapshot, found: Inode) -> bool:
+    """Return whether what has the snapshot's path is its directory, or a restored copy of it."""
+    if state.identity(found) == snapshot.identity:
+        return True
+    then = snapshot.shown.inodes[snapshot.root]
+    restorer = state.views[found.view].restorer
+    trusted = restorer in (0, snapshot.maker, then.uid) or caller.uid == then.uid
+    is_copy = (found.first or found.number) == (then.first or then.number)
+    return restorer is not None and trusted and is_copy
 
 
 def visitor(

@@ -33,6 +33,7 @@ from nokv.state.store.records import (
     decode_inode,
     decode_job,
     decode_pin,
+    decode_track,
     decode_view,
     is_whiteout,
 )
@@ -56,6 +57,7 @@ def check_views(present: Present) -> None:
     reached = _check_shown(shard)
     _check_grafts(shard, reached)
     _check_pins(shard)
+    _check_tracks(shard)
     _check_whiteouts(shard)
     for number, view in shard.views.items():
         if view.origin is not None and not view.dead:
@@ -324,6 +326,20 @@ def _check_pins(shard: _Shard) -> None:
         assert counted == (len(rows_of_it), tuple(dict.fromkeys(rows_of_it))), (
             f"view {number} has {counted[0]} pins at {counted[1]}, and rows at {rows_of_it}"
         )
+
+
+def _check_tracks(shard: _Shard) -> None:
+    """Check that each track counts its snapshots, and is listed by its directory."""
+    counts = Counter(one.track for _, one in snapshots_of(shard.present) if one.track)
+    end = keys.after_prefix(keys.TRACK_PREFIX)
+    rows = shard.present.own_scan(Family.META, keys.TRACK_PREFIX, end)
+    tracks = {int.from_bytes(key[-8:], "big"): decode_track(value) for key, value in rows}
+    counted = {number: one.snapshots for number, one in tracks.items()}
+    assert counted == counts, f"tracks count {counted} snapshots, and have {counts}"
+    end = keys.after_prefix(keys.TRACKED_PREFIX)
+    index = {key for key, _ in shard.present.own_scan(Family.META, keys.TRACKED_PREFIX, end)}
+    wanted = {keys.tracked(one.view, one.inode, number) for number, one in tracks.items()}
+    assert index == wanted, f"tracks by their directories: {index ^ wanted}"
 
 
 def _check_dead(shard: _Shard) -> None:

@@ -21,7 +21,8 @@ from nokv.state.tree.access import may_delete, need_owner
 from nokv.state.tree.inodes import drop_name, touch_directory
 from nokv.state.tree.resolve import Found
 from nokv.state.tree.trash import discard, keep_ns
-from nokv.state.views.lifecycle import identity_of
+from nokv.state.views.following import move_tracks
+from nokv.state.views.lifecycle import first_number, identity_of
 from nokv.types.trash import Replaced
 from nokv.types.values import At
 
@@ -83,14 +84,15 @@ def put_away(
 def take_over(ctx: Context, before: Before, view: int, ino: int, inode: Inode) -> Inode:
     """Return the inode of a directory's new contents with the attributes of the old one.
 
-    This writes the extended attributes, and the caller writes the inode. Call `take_quota` once the
-    name leads to the new inode.
+    This writes the extended attributes and tracks, and the caller writes the inode. Call
+    `take_quota` once the name leads to the new inode.
     """
     prefix = keys.inode(view, ino)
     for name, _ in _xattrs(ctx, view, ino):
         ctx.txn.delete(Family.XATTR, prefix + name)
     for name, value in before.xattrs:
         ctx.txn.put(Family.XATTR, prefix + name, value)
+    move_tracks(ctx, (before.view, before.ino), (view, ino))
     was = before.inode
     return replace(
         inode,
@@ -100,7 +102,7 @@ def take_over(ctx: Context, before: Before, view: int, ino: int, inode: Inode) -
         flags=was.flags,
         acls=was.acls,
         xattr_bytes=was.xattr_bytes,
-        replacement=Replacement(view, before.identity, ctx.version),
+        replacement=Replacement(view, before.identity, ctx.version, first_number(before.ino, was)),
     )
 
 

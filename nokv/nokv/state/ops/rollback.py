@@ -24,6 +24,7 @@ from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.resolve import Found
 from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
+from nokv.state.views.following import move_tracks
 from nokv.state.views.lifecycle import (
     detach,
     identity_of,
@@ -112,10 +113,15 @@ def _replace(
     holder = (parent.view, parent.ino, op.name)
     shown = snapshots.shown_by(snapshot)
     maker = 0 if replaced is None else view_of(ctx.txn, replaced).maker
-    copy = plan_copy(ctx, shown, holder, identity=identity, replaces=replaced, maker=maker)
+    newer = ctx.counters.format > FIRST_STATE_FORMAT
+    restorer = ctx.caller.uid if newer else None
+    copy = plan_copy(
+        ctx, shown, holder, identity=identity, replaces=replaced, maker=maker, restorer=restorer
+    )
+    move_tracks(ctx, (before.view, before.ino), (copy.number, snapshot.inode))
     was = ctx.usage(before.view, before.ino)
     replaces = None
-    if ctx.counters.format > FIRST_STATE_FORMAT:
+    if newer:
         since = replaced_at(ctx.txn, before.view, before.ino, before.inode)
         replaces = before.view, before.ino, since
     detach(ctx, parent.view, before.view, before.ino, before.inode)

@@ -46,8 +46,8 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
         need_open(source, caller, snapshot)
     except PermissionDenied as error:
         hint = (
-            "that also holds if it was removed, its parent was replaced, or it was moved after a"
-            " rollback or replacement; root or the maker can clone the snapshot for you"
+            "that also holds if it was removed, or a directory above it was replaced; root or the"
+            " maker can clone the snapshot for you"
         )
         raise PermissionDenied(error.message, hint=hint) from None
     return _snapshot_reply(source, caller, request.name, snapshot, cluster_ns)

@@ -31,6 +31,8 @@ ORIGIN = b"origin"
 SNAPSHOT_PREFIX = b"snapshot/"
 LEASE_PREFIX = b"lease/"
 MAKER_PREFIX = b"maker/"
+TRACK_PREFIX = b"track/"
+TRACKED_PREFIX = b"tracked/"
 TRASH = b"trash"
 RESERVED = b"reserved"
 TRASH_OF_PREFIX = b"trash-of/"
@@ -180,6 +182,16 @@ def snapshot(name: str) -> bytes:
 def maker(uid: int) -> bytes:
     """Return the META key that counts the snapshots a uid made."""
     return MAKER_PREFIX + pack(uid)
+
+
+def track(number: int) -> bytes:
+    """Return the META key of a track, which follows a directory for its snapshots."""
+    return TRACK_PREFIX + pack(number)
+
+
+def tracked(view: int, ino: int, number: int) -> bytes:
+    """Return the META key that lists a track by its directory."""
+    return TRACKED_PREFIX + pack2(view, ino) + pack(number)
 
 
 def lease(until_cluster_ns: int, name: str) -> bytes:

@@ -105,6 +105,8 @@ class Replacement(Strict, frozen=True):
     """Identity of the directory, as in `View.identity`."""
     version: int
     """Version of the command that replaced it."""
+    first_number: int
+    """Number of the directory's first inode. It applies to copies too."""
 
 
 class Inode(Strict, frozen=True):
@@ -209,6 +211,8 @@ class View(Strict, frozen=True):
     """The user who cloned another user's directory to make it, and so may remove it."""
     moved: Annotated[bool, since(7)] = False
     """It was made to replace its source, so it is flattened in order to release its origin."""
+    restorer: Annotated[int | None, since(12)] = None
+    """The user whose rollback made it, also of a directory above; None if no rollback did."""
 
 
 class TrashEntry(Strict, frozen=True):
@@ -296,6 +300,19 @@ class Snapshot(Strict, frozen=True):
     nested: tuple[Nested, ...] = ()
     maker: int = 0
     """uid of the user who made it, and who may renew and delete it without owning the directory."""
+    track: Annotated[int, since(12)] = 0
+    """Number of the track that follows its directory; 0 if it was made under state format 1."""
+
+
+class Track(Strict, frozen=True):
+    """The newest inode of a directory that has snapshots. Key META (b"track/", number)."""
+
+    SINCE: ClassVar[int] = 12
+
+    view: int
+    inode: int
+    snapshots: int
+    """How many snapshots refer to it."""
 
 
 class Session(Strict, frozen=True):
@@ -523,6 +540,7 @@ decode_flattening = msgspec.msgpack.Decoder(Flattening).decode
 decode_flatten_todo = msgspec.msgpack.Decoder(FlattenTodo).decode
 decode_trash_entry = msgspec.msgpack.Decoder(TrashEntry).decode
 decode_snapshot = msgspec.msgpack.Decoder(Snapshot).decode
+decode_track = msgspec.msgpack.Decoder(Track).decode
 decode_counters = msgspec.msgpack.Decoder(Counters).decode
 decode_position = msgspec.msgpack.Decoder(Position).decode
 decode_count = msgspec.msgpack.Decoder(int).decode

@@ -53,6 +53,11 @@ def identity_of(source: Source, view: int, ino: int) -> tuple[int, int]:
     return record.identity if view and ino == record.root else (view, ino)
 
 
+def first_number(ino: int, inode: Inode) -> int:
+    """Return the number of a directory's first inode, which all its copies share."""
+    return ino if inode.replacement is None else inode.replacement.first_number
+
+
 def depth_of(source: Source, view: int) -> int:
     """Return the number of origins below the view, each of which a lookup may have to read."""
     depth, record = 0, view_of(source, view)
@@ -259,6 +264,7 @@ def plan_copy(
     replaces: int | None = None,
     maker: int = 0,
     moved: bool = False,
+    restorer: int | None = None,
 ) -> Copy:
     """Pin the origins of a copy, and return its views, which `make_copy` writes.
 
@@ -277,6 +283,7 @@ def plan_copy(
         first_inode=ctx.counters.next_inode,
         maker=maker,
         moved=moved,
+        restorer=restorer,
     )
     copies = {shown.view: number}
     views = [(number, outer)]

@@ -21,7 +21,9 @@ from nokv.state.store.records import (
     decode_count,
     decode_snapshot,
 )
+from nokv.state.views.following import join_track, leave_track
 from nokv.state.views.lifecycle import Shown, add_pin, identity_of, nested_below
+from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import (
     PATH_BYTES_MAX,
     SNAPSHOT_FOREIGN_TTL_NS_MAX,
@@ -174,6 +176,7 @@ def hold(
     if uid and made_by(ctx.txn, uid) >= SNAPSHOTS_PER_MAKER_MAX:
         message = f"uid {uid} made {SNAPSHOTS_PER_MAKER_MAX} snapshots that are still there"
         raise ResultTooLarge(message, hint="delete some of them: nokv snapshot delete")
+    tracked = ctx.counters.format > FIRST_STATE_FORMAT
     snapshot = Snapshot(
         ctx.version,
         path,
@@ -187,6 +190,7 @@ def hold(
         automatic,
         subject.nested,
         uid,
+        join_track(ctx, subject.view, subject.ino) if tracked else 0,
     )
     for view in _views(snapshot):
         pin = Pin(0, snapshot.snapshot, until_cluster_ns=snapshot.until_cluster_ns)
@@ -220,6 +224,8 @@ def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
         ctx.txn.delete_pin(view, snapshot.version, snapshot.snapshot)
         ctx.add_job(JOB_UNPIN, view, snapshot.version)
     ctx.txn.delete_row(Family.META, keys.snapshot(name))
+    if snapshot.track:
+        leave_track(ctx, snapshot.track)
     _count_maker(ctx, snapshot.maker, -1)
     ctx.counters.snapshots -= 1
     _note_lease(ctx, name, snapshot, -1)

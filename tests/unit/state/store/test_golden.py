@@ -38,6 +38,7 @@ from nokv.state.store.records import (
     Session,
     Snapshot,
     StoredEvent,
+    Track,
     TrashEntry,
     Usage,
     View,
@@ -64,7 +65,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     ),
     "inode, defaults": Inode(0o040755, 0, 0, 2, 0, 1, 1, 1, 0),
     "inode, replaced": Inode(
-        0o040755, 0, 0, 2, 0, 1, 1, 1, 0, replacement=Replacement(0, (0, 5), 9)
+        0o040755, 0, 0, 2, 0, 1, 1, 1, 0, replacement=Replacement(0, (0, 5), 9, 5)
     ),
     "dentry": Dentry(8, 5),
     "dentry of a graft": Dentry(4, 1, 7, 2),
@@ -93,6 +94,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     "snapshot": Snapshot(
         9, b"/a", 1, 2, 8, (1, 2), 7, 3, 2**32 + 1, True, (Nested(2, 1, 5, b"n"),), 12
     ),
+    "track": Track(1, 2, 3),
     "position": Position(10, 2, b"config", ((7, 1, 0xE3069283),)),
     "chunk": StoredChunk(
         (OBJECT,), (StoredExtent(0, 5, 0, 10, 3), StoredExtent(5, 1, -1, 0, 4, b"x"))
@@ -120,6 +122,8 @@ KEYS: dict[str, bytes] = {
     "key backup": keys.backup(9),
     "key snapshot": keys.snapshot("s"),
     "key maker": keys.maker(9),
+    "key track": keys.track(9),
+    "key tracked": keys.tracked(1, 2, 9),
     "key trash": keys.TRASH,
     "key reserved": keys.RESERVED,
     "key flatten": keys.flatten(1),
