@@ -142,6 +142,13 @@ def test_programs_work_in_a_copy(repo: Namespace) -> None:
         ls src/c; {RUN} --discard 1""")
 
 
+def test_a_rebuild_with_the_same_bytes_is_accepted(repo: Namespace) -> None:
+    repo.shell(f"""
+        cd $M/repo; touch -d 2001-01-01 src/a
+        {RUN} --accept-if-ok -- sh -ec 'cp -r src new; rm -r src; mv new src'
+        cd .; [ $(date -r src/a +%Y) != 2001 ]""")
+
+
 def test_the_original_may_go_meanwhile(repo: Namespace) -> None:
     """Whatever has its path then, the command changes its copy alone."""
     wait = "until [ -e $M/go ]; do sleep 0.1; done; echo mine > $M/repo/src/a; echo x > src/x"

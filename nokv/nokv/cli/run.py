@@ -364,7 +364,9 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             code = await _serve(program, fs, mount, run, place, below)
         count = await _show(fs.runs.diff(run.name))
         accepted = options.accept_if_ok and not code
-        if not count:
+        if not count and await fs.runs.is_changed(run.name):
+            _say("directories of the copy were made anew, with the same contents")
+        elif not count:
             _say("nothing was changed in the copy")
             if accepted or not (options.name or options.shell):
                 await fs.runs.discard(run.name)

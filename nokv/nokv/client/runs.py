@@ -221,6 +221,16 @@ class Runs(Part):
         async for change in self._diff().diff(run.snapshot, run.copy):
             yield change
 
+    async def is_changed(self, name: str) -> bool:
+        """Return whether a copy was changed, also if files were made anew with the same bytes."""
+        run = await self.get(name)
+        now, lease = f"{run.snapshot}-{os.urandom(4).hex()}-new", lease_ns(ACCEPT_S, hold=False)
+        made = await self._do(SnapshotCreate(_address(run), now, plain_path(run.path), lease))
+        try:
+            return await self._differs(shard_of(made.version), run.snapshot, now)
+        finally:
+            await Snapshots(self._core, self._options).delete(now)
+
     async def conflicts(self, name: str, path: AnyPath | None = None) -> AsyncIterator[Difference]:
         """Yield how the original differs from the state that was copied.
 

@@ -638,6 +638,7 @@ class SyncRuns(Facade[Runs]):
     list = _sync(Runs.list)
     get = _sync(Runs.get)
     diff = _sync_iterator(Runs.diff)
+    is_changed = _sync(Runs.is_changed)
     conflicts = _sync_iterator(Runs.conflicts)
     accept = _sync(Runs.accept)
     renew = _sync(Runs.renew)
