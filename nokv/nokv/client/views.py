@@ -318,10 +318,11 @@ class Workspaces(Part):
         return tuple(rows)
 
     async def own_bytes(self, view: int) -> int:
-        """Return the bytes of the objects written to a view, without inherited ones.
+        """Return the bytes of the objects that a view does not take from its origin.
 
-        The cost depends on how much was written to the view. An object used by several files counts
-        several times. Small files, which have no objects, do not count.
+        These are those written to it, also if only a snapshot keeps them. Once the cluster has
+        flattened the view, they include the inherited ones. The cost depends on their number. An
+        object used by several files counts several times. Small files have no objects.
         """
         n_bytes, after, more = 0, b"", True
         core = await self._core.shards.core(shard_of(view))

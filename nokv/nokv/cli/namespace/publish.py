@@ -26,7 +26,7 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv publish`."""
     parser.epilog = (
         "Files and directories keep their modes and modification times, but not their"
-        " extended attributes."
+        " extended attributes. As with mkdir, directories inherit the set-group-id bit."
     )
     parser.add_argument("local", type=filled, metavar="DIR", help="a local directory")
     parser.add_argument("path", type=Named, metavar="PATH", help="the path to publish it to")

@@ -114,7 +114,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     listing = add_action(actions, "list", "list workspaces, clones and rolled-back directories")
     listing.add_argument(
         "--own", action="store_true",
-        help="also show the bytes written to each one; slow after many writes",
+        help="also show the bytes of its own, inherited ones too once it is flattened; can be slow",
     )  # fmt: skip
     listing.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_cluster(listing)

@@ -171,7 +171,8 @@ def _view_reply(source: Shard, caller: Caller, number: int, v: View) -> ViewRepl
 
 
 def _origin(source: Shard, caller: Caller, view: int, directory: int) -> bytes:
-    return _path(source, view, directory) if _shown(source, caller, view, directory) else b""
+    """Return the path of an origin; b"" once it is gone, since its name may be used again."""
+    return _path(source, view, directory) if may_reach(source, caller, view, directory) else b""
 
 
 def _shown(source: Shard, caller: Caller, view: int, directory: int) -> bool:

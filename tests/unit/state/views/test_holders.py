@@ -60,3 +60,15 @@ def test_an_origin_is_told_where_it_is_now() -> None:
     assert origins(shard) == [b"/e/moved"]
     shard.do(RemoveTree(at("e"), b"moved"))
     assert origins(shard) == [b""]
+
+
+def test_an_origin_that_was_removed_is_not_mistaken_for_the_next_of_its_name() -> None:
+    shard = Shard()
+    shard.mkdir("d")
+    shard.do(Clone(at("d"), at(), b"c"))
+    shard.mkdir("c/new")
+    shard.do(Clone(at("c"), at(), b"e"))
+    assert origins(shard)[-1] == b"/c"
+    shard.do(RemoveTree(at(), b"c"))
+    shard.mkdir("c")
+    assert origins(shard)[-1] == b""
