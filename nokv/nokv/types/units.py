@@ -6,12 +6,13 @@ import re
 from typing import Final
 
 _NS: Final = {"ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
-_UNITS_NS: Final = _NS | {"d": 24 * _NS["h"], "w": 7 * 24 * _NS["h"]}
+_DAY_NS: Final = 24 * _NS["h"]
+_UNITS_NS: Final = _NS | {"d": _DAY_NS, "w": 7 * _DAY_NS, "y": 365 * _DAY_NS}
 
 
 def duration_ns(text: str) -> int | None:
     """Return the ns of a duration such as `30d`, `1.5h`, `10s` or `500ms`; None for other text."""
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?) ?(ms|[smhdw])", text)
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?) ?(ms|[smhdwy])", text)
     return _times(match[1], _UNITS_NS[match[2]]) if match else None
 
 

@@ -602,6 +602,8 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
                 complain(error, about=path)
                 tree.code = EXIT_FAILED
         if options.update:
+            if options.at:
+                _note_newer(tree.downloads)
             tree.downloads = [one for one in tree.downloads if not _is_fetched(one)]
         total = sum(download.attr.size for download in tree.downloads)
         with output.progress(f"get {output.plural(len(tree.downloads), 'file')}", total) as done:
@@ -642,6 +644,18 @@ def _is_fetched(download: _Download) -> bool:
         return False
     source = download.attr.mtime_ns, download.attr.size
     return stat.S_ISREG(found.st_mode) and _is_current((found.st_mtime_ns, found.st_size), source)
+
+
+def _note_newer(downloads: list[_Download]) -> None:
+    """Print a note if `--update` keeps local files that are newer than those of a snapshot."""
+    newer = [
+        one.local
+        for one in downloads
+        if _is_fetched(one) and one.local.stat().st_mtime_ns > one.attr.mtime_ns
+    ]
+    if newer:
+        text = f"kept {output.plural(len(newer), 'newer local file')}, such as {newer[0]}"
+        output.note(text, "omit --update to get exactly the files of the snapshot")
 
 
 def _finish(directory: _Directory, tree: _Tree) -> None:

@@ -615,6 +615,10 @@ def test_update_copies_only_what_is_missing_or_newer(nokv, tmp_path: Path) -> No
     write(copy / "older", "3", 101)
     assert nokv("get", "-ru", "/update/.", copy) == (0, "", "")
     assert [(copy / name).read_text() for name in changes] == ["3", "3", "2", "22", "2"]
+    assert nokv("snapshot", "create", "/update", "--name", "update", "--ttl", "1y").code == 0
+    done = nokv("get", "-ru", "--at", "update", "/update/.", copy)
+    assert (done.code, str(copy / "older") in done.err) == (0, True)
+    assert nokv("snapshot", "delete", "update").code == 0
 
 
 @pytest.mark.parametrize(
