@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import json
 import os
@@ -18,7 +19,7 @@ import pytest
 from tests.cluster.conftest import Nokv
 
 import nokv as sdk
-from nokv.cli import local
+from nokv.cli import cluster_checks, local
 from nokv.errors import ConfigError, Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder, NodePorts, create
@@ -215,3 +216,13 @@ def test_a_cluster_behind_a_link_is_removed(nokv: Nokv, tmp_path: Path) -> None:
     create(tmp_path / "link", [NodePorts(1, *free_ports(3))])
     assert nokv("down", "--dir", tmp_path / "link", "--remove").code == 0
     assert not any((tmp_path / "real").iterdir())
+
+
+def test_doctor_warns_of_a_full_local_store(
+    nokv: Nokv, default: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert nokv("up", "--free-ports", "--nodes", "1").code == 0
+    address = ClusterFolder(default).addresses
+    assert asyncio.run(cluster_checks.check_store(address)).level == "ok"
+    monkeypatch.setattr(cluster_checks, "FREE_BYTES_MIN", 2**62)
+    assert asyncio.run(cluster_checks.check_store(address)).level == "warning"

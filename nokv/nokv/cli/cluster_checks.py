@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -292,7 +293,16 @@ async def _volume_store(volume: VolumeReply, patience_s: float = 0.0) -> Finding
         return Finding("failure", subject, error.message, error.hint)
     try:
         async with asyncio.timeout(STORE_S):
-            return await _store(store, subject, volume.volume, patience_s)
+            found = await _store(store, subject, volume.volume, patience_s)
+            if volume.kind != "local" or found.level != "ok":
+                return found
+            free = (await asyncio.to_thread(shutil.disk_usage, volume.bucket)).free
+            if free < FREE_BYTES_MIN:
+                advice = (
+                    "free space on its disk; nokv gc status shows what deleted files still take"
+                )
+                return Finding("warning", subject, f"only {output.size(free)} free", advice)
+            return Finding("ok", subject, f"{found.text}; {output.size(free)} free")
     except TimeoutError:
         advice = "check the endpoint and the network"
         return Finding("failure", subject, f"no answer in {STORE_S:g} s", advice)

@@ -535,7 +535,8 @@ class Operations:
                     room = room._replace(blocks=here.blocks, free=here.free)
                 if here.files_free < room.files_free:
                     room = room._replace(files=here.files, files_free=here.files_free)
-        return room
+        store_blocks = await self._requests.store_room_bytes() // BLOCK_BYTES
+        return room._replace(available=min(room.free, store_blocks))
 
     def _above(self, node: Node) -> list[At]:
         """Return the directories above a node, up to the root of the volume."""
@@ -1373,4 +1374,5 @@ def _refuse_label(name: bytes) -> None:
 
 def _space(limit_bytes: int, used_bytes: int, limit: int, used: int) -> Space:
     blocks, used_blocks = limit_bytes // BLOCK_BYTES, -(-used_bytes // BLOCK_BYTES)
-    return Space(blocks, max(0, blocks - used_blocks), limit, max(0, limit - used), BLOCK_BYTES)
+    free = max(0, blocks - used_blocks)
+    return Space(blocks, free, free, limit, max(0, limit - used), BLOCK_BYTES)

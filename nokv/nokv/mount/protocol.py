@@ -649,10 +649,18 @@ def encode_listed(listed: Listed) -> bytes:
 
 
 def encode_space(
-    blocks: int, free: int, files: int, files_free: int, block_bytes: int, name_max: int
+    blocks: int,
+    free: int,
+    available: int,
+    files: int,
+    files_free: int,
+    block_bytes: int,
+    name_max: int,
 ) -> bytes:
     """Return the reply to STATFS."""
-    return _STATFS.pack(blocks, free, free, files, files_free, block_bytes, name_max, block_bytes)
+    return _STATFS.pack(
+        blocks, free, available, files, files_free, block_bytes, name_max, block_bytes
+    )
 
 
 def encode_number(number: int) -> bytes:

@@ -408,7 +408,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         found = pyfuse3.StatvfsData()
         found.f_bsize = found.f_frsize = space.block_bytes
         found.f_blocks, found.f_files = space.blocks, space.files
-        found.f_bfree = found.f_bavail = space.free
+        found.f_bfree, found.f_bavail = space.free, space.available
         found.f_ffree = found.f_favail = space.files_free
         found.f_namemax = NAME_BYTES_MAX
         return found

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
+import sys
 import time
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -80,6 +84,15 @@ class Requests:
             return await count_volume(self.core, self.options, usage=True)
         except FAILURES as error:
             raise io_error(error) from error
+
+    async def store_room_bytes(self) -> int:
+        """Return the free space of a local store; `sys.maxsize` if it is unknown or not local."""
+        volume = self.core.volume
+        if volume.kind == "local":
+            with suppress(OSError):  # includes the timeout
+                async with asyncio.timeout(1):
+                    return (await asyncio.to_thread(shutil.disk_usage, volume.bucket)).free
+        return sys.maxsize
 
     async def do(
         self,

@@ -114,6 +114,8 @@ class Space(NamedTuple):
     blocks: int
     free: int
     """Free blocks."""
+    available: int
+    """Those of them that the disk of a local store has room for."""
     files: int
     """Inodes in use and free."""
     files_free: int

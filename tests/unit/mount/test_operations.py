@@ -6,12 +6,16 @@ import asyncio
 import errno
 import os
 import random
+import shutil
 import struct
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from tests.unit.client.loopback import Cluster, Fault, client
 
 from nokv.client import AsyncClient
@@ -1118,6 +1122,17 @@ def test_df_counts_a_directory_that_was_rolled_back() -> None:
     run(test)
 
 
+def test_df_offers_no_more_than_the_disk_of_a_local_store(tmp_path: Path) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+        del cluster
+        volume = replace(client.volume, kind="local", bucket=str(tmp_path))
+        with mock.patch.object(type(client.core), "volume", volume):
+            space = await fs.statfs(ROOT, 1)
+        assert 0 < space.available * space.block_bytes <= shutil.disk_usage(tmp_path).total
+
+    run(test)
+
+
 def test_df_shows_the_quota_of_a_directory() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster
@@ -1125,9 +1140,9 @@ def test_df_shows_the_quota_of_a_directory() -> None:
         await client.write_bytes("/d/f", b"x" * 4096)
         await client.set_quota("/d", size_bytes=40_960, entries=7)
         entry = await fs.lookup(ROOT, 1, b"d")
-        assert await fs.statfs(ROOT, entry.node) == (10, 9, 7, 6, 4096)
+        assert await fs.statfs(ROOT, entry.node) == (10, 9, 9, 7, 6, 4096)
         below = await fs.lookup(ROOT, entry.node, b"f")
-        assert await fs.statfs(ROOT, below.node) == (10, 9, 7, 6, 4096)
+        assert await fs.statfs(ROOT, below.node) == (10, 9, 9, 7, 6, 4096)
         assert (await fs.statfs(ROOT, 1)).blocks > 10
 
     run(test)
