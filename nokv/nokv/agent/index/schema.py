@@ -9,7 +9,7 @@ from typing import Final
 
 from nokv.types.values import FileType
 
-SCHEMA_VERSION: Final = 8
+SCHEMA_VERSION: Final = 9
 """A database with another one is deleted."""
 
 DATABASE_BYTES_MAX: Final = 16 * 1024**3

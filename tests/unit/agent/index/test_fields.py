@@ -118,6 +118,23 @@ def test_tables_as_other_programs_write_them(text: str) -> None:
     assert fields("csv", text.encode()) == fields("csv", TABLE.encode())
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "p\tpadj\nActb\t0.001\t0.6\nIl6\t0.02\t0.9\n",
+        '"p","padj"\n"1",0.001,0.6\n"2",0.02,0.9\n',
+        '"p";"padj";"gene"\r\n"1";0,001;0,6;"Actb"\r\n"2";0,02;0,9;"Il6"\r\n',
+        "p\tpadj\tgene\tkind\nx\t0.001\t0.6\tActb\ta\n\n",
+        # These have no row names.
+        "gene,p,padj\nActb,0.001,0.6,\nIl6,0.02,0.9,\n",
+        "gene,p,padj,note\nActb,0.001,0.6,high, it seems\n",
+    ],
+)
+def test_row_names_of_r_do_not_shift_the_columns(text: str) -> None:
+    found = fields("csv", text.encode())
+    assert (found["p.min"], found["padj.min"]) == (0.001, 0.6)
+
+
 @pytest.mark.parametrize("text", ["a\nthis; that\nb\n", "X (a; b)\nY (c; d)\ncurl\n"])
 def test_a_column_of_text_has_no_title(text: str) -> None:
     assert fields("csv", f"prompt\n{text}".encode()) == {"rows": 3}

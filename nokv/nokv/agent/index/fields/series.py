@@ -167,10 +167,12 @@ def read_csv(data: bytes, state: State) -> State:
             names = [name for name in last.header if name]
             if len(set(names)) < len(names) or (names and all(map(_is_number, names))):
                 last.problem = "the first row does not give each column a name of its own"
+            if _has_row_names(data[:HEAD_BYTES], state.delimiter):
+                last.header.insert(0, "")
         elif _width(cells) and not (len(cells) < len(state.header) and cells[0].startswith("# ")):
             rest = cells[len(state.header) - 1 :]
             if _width(rest) > 1 and any(map(_is_number, rest)):  # not just delimiters in a text
-                last.report("it has more cells than the header has names")
+                last.report("it has more cells than names, so values may be in wrong columns")
             named = zip(state.header, cells, strict=False)
             last.add({name: _number(cell, last) for name, cell in named if name})
             # The numbers of a row are complete if it ends in a column of text.
@@ -209,6 +211,21 @@ def _layout(data: bytes) -> tuple[str, int]:
         # This is data. NumPy writes the header as the last comment.
         return delimiter, data.rfind(b"\n", 0, max(start - 1, 0)) + 1
     return delimiter, start + offset
+
+
+def _has_row_names(data: bytes, delimiter: str) -> bool:
+    """Return whether rows begin with a name that has no cell in the header, as R writes them."""
+    (_, header), *rows = _head(data, delimiter)
+    if len(data) == HEAD_BYTES:
+        rows = rows[:-1]  # it may be cut
+    rows = [one for one in rows if _width(one[1])]
+    are_longer = all(len(row) == len(header) + 1 for _, row in rows)
+    are_named = all(data[at : at + 1] == b'"' or not _is_number(row[0]) for at, row in rows)
+    # Otherwise the last column is empty, or a text with a delimiter in it.
+    is_full = any(
+        row[-1] and (delimiter != "," or any(map(_is_number, row[-2:]))) for _, row in rows
+    )
+    return are_longer and are_named and is_full
 
 
 def _head(data: bytes, delimiter: str) -> list[tuple[int, list[str]]]:
