@@ -251,3 +251,10 @@ def test_flattening_leaves_no_backlink_of_a_file_with_one_name(shard: Shard) -> 
     shard.world.apply([internal(Flatten(1, 100))])
     shard.do(c.Rename(at(b"e", b"b"), b"g", at(b"e"), b"g"))
     shard.do(c.Link(at(b"e", b"g"), at(b"e"), b"h"), c.Unlink(at(b"e"), b"g"))
+
+
+def test_a_session_may_forget_its_stage_in_a_view_that_ended_with_a_trash(shard: Shard) -> None:
+    shard.do(WorkspaceCreate(At(), b"w", 0o777), WorkspaceCreate(at(b"w"), b"inner", 0o777))
+    stage(shard, 2)
+    shard.do(Trash(at(b"w"), b"inner"), c.RemoveTree(At(), b"w"))
+    stage(shard)

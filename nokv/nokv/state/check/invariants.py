@@ -23,6 +23,7 @@ from nokv.state.context import (
     JOB_TRIM,
     JOB_UNPIN,
     S_IFMT,
+    ended_at,
     is_directory,
     is_regular,
     is_symlink,
@@ -188,7 +189,9 @@ def _check_tree(state: _State) -> None:
         if node[1] in (state.views[node[0]].root, state.views[node[0]].trash):
             continue
         if inode.stage:
-            assert staged.get(node) == inode.stage, f"staged root {node} is on no session's list"
+            # A view that ended with the one around it is marked as dead by a later step.
+            is_listed = staged.get(node) == inode.stage or ended_at(state.source, node[0])
+            assert is_listed, f"staged root {node} is on no session's list"
         else:
             assert node in state.orphans, f"inode {node} is reachable by nothing, and has no job"
     for node, session_id in staged.items():
