@@ -142,6 +142,12 @@ def test_programs_work_in_a_copy(repo: Namespace) -> None:
         ls src/c; {RUN} --discard 1""")
 
 
+@pytest.mark.parametrize("locale", ["", "LC_CTYPE=C", "LANG=POSIX", "LC_CTYPE=C.UTF-8"])
+def test_the_command_has_the_callers_environment(repo: Namespace, locale: str) -> None:
+    clean = f"cd $M/repo; env -u LANG -u LC_ALL -u LC_CTYPE {locale}"
+    assert repo.shell(f"{clean} {RUN} env | sort") == repo.shell(f"{clean} env | sort")
+
+
 def test_a_rebuild_with_the_same_bytes_is_accepted(repo: Namespace) -> None:
     repo.shell(f"""
         cd $M/repo; touch -d 2001-01-01 src/a

@@ -170,12 +170,23 @@ def _execute(command: list[str], directory: str) -> NoReturn:
     try:
         os.chdir(directory)
         os.environ["PWD"] = directory
+        _restore_locale()
         os.execvp(command[0], command)  # noqa: S606  the user's own command
     except OSError as error:
         what = error.filename or command[0]
         sys.stderr.write(f"nokv: {os.fsdecode(what)}: {os.strerror(error.errno or 0)}\n")
         sys.stderr.flush()
         os._exit(NOT_FOUND if error.errno == errno.ENOENT else NOT_EXECUTABLE)
+
+
+def _restore_locale() -> None:
+    """Undo that Python sets LC_CTYPE when it starts in the C locale (PEP 538)."""
+    with suppress(OSError):
+        first = Path("/proc/self/environ").read_bytes().split(b"\0")
+        os.environb.pop(b"LC_CTYPE", None)
+        for name, _, value in (one.partition(b"=") for one in first):
+            if name == b"LC_CTYPE":
+                os.environb[name] = value
 
 
 def _wait(program: int, directory: str) -> int:
