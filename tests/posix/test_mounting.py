@@ -529,6 +529,16 @@ def test_the_program_that_mounts_for_other_users(namespace: Namespace) -> None:
     assert namespace.run("findmnt", own).returncode == 1
 
 
+def test_a_daemon_does_not_keep_the_lock_of_its_script(
+    namespace: Namespace, tmp_path: Path
+) -> None:
+    own, lock = str(namespace.directory), str(tmp_path / "lock")
+    mount = ("mount", own, "--daemon", "--log", str(namespace.log), *namespace.binding)
+    assert namespace.run("flock", lock, *NOKV, *mount).returncode == 0
+    assert namespace.run("flock", "--nonblock", lock, "ls", own).returncode == 0
+    assert namespace.run(*NOKV, "umount", own).returncode == 0
+
+
 def test_wrong_directories(namespace: Namespace, tmp_path: Path) -> None:
     own = str(namespace.directory)
     for arguments, expected in (

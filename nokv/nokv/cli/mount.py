@@ -302,8 +302,11 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
         raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
     os.close(reader)
     os.setsid()
+    inherited = _inherited_files()
 
     def started() -> None:
+        for fd in inherited:  # such as a script's lock
+            os.close(fd)
         null = os.open(os.devnull, os.O_RDONLY)
         os.dup2(null, 0)
         os.dup2(log_fd, 1)
@@ -313,6 +316,16 @@ def _start_daemon(log: str, directory: str) -> Callable[[], None] | None:
         os.close(writer)
 
     return started
+
+
+def _inherited_files() -> list[int]:
+    """Return the descriptors that this program was started with, except the standard ones."""
+    found = []
+    for fd in (int(one.name) for one in Path("/proc/self/fd").iterdir()):
+        with suppress(OSError):  # that of the listing is closed by now
+            if fd not in (0, 1, 2) and os.get_inheritable(fd):
+                found.append(fd)
+    return found
 
 
 # ---------------------------------------------------------------- umount
