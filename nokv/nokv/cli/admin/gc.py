@@ -176,8 +176,8 @@ async def _status(core: Core, options: argparse.Namespace) -> int:
     print(
         f"freed           {output.plural(totals.objects, 'object')} of "
         f"{output.size(totals.size_bytes)}, {output.plural(totals.orphans, 'orphan')} of "
-        f"{output.size(totals.orphan_bytes)}, {output.plural(status.reaped, 'record')} reaped, "
-        "since the leader started"
+        f"{output.size(totals.orphan_bytes)} since the leader's worker started; "
+        f"{output.plural(status.reaped, 'record')} reaped since the leader started"
     )
     print(f"grace           {status.grace_ns / 1e9:g} s")
     for problem in _problems(status, adopted=adopted):
