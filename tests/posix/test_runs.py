@@ -148,6 +148,13 @@ def test_the_command_has_the_callers_environment(repo: Namespace, locale: str) -
     assert repo.shell(f"{clean} {RUN} env | sort") == repo.shell(f"{clean} env | sort")
 
 
+def test_a_copy_with_a_lost_write_is_not_accepted(repo: Namespace) -> None:
+    script = f"{' '.join(NOKV)} quota set . --bytes 1KiB && printf %9999s x > b; true"
+    done = repo.run("sh", "-c", f"cd $M/repo; {RUN} --name lost --accept-if-ok -- sh -c '{script}'")
+    assert done.returncode == 1, done.stderr
+    assert repo.shell(f"{RUN} --discard lost; cat $M/repo/b") == "b\n"
+
+
 def test_a_rebuild_with_the_same_bytes_is_accepted(repo: Namespace) -> None:
     repo.shell(f"""
         cd $M/repo; touch -d 2001-01-01 src/a

@@ -176,6 +176,8 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
         async with relative.awaiting_change(path):
             undo = await fs.runs.accept(name, path)
     except NokvError as error:
+        if "nokv " in error.hint and (cluster := options.printed.cluster):
+            error.hint += f"; add --cluster {quoted(cluster)}"
         complain(error)
         if isinstance(error, PredicateFailed) and not await _show(fs.runs.conflicts(name, path)):
             _say("no name or contents that you can read differ: a directory was made anew, or")
@@ -449,7 +451,9 @@ async def _serve(
         if not answering.done():
             _say("processes of the command go on without the copy")
             device.stop()
-        await answering
+        if await answering:  # shells, for example, ignore the errors of close(2)
+            _say("some of what the command wrote could not be stored, so the copy is incomplete")
+            code = code or EXIT_FAILED
     finally:
         renewing.cancel()
         for number in SIGNALS:

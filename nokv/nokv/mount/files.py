@@ -120,6 +120,8 @@ class Files:
         """Files with changes that no publish has begun to send, oldest change first."""
         self.tasks: Final[set[asyncio.Task[OSError | None]]] = set()
         """Publishes that no program waits for."""
+        self.losses = 0
+        """How often changes of a file were lost."""
 
     async def finish(self) -> None:
         """Publish everything."""
@@ -468,6 +470,7 @@ class File:
             handle.lost_lock = True
         if self.contents.dirty is not None and not self.contents.unnamed:
             _LOG.error("changes of %s were lost, as its locks", self._named())
+            self._files.losses += 1
             self._files.dirty.pop(self, None)
             self.contents.drop()
             self._count()
@@ -683,6 +686,7 @@ class File:
 
     def _fail(self, error: OSError) -> OSError:
         _LOG.error("changes of %s were lost: %s", self._named(), error)
+        self._files.losses += 1
         failure = io_error(error)
         for handle in self.handles:
             handle.fail(failure)

@@ -1115,6 +1115,11 @@ class Operations:
         """Close a directory."""
         del self._listings[handle]
 
+    @property
+    def losses(self) -> int:
+        """How often changes of a file were lost."""
+        return self._shared.losses
+
     async def close(self) -> None:
         """Publish what is pending, and close all files."""
         await self._shared.finish()

@@ -133,10 +133,11 @@ async def answer(
     pages: dict[str, Callable[[], Answer]] | None = None,
     cover: Cover | None = None,
     owner: tuple[int, int] | None = None,
-) -> None:
+) -> int:
     """Answer the requests of a mount until its end, and store what programs have written.
 
-    `pages` gets the page of metrics. The other arguments are those of `run` and `Operations`.
+    Return how often changes of a file were lost. `pages` gets the page of metrics. The other
+    arguments are those of `run` and `Operations`.
     """
     try:
         operations = Operations(
@@ -168,6 +169,7 @@ async def answer(
     finally:
         device.close()
     await operations.close()
+    return operations.losses
 
 
 def _binding(name: str) -> type[Device | Pyfuse]:
