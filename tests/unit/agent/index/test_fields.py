@@ -172,6 +172,7 @@ def test_encodings_and_line_ends(kind: str, text: str) -> None:
         ("csv", b"1,2\n3,4\n"),
         ("csv", b"n,n\n3,4\n"),
         ("csv", b"n\tm\n10\t0.5\n20\t0.25\t7\n"),
+        ("csv", b"name,price\napple,1,50\npear,2,25\n"),
         ("csv", b"n,m\n1,0.5\n2,0.4\n3,91,0.3\n"),
         ("csv", b",".join(b"c%d" % n for n in range(400)) + b"\n" + b"1," * 400),
         ("jsonl", b'{"n": 1}\n{"n": 2,}\n{"n": 3}\n'),

@@ -220,12 +220,12 @@ def _has_row_names(data: bytes, delimiter: str) -> bool:
         rows = rows[:-1]  # it may be cut
     rows = [one for one in rows if _width(one[1])]
     are_longer = all(len(row) == len(header) + 1 for _, row in rows)
-    are_named = all(data[at : at + 1] == b'"' or not _is_number(row[0]) for at, row in rows)
-    # Otherwise the last column is empty, or a text with a delimiter in it.
-    is_full = any(
-        row[-1] and (delimiter != "," or any(map(_is_number, row[-2:]))) for _, row in rows
+    # Among commas, a row without quotes may be longer because of a comma in a value.
+    are_named = all(
+        data[at : at + 1] == b'"' or (delimiter != "," and not _is_number(row[0]))
+        for at, row in rows
     )
-    return are_longer and are_named and is_full
+    return are_longer and are_named and any(row[-1] for _, row in rows)
 
 
 def _head(data: bytes, delimiter: str) -> list[tuple[int, list[str]]]:
