@@ -520,6 +520,12 @@ class Operations:
         if self._snapshot:
             usage = expect(await self._requests.read(GetUsage(self._nodes.root.at)), UsageReply)
             return _space(usage.bytes, usage.bytes, usage.entries, usage.entries)
+        room = await self._room(node)
+        store_blocks = await self._requests.store_room_bytes() // BLOCK_BYTES
+        return room._replace(available=min(room.free, store_blocks))
+
+    async def _room(self, node: int) -> Space:
+        """Return the room that the volume and the quotas above a node leave."""
         volume = await self._requests.count()
         room = _space(BLOCKS * BLOCK_BYTES, volume.bytes, BLOCKS, volume.files)
         for directory in self._above(self._nodes.get(node)):
@@ -535,8 +541,7 @@ class Operations:
                     room = room._replace(blocks=here.blocks, free=here.free)
                 if here.files_free < room.files_free:
                     room = room._replace(files=here.files, files_free=here.files_free)
-        store_blocks = await self._requests.store_room_bytes() // BLOCK_BYTES
-        return room._replace(available=min(room.free, store_blocks))
+        return room
 
     def _above(self, node: Node) -> list[At]:
         """Return the directories above a node, up to the root of the volume."""
@@ -944,7 +949,7 @@ class Operations:
         more_bytes = max(0, end - opened.file.contents.size)
         if more_bytes > FILE_BYTES_MAX:
             raise FileTooLarge
-        space = await self.statfs(SERVICE, opened.node)
+        space = await self._room(opened.node)
         if more_bytes > space.free * space.block_bytes:
             number = errno.EDQUOT if space.blocks < BLOCKS else errno.ENOSPC
             raise OSError(number, os.strerror(number))
