@@ -221,17 +221,14 @@ class Opening:
         return self._valid_s if self._requests.options.at_version else 0.0
 
     async def scanned(self, who: Who, caller: Caller, node: Node) -> Attr | None:
-        """Return a file's attributes if the thread asks for those of its directory in order.
-
-        Return None for a file with several names, because this mount may just have removed one.
-        """
+        """Return a file's attributes if the thread asks for those of its directory in order."""
         if node.is_directory or node.name is None:
             return None
         directory = self._nodes.directories(node)[:1]
         if not directory:
             return None
         attr = await self._scan(who).find(caller, directory[0], directory[0].at, node.name[1])
-        if attr is None or not node.is_of(attr) or attr.version < node.version or attr.nlink > 1:
+        if attr is None or not node.is_of(attr) or attr.version < node.version:
             return None
         return attr
 

@@ -36,6 +36,8 @@ class Scan:
         """Names that were looked up in order, since the last page was read."""
         self._page: dict[bytes, Attr] = {}
         self._read_ns = 0
+        self._commands = 0
+        """`Requests.commands` when the page was read."""
 
     async def find(self, caller: Caller, directory: Node, at: At, name: bytes) -> Attr | None:
         """Return the attributes of a name, or None if it has to be looked up.
@@ -53,15 +55,21 @@ class Scan:
         self._place, self._name = place, name
         self._run += 1
         if time.monotonic_ns() - self._read_ns < REST_NS and name in self._page:
-            return self._page[name]
+            return self._unchanged(name)
         if self._page or self._run >= IN_ORDER:
             limit, self._run = min(2 * self._run, PAGE_PLUS), 0
             await self._read(caller, directory, ReadDir(at, _before(name), limit, plus=True))
-        return self._page.get(name)
+        return self._unchanged(name) if name in self._page else None
+
+    def _unchanged(self, name: bytes) -> Attr | None:
+        """Return attributes of the page, unless this mount may have removed another name since."""
+        attr = self._page[name]
+        return None if attr.nlink > 1 and self._commands != self._requests.commands else attr
 
     async def _read(self, caller: Caller, directory: Node, request: ReadDir) -> None:
         self._page = {}
         changes, now_ns = directory.changes, time.monotonic_ns()
+        self._commands = self._requests.commands
         try:
             page = expect(await self._requests.read(request, caller), DirPage)
         except OSError:  # the lookup finds out what that means for the caller

@@ -66,6 +66,23 @@ def test_attributes_in_order_are_read_in_pages() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("renames", [False, True])
+def test_a_page_does_not_count_a_name_that_this_mount_has_removed(renames: bool) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        del cluster
+        directory = await prepare(other, fs)
+        await other.link("/d/0100", "/link")
+        await other.write_bytes("/new", b"")
+        for number in range(100):
+            await fs.lookup(ROOT, directory, b"%04d" % number)
+        await (
+            fs.rename(ROOT, 1, b"new", 1, b"link", 0) if renames else fs.unlink(ROOT, 1, b"link")
+        )
+        assert (await fs.lookup(ROOT, directory, b"0100")).attr.nlink == 1
+
+    run(test)
+
+
 def test_single_names_cost_no_large_pages() -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
         directory, before = await prepare(other, fs), cluster.reads
