@@ -77,6 +77,12 @@ class Handle:
         of open file description locks is left."""
         self.lost_lock = False
         """Whether a lock of the file ended without its program: the handle is of no use."""
+        self.lost_top = False
+        """Whether the file was in the root of the mount when another directory replaced that."""
+        self.checked_s = -inf
+        """When a write last found the directory of the file, which has no name (monotonic)."""
+        self.is_logged = False
+        """Whether the log reports that nobody will find what it has written."""
 
     def check_lock(self) -> None:
         """Raise EIO if the program may believe in a lock that another machine has by now."""

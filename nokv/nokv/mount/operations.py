@@ -247,6 +247,10 @@ class Operations:
             except (NotFound, NotADirectory):
                 message = f"the mounted directory {decode_name(join(path))} was removed"
                 raise Stale(message) from None
+            if root.at != At(self._top.at.view, self._top.at.inode):
+                for opened in self._handles.values():
+                    name = self._nodes.get(opened.node).name
+                    opened.lost_top |= name is not None and name[0] == root.id
             root.view, root.inode, root.kept = self._top.at.view, self._top.at.inode, None
 
     async def _check_top(self) -> None:
@@ -808,6 +812,9 @@ class Operations:
             return 0
         if offset + len(data) > FILE_BYTES_MAX:
             raise FileTooLarge
+        if opened.file.contents.unnamed and time.monotonic() >= opened.checked_s + self._valid_s:
+            await self._check_directory(opened)  # loggers never call fsync(2)
+            opened.checked_s = time.monotonic()
         if self._is_named(opened, b"-wal"):
             await self._locking.bind(opened)
         node, fits = self._nodes.get(opened.node), True
@@ -862,15 +869,25 @@ class Operations:
         with the old one. But no program has done that after a rollback or a restore.
         """
         node = self._nodes.get(opened.node)
-        if self._may_be_trashed(opened):
-            await self._check_view(node)
-        if not opened.writes or not opened.file.contents.unnamed or node.name is None:
-            return
-        directory = self._nodes.get(node.name[0])
-        if directory.view == node.view:
-            await self._requests.read(GetAttr(directory.at))
-        else:  # the root of the mount, which has gone on with another directory
+        try:
+            if self._may_be_trashed(opened):
+                await self._check_view(node)
+            if opened.writes and opened.file.contents.unnamed:
+                await self._check_unnamed(opened, node)
+        except Stale:
+            if not opened.is_logged:
+                path = self._path_of(opened.node)
+                _LOG.error("changes of %s were lost: it or its directory was replaced", path)
+            opened.is_logged = True
+            raise
+
+    async def _check_unnamed(self, opened: Handle, node: Node) -> None:
+        """Raise Stale unless a file has no name because a program removed or replaced it."""
+        if opened.lost_top:
             raise Stale("the file's directory was replaced")
+        if node.name is None:
+            return
+        await self._requests.read(GetAttr(self._nodes.get(node.name[0]).at))
         try:
             await self._requests.read(GetAttr(node.at))
         except Stale:

@@ -907,6 +907,7 @@ def test_open_files_continue_in_the_next_session() -> None:
 
 
 @pytest.mark.parametrize("trashed", ["/d", "/d/f"])
+@LOST
 def test_a_writer_learns_that_its_file_came_back_without_its_writes(trashed: str) -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
         del cluster

@@ -128,6 +128,25 @@ def test_the_mount_goes_on_with_the_directory_that_replaces_its_root(
     run(test)
 
 
+@pytest.mark.parametrize("replace", [roll_back, publish, publish_and_keep, remove_and_make_again])
+@pytest.mark.allow_logs("changes of .* were lost")
+def test_a_writer_learns_that_the_root_of_the_mount_was_replaced(
+    replace: Callable[[AsyncClient], Awaitable[None]], caplog: pytest.LogCaptureFixture
+) -> None:
+    async def test(client: AsyncClient, fs: Operations) -> None:
+        handle = (await fs.open(ROOT, (await fs.lookup(ROOT, 1, b"f")).node, os.O_WRONLY)).handle
+        await replace(client)
+        await fs.follow_top()
+        assert await read(fs, b"f") == b"old"
+        await write(fs, handle, 0, b"one")
+        for store in (fs.fsync(handle), write(fs, handle, 3, b"two"), fs.flush(handle, 0)):
+            with pytest.raises(Stale):
+                await store
+        assert [one.levelname for one in caplog.records if one.name == "nokv.mount"] == ["ERROR"]
+
+    run(test)
+
+
 def test_the_mount_leaves_a_clone_that_was_moved_to_the_trash() -> None:
     async def test(client: AsyncClient, _: Operations) -> None:
         await client.clone("/a/top", "/b")
@@ -143,6 +162,7 @@ def test_the_mount_leaves_a_clone_that_was_moved_to_the_trash() -> None:
 
 @pytest.mark.parametrize("top", ["", "/w/inner/d"])
 @pytest.mark.parametrize("gone", ["/w", "/w/inner"])
+@pytest.mark.allow_logs("changes of .* were lost")
 def test_a_writer_learns_that_its_workspace_went_to_the_trash(top: str, gone: str) -> None:
     async def test(client: AsyncClient, _: Operations) -> None:
         await client.workspaces.create("/w")

@@ -93,6 +93,7 @@ def test_a_file_without_a_name_ends_with_its_last_close() -> None:
 
 
 @pytest.mark.parametrize("earlier", [0, 1])
+@pytest.mark.allow_logs("changes of .* were lost")
 def test_writes_to_a_directory_that_was_rolled_back_fail(earlier: int) -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
         del cluster
@@ -117,6 +118,10 @@ def test_writes_to_a_directory_that_was_rolled_back_fail(earlier: int) -> None:
             with pytest.raises(OSError, match=r".") as caught:
                 await fs.flush(handle, 0)
             assert caught.value.errno == errno.ESTALE
+            for _ in range(3):
+                with pytest.raises(OSError, match=r".") as caught:
+                    await write(fs, handle, 3, b"more")
+                assert caught.value.errno == errno.ESTALE
             await fs.release(handle, 0)
 
     run(test)
@@ -144,6 +149,7 @@ def test_a_changed_file_remains_readable_if_another_machine_removes_it(change, s
 
 
 @pytest.mark.parametrize("is_name_cached", [False, True])
+@pytest.mark.allow_logs("changes of .* were lost")
 def test_a_file_that_is_back_from_the_trash_stores_writes(is_name_cached: bool) -> None:
     async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
         del cluster
