@@ -238,8 +238,13 @@ class Membership:
                 f" at {needed}: upgrade node {hello.node} to the build of the other members"
             )
             raise HandshakeRefused(message)
-        stranger = self.bootstrapping and hello.node not in self._addresses
-        if hello.node == self._identity.node or stranger:
+        if hello.node == self._identity.node:
+            message = (
+                f"node {hello.node} is not a peer of itself: its list of members gives its address"
+                " to another node too. After a replacement, this ends when it has caught up"
+            )
+            raise HandshakeRefused(message)
+        if self.bootstrapping and hello.node not in self._addresses:
             message = f"node {hello.node} is not a peer of node {self._identity.node}"
             raise HandshakeRefused(message)
         refusal = self._skips.refusal(hello.node, hello.skips)
