@@ -446,11 +446,25 @@ async def open_source(
         return file
     if isinstance(source, AsyncIterable):
         return IteratorSource(source)
-    if isinstance(source, io.BytesIO) and 0 < source.tell() == source.getbuffer().nbytes:
-        warnings.warn("a BytesIO is at its end, so nothing is stored: call seek(0)", stacklevel=1)
+    if _is_at_end(source):
+        text = "the source is at its end, so nothing is stored: call seek(0)"
+        warnings.warn_explicit(text, UserWarning, "nokv", 0)  # `warn` would show only the first
     if callable(getattr(source, "read", None)):
         turns = _turns.setdefault(asyncio.get_running_loop(), threading.Lock())
         return FileObjectSource(source, turns)
     message = f"cannot upload a {type(source).__name__}"
     hint = "pass bytes, a pathlib.Path, a binary file object or an async iterator of bytes"
     raise InvalidArgument(message, hint=hint)
+
+
+def _is_at_end(source: object) -> bool:
+    """Return whether a buffer or local file has bytes, but none after its position."""
+    if isinstance(source, io.BytesIO):
+        return 0 < source.tell() == source.getbuffer().nbytes
+    file = getattr(source, "file", source)  # as of a NamedTemporaryFile
+    if not isinstance(file, io.FileIO | io.BufferedReader | io.BufferedRandom):
+        return False
+    with suppress(OSError, ValueError):  # a pipe, or closed
+        found = os.fstat(file.fileno())
+        return stat.S_ISREG(found.st_mode) and file.tell() >= max(1, found.st_size)
+    return False
