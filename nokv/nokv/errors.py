@@ -41,7 +41,17 @@ class NokvError(OSError):
 
     def __str__(self) -> str:
         """Return the message, followed by the hint in parentheses."""
-        return f"{self.message} ({self.hint})" if self.hint else self.message
+        text = f"{self.omitted_path}: {self.message}" if self.omitted_path else self.message
+        return f"{text} ({self.hint})" if self.hint else text
+
+    @property
+    def omitted_path(self) -> str:
+        """The path that the error is about if its message names no path, else empty."""
+        kinds = NotADirectoryError | IsADirectoryError | PermissionError | LockHeld
+        if not isinstance(self, kinds) or self.filename2 or "/" in self.message:
+            return ""
+        path = self.filename or ""
+        return path.decode(errors="surrogateescape") if isinstance(path, bytes) else str(path)
 
     @classmethod
     def _describe(cls) -> str:

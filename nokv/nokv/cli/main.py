@@ -272,9 +272,7 @@ def complain(error: OSError, *, about: str = "") -> None:
 
     if isinstance(error, NokvError):
         text, hint = error.message, for_command_line(error.hint)
-        is_of_path = isinstance(error, NotADirectoryError | IsADirectoryError | PermissionError)
-        if is_of_path and error.filename and not error.filename2 and "/" not in text:
-            about = about or os.fsdecode(error.filename)
+        about = about or error.omitted_path
     else:
         text = error.strerror or str(error)
         hint = ""

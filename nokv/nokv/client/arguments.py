@@ -211,7 +211,7 @@ RULES: Final[Mapping[str, Rule]] = {
     ),
     "random.Random": Rule(lambda value: isinstance(value, random.Random), "a random.Random"),
     "ssl.SSLContext": Rule(lambda value: isinstance(value, ssl.SSLContext), "an SSLContext"),
-    "str": Rule(_text, "a str, without lone surrogates"),
+    "str": Rule(_text, "text: a str that is valid Unicode"),
     "str | Sequence[str]": Rule(
         lambda value: _text(value) or (_several(value) and all(map(_text, value))),
         "addresses host:port, separated by commas or in a list",

@@ -149,7 +149,7 @@ def relative(path: AnyPath) -> Components:
     raw = encode_name(os.fspath(path) if isinstance(path, os.PathLike) else path)
     if raw[:1] == b"/":
         message = f"{_shown(raw)} is not relative"
-        raise InvalidArgument(message, hint="give paths relative to the published directory")
+        raise InvalidArgument(message, hint="give the path within the directory, without a first /")
     parent, name = split(b"/" + raw)
     if b"." in parent:
         message = f"{_shown(raw)} contains a component '.'"

@@ -13,6 +13,7 @@ import random
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import traceback
 import tracemalloc
@@ -50,6 +51,7 @@ from nokv.client.views import Snapshots, Workspaces
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
+    LockHeld,
     NotFound,
     ObjectCorrupt,
     ReadOnly,
@@ -151,11 +153,27 @@ def test_the_package_exports() -> None:
         nokv.nothing  # noqa: B018
 
 
-def test_a_buffer_that_was_not_rewound_gets_a_warning(fs: Client) -> None:
-    buffer = io.BytesIO()
-    buffer.write(b"weights")
-    with pytest.warns(UserWarning, match="seek"):
-        fs.publish("/unwound", {"f": buffer})
+@pytest.mark.parametrize("make", [io.BytesIO, tempfile.TemporaryFile, tempfile.NamedTemporaryFile])
+def test_a_buffer_that_was_not_rewound_gets_a_warning(fs: Client, make) -> None:
+    with make() as buffer:
+        fs.publish("/unwound", {"f": buffer}, "replace")
+        buffer.write(b"weights")
+        with pytest.warns(UserWarning, match="seek"):
+            fs.publish("/unwound", {"f": buffer}, "replace")
+        buffer.seek(0)
+        fs.publish("/unwound", {"f": buffer}, "replace")
+    assert fs.read_bytes("/unwound/f") == b"weights"
+
+
+def test_errors_of_locks_and_snapshots_name_their_path(fs: Client) -> None:
+    fs.write_bytes("/named", b"")
+    with pytest.raises(NotADirectoryError, match="/named"):
+        fs.snapshots.create("/named", "of-a-file")
+    with fs.lock("/named"):
+        for timeout_s in (0, 0.01):
+            with pytest.raises(LockHeld, match="/named") as caught:
+                fs.lock("/named", timeout_s=timeout_s).acquire()
+            assert caught.value.filename == "/named"
 
 
 def test_everyday_work(fs: Client, tmp_path: Path) -> None:

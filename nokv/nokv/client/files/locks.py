@@ -18,6 +18,7 @@ from typing import Final, Self
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options, ask, expect
 from nokv.client.cluster.session import Session
+from nokv.client.paths import decode_name, join
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -127,6 +128,9 @@ class AsyncLock:
         self._is_acquiring = True
         try:
             await self._acquire()
+        except NokvError as error:
+            error.filename = decode_name(join(self._at.path))
+            raise
         finally:
             self._is_acquiring = False
 
