@@ -341,12 +341,17 @@ async def _put_one(
 
 def note_links_out(top: str, links: Iterable[tuple[str, str]]) -> None:
     """Print a note if a link leads out of a local tree. Links are relative paths with targets."""
+    leaving = []
     for path, target in links:
         climbs = os.path.normpath(Path(path).parent / target).partition("/")[0] == ".."
         if climbs or (target.startswith("/") and os.path.exists(target)):  # noqa: PTH110 - never raises
-            text = f"the link {Path(top, path)} leads out of {top}"
-            output.note(text, "to store its target: cp -rL first")
-            return
+            leaving.append(Path(top, path))
+    if len(leaving) == 1:
+        text = f"the link {leaving[0]} leads out of {top}"
+        output.note(text, "to store its target: cp -rL first")
+    elif leaving:
+        text = f"{len(leaving):,} links lead out of {top}, such as {leaving[0]}"
+        output.note(text, "to store their targets: cp -rL first")
 
 
 def link_in_the_way(path: str | Path) -> NotSupported:
@@ -567,7 +572,7 @@ class _Download(NamedTuple):
 
 
 class _Directory(NamedTuple):
-    """A new local directory."""
+    """A local directory that gets its mode and times after it was filled."""
 
     local: Path
     mode: int
@@ -655,7 +660,7 @@ def _note_newer(downloads: list[_Download]) -> None:
     ]
     if newer:
         text = f"kept {output.plural(len(newer), 'newer local file')}, such as {newer[0]}"
-        output.note(text, "omit --update to get exactly the files of the snapshot")
+        output.note(text, "omit --update to replace them with those of the snapshot")
 
 
 def _finish(directory: _Directory, tree: _Tree) -> None:
@@ -714,14 +719,20 @@ def _place(local: str) -> tuple[Path, bool]:
     return path, path.is_dir()
 
 
-def _make_directory(local: Path, attr: Attr) -> int | None:
-    """Create a directory that this process can fill. Return its final mode; None: it exists."""
+def _make_directory(local: Path, attr: Attr, *, update: bool) -> int | None:
+    """Create a directory that this process can fill. Return its final mode; None: leave it.
+
+    With `update`, open the existing copy of a write-protected directory too, as rsync(1) does.
+    """
     try:
         local.mkdir(attr.mode & 0o777)
     except FileExistsError:
-        if not stat.S_ISDIR(local.lstat().st_mode):  # a link would lead into another directory
+        found = local.lstat()
+        if not stat.S_ISDIR(found.st_mode):  # a link would lead into another directory
             raise
-        return None
+        is_protected = not (attr.mode | found.st_mode) & stat.S_IWUSR
+        if not (update and is_protected and found.st_uid == os.geteuid()):
+            return None
     mode = stat.S_IMODE(local.stat().st_mode)  # less the umask
     local.chmod(mode | 0o700)
     return mode
@@ -757,7 +768,7 @@ async def _take_tree(fs: ReadHandle, path: str, local: Path, root: Attr, tree: _
             continue
         here, attr = places.pop(found)
         try:
-            mode = _make_directory(here, attr)
+            mode = _make_directory(here, attr, update=tree.update)
         except OSError as error:
             # Report one error for everything below.
             tree.fail(error)
