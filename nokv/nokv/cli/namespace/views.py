@@ -297,14 +297,30 @@ async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
     elif await fs.is_dir(path) and await past.is_dir(was):  # it keeps its quota and snapshots
         empty = command("rm", "-f", "--trash", f"{path}/*", f"{path}/.*")
         copy = command("cp", "-a", "--at", snapshot, f"{was}/.", path)
+        if await _is_protected(fs, path):  # the copy gives it the mode in the snapshot
+            empty = f"{command('chmod', 'u+w', path)} && {empty}"
         return f"to restore only this directory: {empty} && {copy}"
     else:
         restore = command("cp", "-a", "--at", snapshot, was, path)
         if exists:
-            return f"to replace it: {command('rm', '--trash', path)} && {restore}"
-    if not await fs.exists(parent := posixpath.dirname(path)):
+            restore = f"{command('rm', '--trash', path)} && {restore}"
+    if not restore:
+        return ""
+    above = parent = posixpath.dirname(path)
+    while not await fs.exists(above):
+        above = posixpath.dirname(above)
+    if above != parent:
         restore = f"{command('mkdir', '-p', parent)} && {restore}"
-    return restore and f"if it was removed, restore it: {restore}"
+    if await _is_protected(fs, above):
+        opening, closing = (command("chmod", mode, above) for mode in ("u+w", "u-w"))
+        restore = f"{opening} && {restore} && {closing}"
+    return f"{'to replace it' if exists else 'if it was removed, restore it'}: {restore}"
+
+
+async def _is_protected(fs: AsyncClient, directory: str) -> bool:
+    """Return whether the caller owns a directory, but may not write to it."""
+    attr = await fs.stat(directory)
+    return attr.uid == fs.core.caller.uid != 0 and not attr.mode & 0o200
 
 
 async def _path_in(fs: AsyncClient, snapshot: SnapshotReply, path: str) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -112,3 +113,46 @@ def test_a_clone_that_belongs_to_another_user_is_reported(nokv: Callable[..., Do
     for source, is_foreign in (("/t/open", True), ("/home/own", False)):
         done = nokv("clone", source, f"/home/{is_foreign}")
         assert (done.code, bool(done.err)) == (0, is_foreign)
+
+
+@pytest.mark.usefixtures("as_user")
+@pytest.mark.parametrize("part", ["", "/kept", "/gone", "/gone/deep"])
+def test_the_hint_of_a_rollback_restores_protected_data(nokv: Callable[..., Done], part) -> None:
+    name = f"protected-{len(part)}{part[1:2]}"
+    nokv("mkdir", "-p", "/home/raw/gone/deep")
+    with connect_sync() as fs:
+        fs.write_bytes("/home/raw/kept", b"old")
+    nokv("chmod", "-R", "a-w", "/home/raw")
+    nokv("snapshot", "create", "/home", "--name", name)
+    nokv("chmod", "-R", "u+w", "/home/raw")
+    nokv("rm", "-r", "/home/raw/gone")
+    nokv("chmod", "a-w", "/home/raw")
+    hint = nokv("rollback", f"/home/raw{part}", name).err.rpartition(": ")[2]
+    for command in hint.split("&&"):
+        assert nokv(*shlex.split(command)[1:]).code == 0
+    with connect_sync(caller=Caller()) as fs:
+        assert fs.stat("/home/raw").mode & 0o777 == 0o555
+        assert fs.read_bytes("/home/raw/kept") == b"old"
+        assert fs.exists("/home/raw/gone/deep") == (part != "/kept")
+        fs.snapshots.delete(name)
+
+
+@pytest.mark.usefixtures("as_user")
+def test_get_resumes_in_a_write_protected_directory(nokv: Callable[..., Done]) -> None:
+    nokv("mkdir", "-p", "/home/raw/done")
+    nokv("chmod", "-R", "a-w", "/home/raw")
+    with tempfile.TemporaryDirectory() as folder:
+        copy = Path(folder, "copy")
+        try:
+            if os.getuid() == 0:
+                os.chown(folder, USER, USER)
+                os.seteuid(USER)
+            assert nokv("get", "-r", "/home/raw", copy).code == 0
+            with connect_sync(caller=Caller()) as fs:
+                fs.write_bytes("/home/raw/done/late", b"late")
+            assert nokv("get", "-r", "/home/raw/.", copy).code == 1
+            assert nokv("get", "-ru", "/home/raw/.", copy).code == 0
+        finally:
+            os.seteuid(os.getuid())
+        assert (copy / "done/late").read_bytes() == b"late"
+        assert (copy / "done").stat().st_mode & 0o777 == 0o555
