@@ -276,7 +276,8 @@ class ReadHandle:
             cursor: the `cursor` of the previous page.
             limit: the number of log entries to look at, 1 to 4,096.
             path: a directory. The reply then has only the events below it, the directory itself,
-                and the present attributes of the inodes that the events name.
+                and the present attributes of the inodes that the events name. The directory may be
+                on any shard. None: all events of shard 0.
 
         Raises:
             CursorTooOld: the events after `cursor` were deleted; list the directory again and
@@ -292,7 +293,9 @@ class ReadHandle:
         return expect(await self._ask(read), EventsReply)
 
     async def events(self, cursor: int = 0) -> AsyncIterator[Event]:
-        """Yield the volume's events after `cursor` up to the present, each once and in order.
+        """Yield the events after `cursor` up to the present, each once and in order.
+
+        They are those of the whole volume, except directories on other shards: see `read_events`.
 
         Raises:
             CursorTooOld: the events after `cursor` were deleted.

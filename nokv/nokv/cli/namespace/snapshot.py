@@ -70,7 +70,7 @@ def _add_lease(parser: argparse.ArgumentParser) -> None:
     how = parser.add_mutually_exclusive_group()
     how.add_argument(
         "--ttl", type=duration_ns, default=None, metavar="TIME",
-        help="when it expires, from now on: 30d, 12h, 5m or 10s (default: 7d)",
+        help="when it expires, from now on: 1y, 30d, 12h, 5m (minutes) or 10s (default: 7d)",
     )  # fmt: skip
     how.add_argument(
         "--hold", action="store_true",

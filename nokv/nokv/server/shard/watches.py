@@ -273,7 +273,7 @@ class Watches:
         cursor = counters.version if body.since == SINCE_NOW else body.since
         if cursor > counters.version:
             message = f"cursor {cursor} is above the present version, {counters.version}"
-            raise InvalidArgument(message, hint="a cursor is valid for one volume only")
+            raise InvalidArgument(message, hint="a cursor is valid for one volume and shard only")
         if cursor < counters.first_event:
             raise too_old(cursor, counters.first_event)
         place = attr.view, attr.inode
