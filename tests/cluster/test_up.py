@@ -136,6 +136,8 @@ def test_down_does_not_remove_another_cluster_than_the_named_one(
     folder = create(default, [NodePorts(1, *free_ports(3))])
     monkeypatch.setenv("NOKV_CLUSTER", "127.0.0.1:1")
     assert (nokv("down", "--remove").code, default.exists()) == (2, True)
+    stopped = nokv("down")
+    assert (stopped.code, "--dir" in stopped.err) == (0, True)
     monkeypatch.setenv("NOKV_CLUSTER", folder.addresses.replace("127.0.0.1", "localhost"))
     assert (nokv("down", "--remove").code, default.exists()) == (0, False)
 

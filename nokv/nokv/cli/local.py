@@ -560,21 +560,22 @@ def add_down(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_down)
 
 
-def _refuse_other_cluster(folder: ClusterFolder) -> None:
-    """Raise UsageError if NOKV_CLUSTER names none of the ports of the cluster in a folder."""
+def _is_other_named(folder: ClusterFolder) -> bool:
+    """Return whether NOKV_CLUSTER has ports, but none of the cluster in a folder."""
     named = os.environ.get("NOKV_CLUSTER", "")
     ours, theirs = (set(re.findall(r":(\d+)", one)) for one in (folder.addresses, named))
-    if theirs and not ours & theirs:
-        message = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
-        raise UsageError(message, hint="name the one to delete with --dir")
+    return bool(theirs) and not ours & theirs
 
 
 def _down(options: argparse.Namespace) -> int:
     from nokv.local.folder import ClusterFolder
 
     folder = ClusterFolder(options.dir or default_folder())
-    if options.remove and not options.dir:
-        _refuse_other_cluster(folder)
+    if not options.dir and _is_other_named(folder):
+        if options.remove:
+            text = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
+            raise UsageError(text, hint="name the one to delete with --dir")
+        output.note("NOKV_CLUSTER names another cluster", "to stop that one, name it with --dir")
     stopped = folder.stop()
     for member in folder.members:
         _reap(folder, member.node)
