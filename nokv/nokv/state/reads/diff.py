@@ -60,8 +60,10 @@ def diff(txn: Txn, caller: Caller, request: Diff) -> DiffReply:
     left = Side(shard, caller, request.at, request.at_version)
     right = Side(shard, caller, request.to, request.to_version)
     if left.root != right.root:
-        message = "the two are no states of one directory"
-        hint = "compare a directory with a snapshot or a clone of it, or the ones that hold them"
+        message = "the two paths are not versions of the same file or directory"
+        hint = (
+            "compare one with its snapshot or clone, or compare their directories"
+        )
         raise InvalidArgument(message, hint=hint)
     pages = _Page(left, right)
     left_over, after, present = request.limit * _SKIPS, request.after, txn.counters.version

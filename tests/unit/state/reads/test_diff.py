@@ -252,7 +252,7 @@ def test_bad_arguments_are_refused() -> None:
     ):
         with pytest.raises(InvalidArgument):
             page(shard, version, after=after)
-    with pytest.raises(InvalidArgument, match="no states of one directory"):
+    with pytest.raises(InvalidArgument, match="not versions of the same"):
         shard.read(Diff(at("a"), at("b"), version))
     with pytest.raises(NotFound):
         shard.read(Diff(at("a"), at("none"), version))
