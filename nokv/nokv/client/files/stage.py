@@ -7,10 +7,12 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.options import expect
+from nokv.client.cluster.options import Options, expect, query
 from nokv.client.cluster.session import Session
-from nokv.errors import NokvError, SessionExpired
+from nokv.client.paths import decode_name, join
+from nokv.errors import CrossesView, NokvError, SessionExpired, Stale
 from nokv.types.commands import StageBegin, StageDrop
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Result
 from nokv.types.values import At
 
@@ -64,6 +66,7 @@ async def staged(
 
     Raises:
         SessionExpired: the session ended first; there is nothing to drop.
+        CrossesView, Stale: a directory above the target was rolled back or replaced meanwhile.
         NokvError: the error of `begin`.
     """
     begun = await core.acquire(session, begin, deadline_s, lambda made: _drop(_root(made)))
@@ -73,8 +76,23 @@ async def staged(
     stage = Stage(core, session, _root(begun))
     try:
         yield stage
+    except (CrossesView, Stale) as error:
+        if begin.parent is None or await _is_in(core, begin.parent, begin.view, deadline_s):
+            raise
+        path = decode_name(join((*begin.parent.path, begin.name)))
+        message = f"{path} was not written: a directory above was rolled back or replaced meanwhile"
+        raise type(error)(message, hint="try again") from None
     finally:
         stage.leave()
+
+
+async def _is_in(core: Core, directory: At, view: int, deadline_s: float) -> bool:
+    """Return whether a directory is still in a view, or nothing else is known."""
+    try:
+        _, value = await query(core, Options(deadline_s), GetAttr(directory))
+    except NokvError:
+        return True
+    return expect(value, AttrReply).attr.view == view
 
 
 def _root(made: Result) -> At:

@@ -546,3 +546,22 @@ def test_a_stage_is_begun_only_where_it_is_needed() -> None:
         assert sum(isinstance(command.op, StageBegin) for command in cluster.commands) == 1
 
     run(test)
+
+
+@pytest.mark.parametrize("is_workspace", [False, True])
+def test_a_rollback_above_during_the_upload_is_named(is_workspace: bool) -> None:
+    async def test(cluster: Cluster, fs: AsyncClient) -> None:
+        del cluster
+        await (fs.workspaces.create if is_workspace else fs.mkdir)("/q")
+        await fs.publish("/q/prod", {"w": b"old"})
+        await fs.snapshots.create("/q", "q")
+
+        async def late() -> AsyncIterator[bytes]:
+            await fs.rollback("/q", "q")
+            yield b"new"
+
+        with pytest.raises(NokvError, match=r"/q/prod .*rolled back"):
+            await fs.publish("/q/prod", {"w": late()}, "replace")
+        assert await contents(fs, "/q/prod") == {"w": b"old"}
+
+    run(test)
