@@ -257,6 +257,20 @@ def test_a_relative_path_keeps_its_last_name(mount: Namespace) -> None:
     assert sorted(out[2:5]) == ["/last/d", "/last/d/", "/last/d/g"]
 
 
+def test_a_relative_path_follows_the_links_of_its_snapshot(mount: Namespace, tmp_path) -> None:
+    nokv = f"{sys.executable} -m nokv"
+    script = f"""
+        mkdir -p $M/past/1/d $M/past/2/d; cd $M/past; echo one > 1/d/m; echo two > 2/d/m
+        ln -s 1 best; {nokv} snapshot create . --name past >&2; ln -sfn 2 best
+        {nokv} cat --at past best/d/m ../past/best/d/m 'best/d/*'
+        {nokv} cp --at past best/d/m best/copy; cat 2/copy
+        {nokv} cat --at past best/../1/d/m 2>/dev/null || echo $?
+        cd ..; ln -s past outside; {nokv} cat --at past outside/best/d/m /outside/best/d/m
+        cd {tmp_path}; ln -s $M/past/best local
+        {nokv} cat --at past local/d/m"""
+    assert mount.shell(script).split() == [*["one"] * 4, "2", *["one"] * 3]
+
+
 def test_uploads_and_searches_take_relative_paths(mount: Namespace, tmp_path: Path) -> None:
     (tmp_path / "up").mkdir()
     (tmp_path / "up" / "c.json").write_text('{"lr": 2}')
@@ -353,8 +367,10 @@ def test_a_command_names_the_path_behind_a_local_one(mount: Namespace) -> None:
     mount.shell("mkdir -p $M/team/data")
     mount.unmount()
     mount.mount("--subdir", "/team")
-    done = mount.run(*NOKV, "rm", "-rf", f"{mount.directory}/data")
-    assert done.stderr.split()[-1] == "/team/data"
+    for command in (("mkdir", "-p"), ("rm", "-rf")):
+        done = mount.run(*NOKV, *command, f"{mount.directory}/data")
+        assert done.stderr.split()[-1] == "/team/data"
+    mount.nokv("rm", "-r", "/mnt")
 
 
 def test_a_mount_in_use(mount: Namespace) -> None:

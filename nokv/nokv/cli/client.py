@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import posixpath
 import re
 import select
 import signal
@@ -23,6 +24,7 @@ from nokv._guard import need_extra
 from nokv.cli import output
 from nokv.cli.main import EXIT_FAILED, complain, filled, one_line
 from nokv.cli.relative import (
+    is_read,
     mount_with,
     name_resolver,
     path_if_known,
@@ -41,6 +43,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types import units
+from nokv.types.limits import SYMLINK_HOPS_MAX
 
 if TYPE_CHECKING:
     from nokv.client.cluster.core import Core
@@ -269,6 +272,8 @@ async def _connected(work: Work, options: argparse.Namespace, token: str) -> int
         async with connect_to(options, options.timeout, token, limits=limits) as fs:
             at = getattr(options, "at", None)
             skipped = Skipped()
+            if at:
+                await _enter_snapshot(fs, at, options)
             await _expand(fs.at(at) if at else fs, options, skipped)
             try:
                 return await work(fs, options) or skipped.code
@@ -471,6 +476,45 @@ def _resolve_named(options: argparse.Namespace) -> None:
             setattr(options, name, resolved(name, value))
 
 
+async def _enter_snapshot(fs: AsyncClient, at: str, options: argparse.Namespace) -> None:
+    """Follow the links that lead the paths among the options into a snapshot's directory.
+
+    The snapshot does not have these links, so they count as they are now.
+    """
+    try:
+        top = (await fs.at(at).info()).path_text.rstrip("/")
+    except NotFound:  # the command reports it
+        return
+
+    async def entered(value: object) -> object:
+        if not isinstance(value, Named) or not value.startswith("/"):
+            return value
+        path = str(value)
+        for _ in range(SYMLINK_HOPS_MAX):
+            if f"{path}/".startswith(f"{top}/"):
+                return type(value)(path)
+            if not (link := await _first_link_above(fs, path)):
+                break
+            target = posixpath.join(posixpath.dirname(link), await fs.readlink(link))
+            path = posixpath.normpath(target) + path.removeprefix(link)
+        return value
+
+    for name, value in list(vars(options).items()):
+        if is_read(options, name):
+            is_list = isinstance(value, list)
+            found = [await entered(one) for one in (value if is_list else [value])]
+            setattr(options, name, found if is_list else found[0])
+
+
+async def _first_link_above(fs: ReadHandle, path: str) -> str:
+    """Return the first symbolic link before the last name of a path; empty without one."""
+    names = path.split("/")
+    for end in range(2, len(names)):
+        if await is_link(fs, above := "/".join(names[:end])):
+            return above
+    return ""
+
+
 async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped) -> None:
     """Replace the patterns among the options with the matching paths."""
     is_needed = not getattr(options, "force", False)
@@ -494,21 +538,25 @@ async def _expand(fs: ReadHandle, options: argparse.Namespace, skipped: Skipped)
 
 
 async def note_mounted(fs: ReadHandle, path: str) -> None:
-    """Print a note if a path is that of a local mount, and the namespace has no such directory.
+    """Print a note if a path is that of a local mount.
+
+    The namespace may well have a directory such as /data too. One such as /mnt/ai is probably left
+    from the same mistake, so it gets the note.
 
     Raises:
         UsageError: the path is below the present mount, as in `nokv mkdir -p $PWD/new`.
     """
     top = mount_with(path) if path.startswith("/") else ""
     try:
-        if not top or await _names_something(fs, top):
-            return
+        exists = bool(top) and await _names_something(fs, top)
     except NokvError:  # the command reports it
+        return
+    if not top or (exists and top.count("/") == 1):
         return
     text = f"{top} is a mount on this machine"
     if there := path_if_known(path):  # in `nokv run`, it is that of the copy
         text += f"; the path in the namespace is {there}"
-    if path.rstrip("/") != top and top == present_mount():
+    if not exists and path.rstrip("/") != top and top == present_mount():
         hint = f"give a relative path; if you mean it, first: nokv mkdir -p {quoted(top)}"
         raise UsageError(text, hint=hint)
     output.note(text)

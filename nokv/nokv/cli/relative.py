@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -43,6 +43,8 @@ class _Mount(NamedTuple):
     top: str = ""
     addresses: str = ""
     is_read_only: bool = False
+    subdir: str = ""
+    """The mounted directory of the namespace; empty for the root too."""
 
 
 def resolve(options: argparse.Namespace, names: tuple[str, ...]) -> None:
@@ -79,7 +81,7 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
     It changes only relative paths. Unlike `resolve`, it keeps the last name as it was typed, so
     that `rm` removes a link itself and refuses `.`. It raises the errors of `resolve`.
     """
-    found = cache(find)
+    found = cache(partial(_find_for, options))
 
     def one(option: str, text: str) -> str:
         if text.startswith("/") or "://" in text:  # such as a citation
@@ -91,7 +93,7 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
         is_local = has_local_target(text.rstrip("/"))
         is_inside = name in {".", ".."} or (is_local and text.endswith("/"))
         try:
-            place = None if is_inside else found(above or ".")
+            place = None if is_inside else found(option, above or ".")
         except UsageError:
             if os.path.islink(text) or not os.path.isdir(text):  # noqa: PTH112, PTH114 - ESTALE
                 raise
@@ -100,13 +102,13 @@ def name_resolver(options: argparse.Namespace) -> Callable[[str, str], str]:
         if place is not None and is_local:
             note(f"commands cannot follow the link {text}: its target is a path of this machine")
         if place is None:  # it may be the mount itself, or a link into it
-            place, last = found(text), "."
+            place, last = found(option, text), "."
         if place is None:
             _refuse_leaving(text)
             return text
         _use(options, option, text, place)
         if last == "." and not Path(text).is_dir():  # a link of this machine to a file
-            if _is_read(options, option):
+            if is_read(options, option):
                 return place.path
             hint = f"give the path in the namespace: {quoted(place.path)}"
             raise UsageError(f"{text} is not in a mount, but leads into one", hint=hint)
@@ -181,7 +183,7 @@ def _refuse_leaving(text: str) -> None:
 
 def _use(options: argparse.Namespace, option: str, text: str, place: Place) -> None:
     """Let the command use the cluster of a place, unless it would change a read-only mount."""
-    if place.is_read_only and not _is_read(options, option):
+    if place.is_read_only and not is_read(options, option):
         hint = "to change it nevertheless, give the absolute path in the namespace"
         raise ReadOnly(f"{text} is in a read-only mount", hint=hint)
     if getattr(options, "cluster_id", place.cluster_id) != place.cluster_id:
@@ -190,10 +192,33 @@ def _use(options: argparse.Namespace, option: str, text: str, place: Place) -> N
     options.cluster = options.cluster or os.environ.get("NOKV_CLUSTER", "") or place.cluster
 
 
-def _is_read(options: argparse.Namespace, option: str) -> bool:
+def is_read(options: argparse.Namespace, option: str) -> bool:
     """Return whether the command leaves the path of an option unchanged."""
     is_copied = option.startswith("source") and getattr(options, "command", "") != "mv"
     return is_copied or getattr(options, "only_reads", False)
+
+
+def _find_for(options: argparse.Namespace, option: str, text: str) -> Place | None:
+    """Return what `find` does, but keep the mount's links in a path that `--at` applies to.
+
+    In the snapshot, they may lead elsewhere than now.
+    """
+    if not (getattr(options, "at", None) and is_read(options, option)):
+        return find(text)
+    here, rest, hops = _present_directory(), list(Path(text).parts), 0
+    while rest and hops <= SYMLINK_HOPS_MAX:
+        step = here.parent if rest[0] == ".." else here / rest[0]
+        if not os.path.islink(step):  # noqa: PTH114 - never raises
+            here, rest = step, rest[1:]
+        elif not _mount_of(here).top:
+            rest, hops = [*step.readlink().parts, *rest[1:]], hops + 1
+        elif ".." in rest:
+            hint = "write the path without '..'"
+            raise UsageError(f"{text} leads through a link, and then upwards", hint=hint)
+        else:
+            place = find(os.path.relpath(here, _present_directory()))
+            return place and place._replace(path=str(Path(place.path, *rest)))
+    return find(text)
 
 
 def find(text: str) -> Place | None:
@@ -283,8 +308,12 @@ def _present_directory() -> Path:
 
 
 def mount_with(local: str) -> str:
-    """Return the mount that has an absolute local path, or an empty string. It is not touched."""
-    return _mount_of(Path(local)).top
+    """Return the mount that has an absolute local path. It is not touched.
+
+    Return an empty string without one, or if the path is the same in the namespace.
+    """
+    mount = _mount_of(Path(local))
+    return "" if mount.subdir == mount.top else mount.top
 
 
 def path_if_known(local: str) -> str:
@@ -337,7 +366,9 @@ def _mount_of(local: Path) -> _Mount:
     for top in map(str, (local, *local.parents)):
         if (mounted := table.get(top)) is not None:
             if mounted.filesystem == FILESYSTEM:
-                return _Mount(top, _addresses_in(mounted.source), mounted.is_read_only)
+                addresses = _addresses_in(mounted.source)
+                subdir = mounted.source.removeprefix(f"nokv:{addresses}")
+                return _Mount(top, addresses, mounted.is_read_only, subdir)
             break
     return _Mount()
 

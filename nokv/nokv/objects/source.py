@@ -447,7 +447,7 @@ async def open_source(
     if isinstance(source, AsyncIterable):
         return IteratorSource(source)
     if _is_at_end(source):
-        text = "the source is at its end, so nothing is stored: call seek(0)"
+        text = "the source is at its end, so its file will be empty: call seek(0)"
         warnings.warn_explicit(text, UserWarning, "nokv", 0)  # `warn` would show only the first
     if callable(getattr(source, "read", None)):
         turns = _turns.setdefault(asyncio.get_running_loop(), threading.Lock())

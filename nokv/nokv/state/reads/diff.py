@@ -61,9 +61,7 @@ def diff(txn: Txn, caller: Caller, request: Diff) -> DiffReply:
     right = Side(shard, caller, request.to, request.to_version)
     if left.root != right.root:
         message = "the two paths are not versions of the same file or directory"
-        hint = (
-            "compare one with its snapshot or clone, or compare their directories"
-        )
+        hint = "compare one with its snapshot or clone, or compare their directories"
         raise InvalidArgument(message, hint=hint)
     pages = _Page(left, right)
     left_over, after, present = request.limit * _SKIPS, request.after, txn.counters.version
