@@ -291,6 +291,9 @@ def test_a_snapshot_above_lacks_it(run: Run, cluster, monkeypatch, capsys, tmp_p
     run(prepare)
     assert main(["snapshot", "create", "/data", "--name", "lacking"]) == 0
     assert "/data/v" in capsys.readouterr().err
+    for part, is_lacking in (([], True), (["/data", "z"], False)):
+        assert main(["diff", "lacking", *part]) == 0
+        assert ("/data/v" in capsys.readouterr().err) == is_lacking
     for line in (
         "grep needle /data",
         "cat /data/**/f",

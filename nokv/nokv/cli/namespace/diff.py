@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
-from nokv.cli.client import Existing, count, new_path, with_client
+from nokv.cli.client import Existing, count, new_path, warn_of_placed, with_client
 from nokv.cli.main import add_cluster
 from nokv.errors import CrossesShard, InvalidArgument, NokvError, NotFound, UsageError
 
@@ -100,6 +100,10 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
     except CrossesShard as error:
         hint = "to compare across shards, use diff -r in a mount"
         raise CrossesShard(error.message, hint=hint) from None
+    if fs.core.router.sharded:
+        side = options.right or options.left
+        top = side if side.startswith("/") else (await fs.at(side).info()).path_text
+        await warn_of_placed(fs, f"{top.rstrip('/')}/{options.path}", "the diff", "compare")
     if options.stat and not options.json:
         print(totals.text(sizes=not options.shallow))
     return 0
