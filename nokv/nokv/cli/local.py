@@ -25,7 +25,7 @@ from nokv.cli import output
 from nokv.cli.main import complain, one_line
 from nokv.cli.relative import mounts_of
 from nokv.default_cluster import default_folder, find
-from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError
+from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NotReady, UsageError, quoted
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
@@ -581,7 +581,8 @@ def _down(options: argparse.Namespace) -> int:
         _reap(folder, member.node)
     print(_stopped(len(stopped), len(folder.members), folder.path))
     for directory in mounts_of(folder.addresses):
-        output.note(f"{directory} is still mounted, and programs there wait for the nodes")
+        hint = f"unmount it: nokv umount {quoted(directory)}" if options.remove else ""
+        output.note(f"{directory} is still mounted, and programs there wait for the nodes", hint)
     if options.remove:
         store = folder.store
         if (
