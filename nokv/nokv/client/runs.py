@@ -288,7 +288,7 @@ class Runs(Part):
                     word = quoted(shown_path(target))
                     back = f"nokv rollback {word} {run.snapshot}"
                     some = f"nokv cp {run.copy}/FILE {word.rstrip('/')}/FILE"
-                    hint = f"bring that state back: {back}; or copy what you need: {some}"
+                    hint = f"copy what you need: {some}; or undo the original's changes: {back}"
                     if shown_path(target) != run.path:
                         hint = f"check that it is the renamed {run.path}; if so, {hint}"
                     raise PredicateFailed(message, hint=hint)
