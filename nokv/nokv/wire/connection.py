@@ -175,7 +175,7 @@ class RpcConnection(asyncio.Protocol):
                 # learns only after its part of the handshake that the node rejected its
                 # certificate.
                 message = f"{error.message} before a hello was answered"
-                message += "; does it want TLS?" if tls is None else ""
+                message += "; is it not the rpc port, or does it want TLS?" if tls is None else ""
                 raise Unavailable(
                     message, hint=PLAIN_HINT if tls is None else CLIENT_HINT
                 ) from None
