@@ -689,3 +689,9 @@ def test_diff_shows_that_a_renamed_file_was_also_modified(nokv, tmp_path) -> Non
     assert nokv("mv", "/rewritten/plain", "/rewritten/same").code == 0
     assert nokv("diff", "rewritten").out == "R  old -> new\nM  new\nR  plain -> same\n"
     assert "M  new  1 B -> 1 B\n" in nokv("diff", "rewritten", "--stat").out
+
+
+def test_a_clone_onto_a_directory_suggests_a_path_in_it(nokv) -> None:
+    nokv("mkdir", "-p", "/many/one")
+    done = nokv("clone", "/many/one", "/many/")
+    assert (done.code, done.err.split()[-1]) == (1, "/many/NAME")

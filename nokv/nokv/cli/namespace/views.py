@@ -24,7 +24,15 @@ from nokv.cli.client import (
 )
 from nokv.cli.main import add_action, add_cluster
 from nokv.cli.namespace.names import complete_mode, new_mode
-from nokv.errors import InvalidArgument, NokvError, NotADirectory, NotFound, UsageError
+from nokv.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NokvError,
+    NotADirectory,
+    NotFound,
+    UsageError,
+    quoted,
+)
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -59,7 +67,13 @@ def _add_snapshot(parser: argparse.ArgumentParser, flag: str) -> None:
 
 
 async def _clone(fs: AsyncClient, options: argparse.Namespace) -> int:
-    made = await fs.clone(options.source, options.target, at=options.at)
+    try:
+        made = await fs.clone(options.source, options.target, at=options.at)
+    except AlreadyExists as error:
+        if await fs.is_dir(options.target):
+            inside = posixpath.join(options.target, "NAME")
+            error.hint = f"give the path of the new directory, such as {quoted(inside)}"
+        raise
     _tell(options, made, f"{output.shown(options.target)} is a copy of ", options.source)
     await _note_owner(fs, options.target)
     return 0
