@@ -249,8 +249,9 @@ class Operations:
                 raise Stale(message) from None
             if root.at != At(self._top.at.view, self._top.at.inode):
                 for opened in self._handles.values():
-                    name = self._nodes.get(opened.node).name
-                    opened.lost_top |= name is not None and name[0] == root.id
+                    node = self._nodes.known(opened.node)
+                    if node is not None and node.name is not None and node.name[0] == root.id:
+                        opened.lost_top = True
             root.view, root.inode, root.kept = self._top.at.view, self._top.at.inode, None
 
     async def _check_top(self) -> None:
@@ -887,7 +888,8 @@ class Operations:
             raise Stale("the file's directory was replaced")
         if node.name is None:
             return
-        await self._requests.read(GetAttr(self._nodes.get(node.name[0]).at))
+        if (directory := self._nodes.known(node.name[0])) is not None:
+            await self._requests.read(GetAttr(directory.at))
         try:
             await self._requests.read(GetAttr(node.at))
         except Stale:
