@@ -462,7 +462,7 @@ def _is_at_end(source: object) -> bool:
     if isinstance(source, io.BytesIO):
         return 0 < source.tell() == source.getbuffer().nbytes
     file = getattr(source, "file", source)  # as of a NamedTemporaryFile
-    if not isinstance(file, io.FileIO | io.BufferedReader | io.BufferedRandom):
+    if not isinstance(file, io.IOBase) or not isinstance(getattr(file, "raw", file), io.FileIO):
         return False
     with suppress(OSError, ValueError):  # a pipe, or closed
         found = os.fstat(file.fileno())
