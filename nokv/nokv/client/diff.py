@@ -580,7 +580,7 @@ class DiffHandle(ViewHandle):
         if live is None or wanted is None:
             name = decode_name(join(components(path)))
             message = f"generation {generation} is not in the history of {name}"
-            hint = "see nokv history PATH; if it was cited: nokv cat CITATION | nokv put - PATH"
+            hint = "see nokv history PATH; if nokv cite has kept it: nokv cat CITATION > FILE"
             raise NotFound(message, hint=hint)
         if wanted.live:
             return await self.stat(path)
