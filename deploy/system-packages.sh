@@ -17,7 +17,8 @@ usable() {
 }
 
 find_python() {
-    for name in ${PYTHON:-} python3 python3.13 python3.12 python3.11 /usr/bin/python3; do
+    # Distributions build theirs with profile-guided optimization, and pyenv by default does not.
+    for name in ${PYTHON:-} /usr/bin/python3 python3 python3.13 python3.12 python3.11; do
         if usable "$name"; then
             "$name" -c 'import sys; print(sys.executable)'
             return
