@@ -3,7 +3,7 @@
 The owner calls `step` when input arrived (the group calls `wake`) and when `next_deadline_ns` is
 due. A step handles the received frames, ticks the Raft library, appends all waiting proposals as
 one entry, applies committed entries, syncs the log once, and sends the answers that depend on the
-sync.
+sync. If only reads have work, a step does only that work.
 """
 
 from collections import deque
@@ -28,7 +28,11 @@ from nokv_replication.errors import (
 from nokv_replication.frames import (
     Body,
     Greeting,
+    Probe,
+    ProbeOk,
     Purpose,
+    ReadAnswer,
+    ReadAsk,
     Removed,
     decode_frame,
     decode_hello,
@@ -54,6 +58,7 @@ from nokv_replication.status import StatusReporter, reason_of
 from nokv_replication.storage.log import Log
 from nokv_replication.storage.skips import Skips
 from nokv_replication.types import (
+    NEVER_NS,
     Applied,
     ChangeDone,
     Counters,
@@ -71,6 +76,8 @@ _FRAME_BYTES = 512
 _FREE_BYTES_PERIOD_NS = 1_000_000_000
 # Finding a member of an enum is slow in Python 3.11, and each step compares it several times.
 _LEADER = Role.LEADER
+# These frames change neither term, role nor log.
+_READ_FRAMES = frozenset({Probe, ProbeOk, ReadAsk, ReadAnswer})
 
 RoleChange = Callable[[Role, int, str], None]
 """Called inside `step` with the new role, the term and the reason."""
@@ -152,6 +159,8 @@ class Group:
         self._term = self._core.term()
         self._leader: int | None = None
         self._send_now = False
+        # When anything other than reads needs a step; 0 after such input.
+        self._full_step_ns = 0
         self._free_bytes_ns = -_FREE_BYTES_PERIOD_NS
         # Applied index up to which `_apply` has updated configuration, proposals and changes.
         self._applied_index = -1
@@ -277,7 +286,7 @@ class Group:
             raise HandshakeRefused(message)
         node = self._membership.greet(hello, self._now_ns)
         if self._membership.bootstrapping:
-            self.wake()
+            self._wake_for_all()
         return Greeting(node, hello.epoch, hello.purpose)
 
     def connected(self, peer: int, epoch: int) -> None:
@@ -289,13 +298,13 @@ class Group:
         state.received_sequence = 0
         self._peers.configure(self._identity.node, self._configurations)
         self._inbox.append((peer, epoch, 1, None))
-        self.wake()
+        self._wake_for_all()
 
     def disconnected(self, peer: int) -> None:
         """Report that the connection was lost."""
         self._peers[peer].epoch = 0
         self._inbox.append((peer, 0, 0, None))
-        self.wake()
+        self._wake_for_all()
 
     def receive(self, peer: int, data: bytes) -> None:
         """Queue one frame of a peer's current connection for the next step.
@@ -319,6 +328,13 @@ class Group:
         state.received_sequence = frame.sequence
         self.counters.frames_received += 1
         self._inbox.append((peer, frame.epoch, frame.sequence, frame.body))
+        if type(frame.body) not in _READ_FRAMES:
+            self._full_step_ns = 0
+        self.wake()
+
+    def _wake_for_all(self) -> None:
+        """Request a step that does more than serve reads."""
+        self._full_step_ns = 0
         self.wake()
 
     def image_connected(self, peer: int, epoch: int, *, outgoing: bool) -> None:
@@ -328,12 +344,12 @@ class Group:
         lost.
         """
         self._images.connected(peer, epoch, outgoing=outgoing)
-        self.wake()
+        self._wake_for_all()
 
     def image_disconnected(self, peer: int, *, outgoing: bool) -> None:
         """Report that an image connection was lost, or that dialing it failed."""
         self._images.disconnected(peer, outgoing=outgoing)
-        self.wake()
+        self._wake_for_all()
 
     def receive_image(self, peer: int, data: bytes, *, outgoing: bool) -> None:
         """Queue one frame of an image connection for a later step.
@@ -342,7 +358,7 @@ class Group:
             ProtocolError: close the connection; the frame had no effect.
         """
         self._images.receive(peer, data, outgoing=outgoing)
-        self.wake()
+        self._wake_for_all()
 
     # ------------------------------------------------------------------ requests
 
@@ -357,7 +373,7 @@ class Group:
             done(refusal)
             return
         self._proposals.add(payload, done)
-        self.wake()
+        self._wake_for_all()
 
     def _refusal(self, size_bytes: int) -> ReplicationError | None:
         if self._stopped:
@@ -382,6 +398,8 @@ class Group:
 
     def set_waiting(self, waiting: bool) -> None:  # noqa: FBT001 - a switch with one meaning
         """Set whether the machine waits for `cluster_ns`; if so, the leader appends ticks."""
+        if waiting and not self._leadership.waiting_for_time:
+            self._full_step_ns = 0
         self._leadership.waiting_for_time = waiting
 
     def set_accepting(self, accepting: bool) -> None:  # noqa: FBT001
@@ -463,7 +481,7 @@ class Group:
         except Refused as refusal:
             done(refusal)
             return
-        self.wake()
+        self._wake_for_all()
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -526,14 +544,43 @@ class Group:
         assert now_ns >= self._now_ns
         self._now_ns = self._sending.now_ns = now_ns
         self.counters.steps += 1
-        Core.enter(now_ns, self._rng)
+        is_short = now_ns < self._full_step_ns and self._has_only_reads()
+        if is_short:
+            self._serve_reads()
+        if not is_short or not self._full_step_ns:
+            self._do_everything()
+        self._failed = False
+
+    def _has_only_reads(self) -> bool:
+        """Return whether reads have work; other input would have reset `_full_step_ns`."""
+        return bool(self._inbox or self._reads.arrived) and not self._membership.bootstrapping
+
+    def _serve_reads(self) -> None:
+        """Do the reads' part of a step. Role, term, log and applied index remain as they are."""
+        reads = self._reads
+        self._drain()
+        if not reads.idle:
+            if self._role == _LEADER:
+                self._timekeeper.advance(self._now_ns)
+            self._route_reads()
+            if self._send_now and self._role == _LEADER:
+                self._full_step_ns = 0  # a follower's read needs entries or the commit index
+        self._outbox.sync_and_release()
+        assert self._applier.between_entries
+        reads.finish(self._applier.applied.index)
+
+    def _do_everything(self) -> None:
+        self._full_step_ns = NEVER_NS
+        Core.enter(self._now_ns, self._rng)
         self._applier.skips.keep()
         self._drain()
+        self._peers.sweep()
         if self._membership.bootstrapping:
             self._bootstrap()
         else:
             self._replicate()
-        self._failed = False
+        # A callback may have requested the next step already.
+        self._full_step_ns = min(self._full_step_ns, self._next_full_step_ns())
 
     def _bootstrap(self) -> None:
         """Sync the list of initial members once it is complete; until then do nothing else."""
@@ -560,11 +607,9 @@ class Group:
         leads = self._role == _LEADER
         if leads:
             self._timekeeper.advance(now_ns)
-            if not self._reads.idle:
-                self._reads.repeat_lost(self._peers.voters(), now_ns)
         # Read before this step appends anything, so that every entry counted as held by this node
         # was synced by an earlier step.
-        commit_index = core.commit_index()
+        commit_index, last_index = core.commit_index(), log.last_index
         self._transfer.expire(now_ns)
         if leads and self._leads():
             self._transfer.hand_over_if_unfit(now_ns)
@@ -573,12 +618,8 @@ class Group:
             self._transfer.pursue(now_ns)
         if not self._reads.idle:
             self._route_reads()
-        if leads and self._peers.must_announce_commit(commit_index, now_ns):
-            self._send_now = True
-        if leads and (self._send_now or self._peers.has_unsent()):
-            self._send_now = False
-            core.send_appends()
-            self._peers.restore_held()
+        if leads:
+            self._send_appends(commit_index, appended=log.last_index > last_index)
         self._outbox.release_appends()
         if not leads:
             # Acknowledge before applying, because the leader waits for the acknowledgement.
@@ -603,6 +644,20 @@ class Group:
             log_bytes_max = max(self._config.image_log_bytes, self._log_keep_bytes)
         # Send images even before an entry of this term is committed: a quorum may need one first.
         self._images.step(now_ns, leads=leads, log_bytes_max=log_bytes_max)
+
+    def _send_appends(self, commit_index: int, *, appended: bool) -> None:
+        """Send a new entry to just a quorum if that suffices, or else what is due to all peers."""
+        peers, now_ns = self._peers, self._now_ns
+        if peers.must_announce_commit(commit_index, now_ns) or now_ns >= peers.postponed_due_ns:
+            self._send_now = True
+        if appended and not self._send_now:
+            for peer, append in peers.appends_for_quorum(self._configurations.quorum, now_ns):
+                self._outbox.put(peer, append)
+        if self._send_now or peers.has_unsent():
+            self._send_now = False
+            self._core.send_appends()
+            peers.restore_held()
+            peers.postponed_due_ns = NEVER_NS
 
     def _apply(self, limit_index: int) -> None:
         """Apply committed and synced entries for one time slice, and deliver the results."""
@@ -633,12 +688,11 @@ class Group:
 
     def next_deadline_ns(self) -> int:
         """Return when the next `step` is due, on the clock's monotonic time."""
-        return self._zero_ns + self._next_deadline_ns()
+        due_ns = 0 if self._inbox else min(self._full_step_ns, self._reads.next_deadline_ns())
+        return self._zero_ns + max(due_ns, self._now_ns)
 
-    def _next_deadline_ns(self) -> int:
+    def _next_full_step_ns(self) -> int:
         now, core, applier = self._now_ns, self._core, self._applier
-        if self._inbox:
-            return now
         if self._membership.bootstrapping:
             return now + self._config.heartbeat_ns
         quorum, transfer_ns = self._configurations.quorum, self._transfer.deadline_ns()
@@ -658,22 +712,18 @@ class Group:
         tick_ns = None
         if core.is_leader():
             first_ns = min(first_ns, core.heartbeat_deadline_ns(), self._peers.announce_due_ns)
+            first_ns = min(first_ns, self._peers.postponed_due_ns)
             if may_append:
                 tick_ns = self._leadership.tick_due_ns()
         elif self._may_campaign():
             retry = self._pre_votes.retry_at_ns()
             deadline = core.election_deadline_ns()
             first_ns = min(first_ns, deadline if retry is None else max(deadline, retry))
-        for due_ns in (
-            tick_ns,
-            self._reads.next_deadline_ns(),
-            self._commit_due_ns(),
-            self._images.next_deadline_ns(now),
-            transfer_ns,
-        ):
+        images_ns = self._images.next_deadline_ns(now)
+        for due_ns in (tick_ns, self._commit_due_ns(), images_ns, transfer_ns):
             if due_ns is not None and due_ns < first_ns:
                 first_ns = due_ns
-        return max(now, first_ns)
+        return first_ns
 
     def _commit_due_ns(self) -> int | None:
         due = self._applier.commit_due_ns()
@@ -690,7 +740,9 @@ class Group:
                 # this node must not answer yet.
                 if epoch == self._peers[peer].epoch and not self._membership.bootstrapping:
                     self._receiver.handle(peer, sequence, body, self._now_ns)
-            elif sequence:
+                continue
+            self._peers.postponed_due_ns = NEVER_NS  # another quorum may be needed, or be faster
+            if sequence:
                 self._core.connected(peer)
                 self._peers.reconnected(self._peers[peer], self._now_ns)
             else:
@@ -698,7 +750,6 @@ class Group:
                 self._peers[peer].forget_inflight()
                 self._reads.forget(peer)
         self._inbox_bytes.clear()
-        self._peers.sweep()
 
     # ------------------------------------------------------------------ frames out
 
@@ -808,7 +859,8 @@ class Group:
             answered = reads.confirm(
                 core.term(), self._configurations.voters, self._configurations.quorum
             )
-            self._send_now |= self._peers.behind(answered)
+            self._send_now |= answered > 0 and self._peers.behind(answered)
+            reads.repeat_overdue(self._peers.voters, self._now_ns)
         elif self._role != Role.LEADER and reads.arrived:
             peer = None if self._leader is None else self._peers.get(self._leader)
             if self._leader is None or peer is None or not peer.epoch:

@@ -10,6 +10,8 @@ from nokv_replication.identity import Member
 
 MS = 1_000_000
 MIB = 1 << 20
+NEVER_NS = 1 << 62
+"""A deadline that is not set."""
 
 
 class Role(IntEnum):
@@ -108,6 +110,8 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Approximate size of the entries in an append frame; a larger entry is sent alone."""
     inflight_bytes: int = 16 * MIB
     """Limit for the unacknowledged entries sent to one follower."""
+    quorum_first_bytes: int = 4096
+    """An entry up to this size goes to just a quorum at once, and to the others a little later."""
     promote_lag_entries: int = 1024
     """A learner that lacks more committed entries than this can't become a voter."""
     handover_retry_ns: int = 10_000 * MS
@@ -132,6 +136,11 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
         " (nokv member --help)"
     )
     """The status shows this advice after the node was removed."""
+
+    @property
+    def quorum_first_ns(self) -> int:
+        """How long a leader may postpone a frame that no quorum waits for: 5 ms by default."""
+        return self.heartbeat_ns // 20
 
 
 class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from tests.mutations.guard import (
     IMAGES,
     LOG,
     MEMBERS,
+    QUORUM_FIRST,
     RANDOM,
     REPLICATION,
     RESTART,
@@ -140,13 +141,22 @@ ACKS = {
     ),
     "commit: members hear of it with the heartbeat only": off(
         "group.py",
-        "if leads and self._peers.must_announce_commit(commit_index, now_ns):",
-        "if False:",
+        "peers.must_announce_commit(commit_index, now_ns) or",
+        "False or",
         GROUP,
+    ),
+    "quorum first: the others wait for the heartbeat": off(
+        "group.py", " or now_ns >= peers.postponed_due_ns:", ":", QUORUM_FIRST
+    ),
+    "quorum first: a stalled voter remains first": off(
+        "raft/peers.py", "peer.useful_index = ack.next_index - 1", "pass", QUORUM_FIRST
+    ),
+    "step: reads postpone everything else": off(
+        "group.py", "now_ns < self._full_step_ns and ", "", QUORUM_FIRST
     ),
     "commit: told by a frame of its own each time": off(
         "raft/peers.py",
-        "self.announce_due_ns = now_ns + self._config.heartbeat_ns // 20",
+        "self.announce_due_ns = now_ns + self._config.quorum_first_ns",
         "self.announce_due_ns, self._announced_index = NEVER_NS, commit_index\n"
         "            return True",
         GROUP,
@@ -245,7 +255,7 @@ READS = {
     ),
     "read rule 4: a quorum confirms": off(
         "raft/reads.py",
-        "return len(round_.confirmed & voters) + 1 >= quorum",
+        "return len(voters.intersection(round_.confirmed)) + 1 >= quorum",
         "return True",
         THESIS,
         GOLDEN,

@@ -36,7 +36,7 @@ IMAGE = {
         "raft/pre_vote.py", "self._granted & voters", "self._granted", COUNTING
     ),
     "counting: confirmations of former voters": off(
-        "raft/reads.py", "round_.confirmed & voters", "round_.confirmed", COUNTING
+        "raft/reads.py", "voters.intersection(round_.confirmed)", "round_.confirmed", COUNTING
     ),
     "counting: confirmations of learners": off(
         "raft/receiver.py",
@@ -239,7 +239,7 @@ CHANGES = {
         "raft/receiver.py",
         (("if voter and self._core.is_leader()", "if self._core.is_leader()"),),
         (DIRECTED,),
-        also=(("raft/reads.py", "round_.confirmed & voters", "round_.confirmed"),),
+        also=(("raft/reads.py", "voters.intersection(round_.confirmed)", "round_.confirmed"),),
     ),
     "members: a learner campaigns": off(
         "group.py",
@@ -309,13 +309,13 @@ NETWORK = {
     ),
     "network: certificate of another node": off(
         "net/connection.py",
-        "if self._certified is not None and greeting.node != self._certified:",
+        "if tls is not None and self._certified != tls.certified_as(greeting.node):",
         "if False:",
         f"{TCP}::test_a_node_speaks_for_itself_only",
     ),
     "network: another node at the address": off(
         "net/connection.py",
-        "if self._certified != self.dialed:",
+        "if self._certified != settings.certified_as(self.dialed):",
         "if False:",
         f"{TCP}::test_a_node_at_anothers_address_is_not_greeted",
     ),

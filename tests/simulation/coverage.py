@@ -89,6 +89,8 @@ GUARDS: tuple[tuple[str, Any, str, Fired], ...] = (
     ("told that entries are gone", Receiver, "_on_too_far", _called),
     ("read before the term's first commit", Group, "_may_confirm_reads", _said_no),
     ("read not confirmed by a quorum", Reads, "_is_confirmed", _said_no),
+    ("entry sent to just a quorum", Peers, "appends_for_quorum", lambda _a, r: bool(r)),
+    ("step for reads only", Group, "_serve_reads", _called),
     ("read waits for apply", Reads, "_may_serve", _said_no),
     ("no stamp before a quorum's clocks", Timekeeper, "stamp", lambda _a, r: r is None),
     ("proposal refused by a limit", Proposals, "refusal", _said_something),

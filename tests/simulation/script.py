@@ -27,7 +27,8 @@ from nokv_replication import (
 )
 from nokv_replication.frames import Frame, Purpose, decode_frame
 
-CONFIG = GroupConfig(segment_bytes=64 << 10, log_keep_bytes=1 << 30)
+CONFIG = GroupConfig(segment_bytes=64 << 10, log_keep_bytes=1 << 30, quorum_first_bytes=0)
+"""Every entry is sent to all peers at once, so that the test decides who receives it."""
 
 
 class Script:

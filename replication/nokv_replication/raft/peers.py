@@ -9,11 +9,9 @@ from nokv_replication.frames import ENTRIES_MAX, ENTRIES_MAX_BYTES, Ack, Append,
 from nokv_replication.members.configurations import Configurations
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.storage.log import Log
-from nokv_replication.types import Counters, GroupConfig
+from nokv_replication.types import NEVER_NS, Counters, GroupConfig
 
 _ENTRY_OVERHEAD_BYTES = 16
-NEVER_NS = 1 << 62
-"""A deadline that is not set."""
 
 
 class Peer(msgspec.Struct):
@@ -58,6 +56,8 @@ class Peer(msgspec.Struct):
     """First append on this connection that it must accept if it still has that entry."""
     lost_index: int = 0
     """Largest index that it acknowledged and later lacked; 0: none. Never decreases."""
+    useful_index: int = 0
+    """Largest index that it acknowledged in this term before that index was committed."""
 
     def number(self, body: Body) -> int:
         """Return the sequence number of a frame that is sent now."""
@@ -98,6 +98,10 @@ class Peers:
         """When to send members the new commit index if no entry has carried it by then."""
         self._announced_index = 0
         """The commit index last sent that way, so that each is sent only once."""
+        self.postponed_due_ns = NEVER_NS
+        """When to send the entries that only `_first` have received to the other peers."""
+        self._first: list[Peer] = []
+        """The voters that receive a small entry at once; with this node they are a quorum."""
 
     def __getitem__(self, node: int) -> Peer:
         return self.all[node]
@@ -136,7 +140,7 @@ class Peers:
         if commit_index <= self._announced_index or not self.behind(commit_index):
             self.announce_due_ns = NEVER_NS
         elif self.announce_due_ns == NEVER_NS:
-            self.announce_due_ns = now_ns + self._config.heartbeat_ns // 20
+            self.announce_due_ns = now_ns + self._config.quorum_first_ns
         elif now_ns >= self.announce_due_ns:
             self.announce_due_ns, self._announced_index = NEVER_NS, commit_index
             return True
@@ -159,7 +163,9 @@ class Peers:
     def begin_term(self, now_ns: int) -> None:
         """Reset the state of all peers when this node starts to lead."""
         self.announce_due_ns, self._announced_index = NEVER_NS, 0
+        self.postponed_due_ns = NEVER_NS
         for peer in self.all.values():
+            peer.useful_index = 0
             peer.forget_inflight()
             peer.commit_sent = 0
             peer.base_tried = -1
@@ -235,6 +241,37 @@ class Peers:
         wire = [(term, command) for command, _, term in entries]
         return Append(core.term(), prev[0], prev[1], commit_index, wire)
 
+    def appends_for_quorum(self, quorum: int, now_ns: int) -> list[tuple[Peer, Append]]:
+        """Return frames with the newest entry for just enough voters to commit it.
+
+        The other peers receive several entries in one frame at `postponed_due_ns`, which saves them
+        a step and a sync for each. If the result is empty, nothing is postponed any longer.
+        """
+        log, delay_ns = self._log, self._config.quorum_first_ns
+        index, due_ns = log.last_index, self.postponed_due_ns
+        if due_ns == NEVER_NS:
+            voters = [peer for peer in self.all.values() if peer.voter and peer.epoch]
+            voters.sort(key=lambda peer: -peer.useful_index)
+            self._first = voters[: quorum - 1]
+            due_ns = now_ns + delay_ns
+        command = log.entry(index)
+        # Shortly before the deadline all peers receive this entry, and compete for `_first`.
+        if (
+            len(command) > self._config.quorum_first_bytes
+            or now_ns + delay_ns // 5 >= due_ns
+            or not 0 < sum(self._lacks_only(peer, index) for peer in self._first) == quorum - 1
+        ):
+            self.postponed_due_ns = NEVER_NS
+            return []
+        self.postponed_due_ns = due_ns
+        prev, entries = (index - 1, log.term_at(index - 1)), [(command, index, log.last_term)]
+        return [(peer, self.make_append(peer, prev, entries, now_ns)) for peer in self._first]
+
+    def _lacks_only(self, peer: Peer, index: int) -> bool:
+        """Return whether a voter was sent all entries before `index`, and can receive that one."""
+        has_room = peer.voter and peer.epoch and peer.inflight_bytes < self._config.inflight_bytes
+        return bool(has_room) and self._core.next_index(peer.node) == index
+
     def _resume_index(self, peer: Peer, next_index: int, now_ns: int) -> int:
         if now_ns - peer.progress_ns < self._config.election_max_ns:
             return next_index
@@ -262,9 +299,9 @@ class Peers:
                 peer.held_index = 0
 
     def has_unsent(self) -> bool:
-        """Return whether a connected member lacks entries and has room in its window."""
+        """Return whether a connected member needs entries now and has room in its window."""
         core, last, limit = self._core, self._log.last_index, self._config.inflight_bytes
-        for peer in self.all.values():
+        for peer in self.all.values() if self.postponed_due_ns == NEVER_NS else self._first:
             reachable = peer.member and peer.epoch and peer.inflight_bytes < limit
             if reachable and core.next_index(peer.node) <= last:
                 return True
@@ -300,6 +337,8 @@ class Peers:
             peer.forget_inflight()
         next_index = min(max(ack.next_index, 1), log.last_index + 1)
         if ack.success:
+            if ack.next_index - 1 > core.commit_index():
+                peer.useful_index = ack.next_index - 1
             peer.base_tried = -1
             self._shrink_window(peer, ack.next_index - 1, now_ns)
             if ack.next_index > peer.owed_index:

@@ -13,6 +13,9 @@ Each rule is one small method here or in `Group`. The tests plant a bug for each
 
 One probe serves all reads that arrived before it was sent. A follower asks its leader for a
 confirmed index and waits until it has applied that index itself.
+
+A probe first goes only to the voters that completed the previous round. The others receive it if
+those have not answered after `GroupConfig.quorum_first_ns`.
 """
 
 from collections.abc import Callable
@@ -21,18 +24,22 @@ import msgspec
 
 from nokv_replication.errors import NotLeader, Overloaded, ReplicationError, TooFarBehind
 from nokv_replication.frames import Body, Probe, ReadAnswer, ReadAsk
-from nokv_replication.types import Counters, GroupConfig, ReadDone
+from nokv_replication.types import NEVER_NS, Counters, GroupConfig, ReadDone
 
 Send = Callable[[int, Body], None]
+
+_ROUNDS_PER_RACE = 64
+"""One of this many probes goes to all voters at once, to find the fastest ones again."""
 
 
 class _Round(msgspec.Struct):
     term: int
     index: int
-    started_ns: int
+    repeat_ns: int
     local: list[ReadDone]
     remote: list[tuple[int, int]]
-    confirmed: set[int]
+    confirmed: list[int]
+    """In the order of arrival."""
 
 
 class _Asked(msgspec.Struct):
@@ -59,6 +66,8 @@ class Reads:
         # (read index, reads) that are confirmed and wait until that index is applied.
         self._confirmed: list[tuple[int, list[ReadDone]]] = []
         self._count = 0
+        # The voters that completed the latest round.
+        self._fastest: list[int] = []
 
     @property
     def arrived(self) -> bool:
@@ -114,30 +123,33 @@ class Reads:
         """
         self._nonce += 1
         self._counters.read_probes += 1
+        wait_ns, fastest = self._config.heartbeat_ns, self._fastest
+        if fastest and self._nonce % _ROUNDS_PER_RACE and set(peers).issuperset(fastest):
+            peers, wait_ns = fastest, self._config.quorum_first_ns
         self._rounds[self._nonce] = _Round(
-            term, commit_index, now_ns, self._arrived, self._arrived_remote, set()
+            term, commit_index, now_ns + wait_ns, self._arrived, self._arrived_remote, []
         )
         self._arrived, self._arrived_remote = [], []
         for peer in peers:
             self._send(peer, Probe(term, self._nonce))
 
-    def repeat_lost(self, peers: list[int], now_ns: int) -> None:
-        """Repeat the probes of rounds that wait for longer than a heartbeat.
+    def repeat_overdue(self, voters: Callable[[], list[int]], now_ns: int) -> None:
+        """Send the probes of overdue rounds to all voters that have not confirmed them.
 
-        A broken connection loses probes.
+        A broken connection loses probes, and a voter that was asked first may have stalled.
         """
         for nonce, round_ in self._rounds.items():
-            if now_ns - round_.started_ns >= self._config.heartbeat_ns:
-                round_.started_ns = now_ns
-                for peer in peers:
+            if now_ns >= round_.repeat_ns:
+                round_.repeat_ns = now_ns + self._config.heartbeat_ns
+                for peer in voters():
                     if peer not in round_.confirmed:
                         self._send(peer, Probe(round_.term, nonce))
 
     def on_probe_ok(self, peer: int, term: int, nonce: int) -> None:
         """Count a follower's confirmation of one round."""
         round_ = self._rounds.get(nonce)
-        if round_ is not None and round_.term == term:
-            round_.confirmed.add(peer)
+        if round_ is not None and round_.term == term and peer not in round_.confirmed:
+            round_.confirmed.append(peer)
 
     def confirm(self, term: int, voters: frozenset[int], quorum: int) -> int:
         """Complete the rounds that a quorum of `voters` confirmed.
@@ -153,6 +165,7 @@ class Reads:
         for nonce in finished:
             round_ = self._rounds.pop(nonce)
             assert round_.term == term
+            self._fastest = round_.confirmed[: quorum - 1]
             if round_.local:
                 self._confirmed.append((round_.index, round_.local))
             self._remote_count -= len(round_.remote)
@@ -163,7 +176,7 @@ class Reads:
 
     @staticmethod
     def _is_confirmed(round_: _Round, voters: frozenset[int], quorum: int) -> bool:
-        return len(round_.confirmed & voters) + 1 >= quorum
+        return len(voters.intersection(round_.confirmed)) + 1 >= quorum
 
     # ------------------------------------------------------------------ follower
 
@@ -187,20 +200,21 @@ class Reads:
 
     def expire(self, now_ns: int) -> None:
         """Fail requests without an answer for an election timeout: the leader may be gone."""
+        if not self._asked:
+            return
         limit_ns = self._config.election_max_ns
         late = [n for n, asked in self._asked.items() if now_ns - asked.started_ns >= limit_ns]
         for nonce in late:
             self._fail(self._asked.pop(nonce).reads, NotLeader(None))
 
-    def next_deadline_ns(self) -> int | None:
-        """Return when `expire` or `repeat_lost` is due, or None."""
-        if not self._asked and not self._rounds:
-            return None
-        deadlines = [
-            asked.started_ns + self._config.election_max_ns for asked in self._asked.values()
-        ]
-        deadlines += [r.started_ns + self._config.heartbeat_ns for r in self._rounds.values()]
-        return min(deadlines, default=None)
+    def next_deadline_ns(self) -> int:
+        """Return when `expire` or `repeat_overdue` is due, or `NEVER_NS`."""
+        due_ns = NEVER_NS
+        for asked in self._asked.values():
+            due_ns = min(due_ns, asked.started_ns + self._config.election_max_ns)
+        for round_ in self._rounds.values():
+            due_ns = min(due_ns, round_.repeat_ns)
+        return due_ns
 
     # ------------------------------------------------------------------ completion
 
