@@ -10,6 +10,8 @@ the output closed it. SIGTERM and SIGHUP end the process after its cleanup. `nok
 from __future__ import annotations
 
 import argparse
+import atexit
+import gc
 import importlib
 import io
 import os
@@ -142,6 +144,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None and sys.getfilesystemencoding() != "utf-8":
         # Otherwise Python converts names, and they would change on their way in and out.
         os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606
+    if argv is None:
+        # Imports create many objects and no garbage, and the exit need not search them either.
+        gc.set_threshold(50_000, 20, 100)
+        atexit.register(gc.freeze)
     arguments = list(sys.argv[1:] if argv is None else argv)
     if sys.stderr is None:
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
@@ -189,7 +195,8 @@ def _run(arguments: list[str]) -> int:
     if arguments[-2:] == [chosen, "-h"]:
         arguments[-1] = "--help"  # `ls` and `du` use -h for readable sizes
     try:
-        parser = parser_of(chosen)
+        # After a command in first place, neither help nor errors list the other commands.
+        parser = parser_of(chosen, is_alone=arguments[:1] == [chosen] and chosen not in ("", "help"))
         try:
             options = parser.parse_args(arguments)
         except SystemExit as done:
@@ -288,10 +295,11 @@ class Parser(argparse.ArgumentParser):
         super().print_help(file)
 
 
-def parser_of(*commands: str) -> Parser:
+def parser_of(*commands: str, is_alone: bool = False) -> Parser:
     """Return the parser of `nokv`, including the arguments of the given commands.
 
-    Modules of other commands are not imported. `parser_of(*COMMANDS)` includes everything.
+    Modules of other commands are not imported. `parser_of(*COMMANDS)` includes everything. With
+    `is_alone` the parser does not know the other commands at all.
     """
     parser = Parser(
         prog="nokv",
@@ -304,6 +312,8 @@ def parser_of(*commands: str) -> Parser:
     add_cluster(parser, default=None)
     actions = parser.add_subparsers(title="commands", metavar="COMMAND", dest="command")
     for name, (module, summary) in COMMANDS.items():
+        if is_alone and name not in commands:
+            continue
         sub = add_action(actions, name, summary)
         if name in commands:
             getattr(importlib.import_module(module), f"add_{name.replace('-', '_')}")(sub)

@@ -254,6 +254,7 @@ def check(where: str, name: str, annotation: str, value: object) -> None:
         _refuse(where, name, rule, value)
 
 
+@functools.cache
 def rule_of(annotation: str) -> Rule | None:
     """Return the rule for an annotation; None if any value is allowed."""
     plain = annotation.removesuffix(" | None")
@@ -301,10 +302,11 @@ def checked(function: C) -> C:
     """
     if hasattr(function, "checks_arguments"):
         return function
-    rules = _rules(function)
+    parameters = inspect.signature(function).parameters
+    rules = _rules(parameters)
     if not any(rule is not None for _, rule in rules):
         return function
-    by_name, parameters = dict(rules), inspect.signature(function).parameters
+    by_name = dict(rules)
     for name, parameter in parameters.items():
         if parameter.kind == parameter.POSITIONAL_ONLY:
             del by_name[name]  # a keyword of this name is something else
@@ -363,10 +365,10 @@ def _filename(path: object) -> object:
     return os.fspath(path) if isinstance(path, os.PathLike) else path
 
 
-def _rules(function: Callable[..., Any]) -> list[tuple[str, Rule | None]]:
+def _rules(parameters: Mapping[str, inspect.Parameter]) -> list[tuple[str, Rule | None]]:
     """Return the names of a function's parameters with their rules; `self` has no rule."""
     found: list[tuple[str, Rule | None]] = []
-    for name, parameter in inspect.signature(function).parameters.items():
+    for name, parameter in parameters.items():
         several = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.annotation is parameter.empty or several:
             found.append((name, None))

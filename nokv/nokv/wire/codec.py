@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -24,9 +25,14 @@ class Codec(Generic[T]):
     """Encodes and decodes one message type. `decode` raises `error` for malformed data."""
 
     def __init__(self, kind: Any, name: str, error: type[NokvError] = BadRequest) -> None:  # noqa: ANN401  a union type
-        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
+        self._kind = kind
         self._name = name
         self._error = error
+
+    @cached_property
+    def _decoder(self) -> msgspec.msgpack.Decoder[T]:
+        """Build the decoder at first use: that takes milliseconds, and a client needs only some."""
+        return msgspec.msgpack.Decoder(self._kind)
 
     def encode(self, value: T) -> bytes:
         """Return the MessagePack bytes of `value`."""
