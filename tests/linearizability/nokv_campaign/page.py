@@ -96,9 +96,8 @@ def _summary(answers: Sequence[Answer]) -> str:
     ends = sorted(one.ended_s for one in answers if one.kind == "ok")
     gap_s = max((later - one for one, later in pairwise(ends)), default=0.0)
     return (
-        f"<p>{counts['ok']:,} operations were answered, {counts['info']:,} got no answer in time,"
-        f" and {counts['fail']:,} were refused. The longest time without any answer was"
-        f" {gap_s:.1f} s.</p>"
+        f"<p>Operations: {counts['ok']:,} answered, {counts['info']:,} without an answer in time,"
+        f" {counts['fail']:,} refused. The longest time without any answer was {gap_s:.1f} s.</p>"
     )
 
 
