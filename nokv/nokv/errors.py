@@ -27,9 +27,11 @@ class Remedy(StrEnum):
     """
 
     ABSOLUTE_PATH = "paths start with '/'"
+    CLONE = "copy it with clone"
     CLOSE_FILES = "close files or clients of this process, or raise its limit: ulimit -n"
     COMPARE_LESS = "compare a directory below, or without expanding"
     CONNECT_AGAIN = "connect again"
+    CREATE_DIRECTORY = "create it first, with mkdir"
     CREATE_PARENTS = "create it first: mkdir(parents=True)"
     GET_AGAIN = "get it again into a new directory, or from a snapshot"
     GIVE_TIME = "give nanoseconds since 1970, or NOW"

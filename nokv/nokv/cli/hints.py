@@ -11,6 +11,8 @@ REMEDIES: Final[dict[Remedy | None, str]] = {
     " local path first, nokv get last",
     Remedy.COMPARE_LESS: "compare a directory below, or --shallow",
     Remedy.CONNECT_AGAIN: "run the command again",
+    Remedy.CLONE: "clone it: nokv clone",
+    Remedy.CREATE_DIRECTORY: "create it first: nokv mkdir",
     Remedy.CREATE_PARENTS: "add -p to create it",
     Remedy.GET_AGAIN: "get it again into a new directory, or use --at",
     Remedy.GIVE_TIME: "leave -p out: the time of the file is out of range",

@@ -196,7 +196,9 @@ def _run(arguments: list[str]) -> int:
         arguments[-1] = "--help"  # `ls` and `du` use -h for readable sizes
     try:
         # After a command in first place, neither help nor errors list the other commands.
-        parser = parser_of(chosen, is_alone=arguments[:1] == [chosen] and chosen not in ("", "help"))
+        parser = parser_of(
+            chosen, is_alone=arguments[:1] == [chosen] and chosen not in ("", "help")
+        )
         try:
             options = parser.parse_args(arguments)
         except SystemExit as done:

@@ -188,6 +188,7 @@ RULES: Final[Mapping[str, Rule]] = {
     ),
     "Mode": Rule(lambda value: _text(value) and value in _MODES, "create, replace or merge"),
     "OnError": Rule(callable, "a function that takes an error"),
+    "OnOutcome": Rule(callable, "a function that takes an outcome"),
     "OnStart": Rule(callable, "a function that takes a number of files and one of bytes"),
     "Offset": Rule(_whole(-UINT63_MAX, UINT63_MAX), "a whole number of 64 bits"),
     "Paths": Rule(_some(_path), f"{_PATH}; or a list of them"),

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 from collections.abc import (
-    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -61,7 +60,7 @@ from nokv.client.reads import ReadHandle, shown_path
 from nokv.client.runs import Runs
 from nokv.client.trash import TrashCan
 from nokv.client.trees.copy import CopyTree
-from nokv.client.trees.outcomes import Outcome, Report, outcomes
+from nokv.client.trees.outcomes import OnOutcome, reporting
 from nokv.client.trees.put import Locals, PutTree
 from nokv.client.trees.replacing import Rules
 from nokv.client.trees.walk import OnStart
@@ -817,7 +816,7 @@ class AsyncClient(ReadHandle):
 
     # ------------------------------------------------------------ trees, file by file
 
-    def put_tree(
+    async def put_tree(
         self,
         sources: Locals,
         path: AnyPath,
@@ -829,11 +828,12 @@ class AsyncClient(ReadHandle):
         parents: bool = False,
         on_start: OnStart | None = None,
         progress: Progress | None = None,
-    ) -> AsyncGenerator[Outcome, None]:
-        """Upload files and directories like `nokv put -r`, and yield the outcome of each.
+        on_outcome: OnOutcome | None = None,
+    ) -> None:
+        """Upload files and directories like `nokv put -r`.
 
-        Check the outcomes: after an error the copy continues with the other files. The asynchronous
-        client copies while you iterate. For one atomic change, use `publish_tree`.
+        After an error the copy continues with the other files, and raises the first error at its
+        end. For one atomic change, use `publish_tree`.
 
         Directories are merged, and files replace files. Links in a tree are copied as links, and
         nothing is written through a link in the target.
@@ -848,6 +848,8 @@ class AsyncClient(ReadHandle):
             parents: create the missing directories of `path`.
             on_start: called with the number of files to transfer and their bytes.
             progress: called with the number of bytes of each piece that was transferred.
+            on_outcome: called with the `Outcome` of each name. It receives the errors of single
+                names, which are then not raised.
 
         Raises:
             UsageError: two sources have the same name.
@@ -855,14 +857,11 @@ class AsyncClient(ReadHandle):
         """
         rules = Rules(recursive, replace, update)
         paths = [os.fspath(one) for one in (sources if isinstance(sources, list) else [sources])]
-
-        async def work(report: Report) -> None:
+        with reporting(on_outcome) as report:
             tree = PutTree(self, rules, report, progress, keep_times=keep_times)
             await tree.run(paths, texts(path)[0], on_start, parents=parents)
 
-        return outcomes(work)
-
-    def copy_tree(
+    async def copy_tree(
         self,
         sources: Paths,
         target: AnyPath,
@@ -872,8 +871,9 @@ class AsyncClient(ReadHandle):
         replace: bool = True,
         preserve: bool = False,
         keep_links: bool = False,
-    ) -> AsyncGenerator[Outcome, None]:
-        """Copy files and directories like `nokv cp -r`, and yield the outcome of each.
+        on_outcome: OnOutcome | None = None,
+    ) -> None:
+        """Copy files and directories like `nokv cp -r`.
 
         Each file is copied as by `copy`. The rules and other arguments are those of `put_tree`. To
         copy a directory at once, use `clone`.
@@ -885,16 +885,13 @@ class AsyncClient(ReadHandle):
             keep_links: copy a source that is a link as a link, instead of following it.
         """
         rules = Rules(recursive, replace, keep_links=keep_links)
-
-        async def work(report: Report) -> None:
-            shown: ReadHandle = self
-            if at is not None:
-                shown = snapshot = self.at(at)
-                await snapshot.info()  # raise once if it is missing
+        shown: ReadHandle = self
+        if at is not None:
+            shown = snapshot = self.at(at)
+            await snapshot.info()  # raise once if it is missing
+        with reporting(on_outcome) as report:
             tree = CopyTree(shown, at, self, rules, report)
             await tree.run(texts(sources), texts(target)[0], preserve=preserve)
-
-        return outcomes(work)
 
     # ------------------------------------------------------------ publishing several files
 

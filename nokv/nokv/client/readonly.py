@@ -81,7 +81,7 @@ def _refuse(name: str) -> None:
         del self, args, kwargs
         raise refused(name)
 
-    is_awaited = name not in {"lock", "watch", "put_tree", "copy_tree"}
+    is_awaited = name not in {"lock", "watch"}
     method = refuse if is_awaited else refuse_at_once
     method.__name__, method.__doc__ = name, "Raise ReadOnly."
     setattr(ReadOnlyHandle, name, method)

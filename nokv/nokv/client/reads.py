@@ -36,7 +36,7 @@ from nokv.client.files.file_objects import (
 )
 from nokv.client.paths import AnyPath, Paths, at, components, decode_name, encode_name, texts
 from nokv.client.trees.get import GetTree
-from nokv.client.trees.outcomes import Outcome, outcomes
+from nokv.client.trees.outcomes import OnOutcome, reporting
 from nokv.client.trees.replacing import Rules
 from nokv.client.trees.walk import OnStart
 from nokv.client.watch import WINDOW_BYTES, Watch
@@ -600,7 +600,7 @@ class ReadHandle:
 
         return many.get_files(self._core, files, self._locate, get_one, progress)
 
-    def get_tree(
+    async def get_tree(
         self,
         sources: Paths,
         local: str | os.PathLike[str],
@@ -609,18 +609,16 @@ class ReadHandle:
         update: bool = False,
         on_start: OnStart | None = None,
         progress: Progress | None = None,
-    ) -> AsyncGenerator[Outcome, None]:
-        """Download files and directories like `nokv get -r`, and yield the outcome of each.
+        on_outcome: OnOutcome | None = None,
+    ) -> None:
+        """Download files and directories like `nokv get -r`.
 
         Each file is written as by `get_file`. The rules and arguments are those of `put_tree`. If a
-        publish replaces a source meanwhile, that directory gets a last outcome with Stale.
+        publish replaces a source meanwhile, that directory fails with Stale at the end.
         """
         rules, paths = Rules(recursive, update=update), texts(sources)
-        return outcomes(
-            lambda report: GetTree(self, rules, report).run(
-                paths, os.fspath(local), on_start, progress
-            )
-        )
+        with reporting(on_outcome) as report:
+            await GetTree(self, rules, report).run(paths, os.fspath(local), on_start, progress)
 
     @overload
     def open(self, path: AnyPath, mode: Literal["rb"] = "rb") -> Opening[AsyncReader]: ...

@@ -512,7 +512,7 @@ class SyncReadHandle(Facade[R]):
     read_text = _sync(ReadHandle.read_text)
     get_file = _sync(ReadHandle.get_file)
     get_files = _at_once(_sync_iterator(ReadHandle.get_files))
-    get_tree = _at_once(_sync_iterator(ReadHandle.get_tree))
+    get_tree = _sync(ReadHandle.get_tree)
 
     def watch(
         self,
@@ -699,8 +699,8 @@ class Client(SyncReadHandle[AsyncClient]):
     put = _sync(AsyncClient.put)
     put_file = _sync(AsyncClient.put_file)
     put_files = _sync(AsyncClient.put_files)
-    put_tree = _at_once(_sync_iterator(AsyncClient.put_tree))
-    copy_tree = _at_once(_sync_iterator(AsyncClient.copy_tree))
+    put_tree = _sync(AsyncClient.put_tree)
+    copy_tree = _sync(AsyncClient.copy_tree)
     append = _sync(AsyncClient.append)
     patch = _sync(AsyncClient.patch)
     publish = _sync(AsyncClient.publish)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from nokv.cli.arguments import add_at, add_flag, set_command
 from nokv.cli.connection import with_client
-from nokv.cli.namespace.outcomes import report
+from nokv.cli.namespace.outcomes import Failures
 from nokv.cli.paths import CREATE, READ, add_path
 
 if TYPE_CHECKING:
@@ -44,7 +44,8 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
 
 
 async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
-    copying = fs.copy_tree(
+    failures = Failures()
+    await fs.copy_tree(
         options.sources,
         options.target,
         at=options.at or None,
@@ -52,5 +53,6 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
         replace=not options.no_replace,
         preserve=options.preserve or options.archive,
         keep_links=options.archive,
+        on_outcome=failures,
     )
-    return await report(copying)
+    return failures.finish()

@@ -12,7 +12,7 @@ from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, filled, set_command, size_bytes
 from nokv.cli.complaints import each
 from nokv.cli.connection import with_client, with_reader
-from nokv.cli.namespace.outcomes import note_links_out, report
+from nokv.cli.namespace.outcomes import Failures, note_links_out
 from nokv.cli.paths import CREATE, READ, add_path
 from nokv.cli.streams import standard_input, write_out
 from nokv.errors import (
@@ -83,8 +83,10 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             )
         return 0
     links: list[str] = []
+    failures = Failures()
 
     def seen(outcome: Outcome) -> None:
+        failures(outcome)
         if outcome.file_type == FileType.SYMLINK:
             links.append(outcome.source)
 
@@ -93,7 +95,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             note_links_out(top, [one for one in links if one.startswith(f"{top.rstrip('/')}/")])
 
     with _Bar("put", note) as bar:
-        copying = fs.put_tree(
+        await fs.put_tree(
             options.sources,
             options.target,
             recursive=options.recursive,
@@ -103,8 +105,9 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
             parents=options.parents,
             on_start=bar.start,
             progress=bar.advance,
+            on_outcome=seen,
         )
-        return await report(copying, seen)
+        return failures.finish()
 
 
 class _Bar(contextlib.ExitStack):
@@ -146,8 +149,10 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
     if options.local == STANDARD:
         return await each(options.paths, lambda path: copy_out(fs, path))
     newer: list[str] = []
+    failures = Failures()
 
     def seen(outcome: Outcome) -> None:
+        failures(outcome)
         if options.at and outcome.state == "newer" and outcome.file_type != FileType.SYMLINK:
             newer.append(outcome.target)
 
@@ -157,15 +162,16 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
             output.note(text, "omit --update to replace them with those of the snapshot")
 
     with _Bar("get", note) as bar:
-        copying = fs.get_tree(
+        await fs.get_tree(
             options.paths,
             options.local,
             recursive=options.recursive,
             update=options.update,
             on_start=bar.start,
             progress=bar.advance,
+            on_outcome=seen,
         )
-        return await report(copying, seen)
+        return failures.finish()
 
 
 # ---------------------------------------------------------------- cat

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import aclosing, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,22 +17,26 @@ if TYPE_CHECKING:
     from nokv.client import Outcome
 
 
-async def report(
-    outcomes: AsyncGenerator[Outcome, None], seen: Callable[[Outcome], None] | None = None
-) -> int:
-    """Print the errors, pass every outcome to `seen`, and return the exit code."""
-    last, is_stopped = None, False
-    async with aclosing(outcomes):
-        async for outcome in outcomes:
-            if seen is not None:
-                seen(outcome)
-            if outcome.state == "abandoned":
-                is_stopped = True
-            elif outcome.error is not None and outcome.error is not last:
-                complain(last := outcome.error, about=outcome.subject)
-    if is_stopped:
-        sys.stderr.write("nokv: stopped, because the others would fail too\n")
-    return EXIT_FAILED if last or is_stopped else 0
+class Failures:
+    """Prints the errors among the outcomes that it is called with."""
+
+    def __init__(self) -> None:
+        self._last: OSError | None = None
+        self._is_stopped = False
+
+    def __call__(self, outcome: Outcome) -> None:
+        """Print an error, once for all files that share it."""
+        if outcome.state == "abandoned":
+            self._is_stopped = True
+        elif outcome.error is not None and outcome.error is not self._last:
+            self._last = outcome.error
+            complain(outcome.error, about=outcome.subject)
+
+    def finish(self) -> int:
+        """Return the exit code; print first if the work ended early."""
+        if self._is_stopped:
+            sys.stderr.write("nokv: stopped, because the others would fail too\n")
+        return EXIT_FAILED if self._last or self._is_stopped else 0
 
 
 def note_links_out(top: str, links: Iterable[str]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from nokv.cli.arguments import add_flag, set_command
 from nokv.cli.complaints import each
 from nokv.cli.connection import Work, own_umask, with_client
-from nokv.cli.namespace.outcomes import report
+from nokv.cli.namespace.outcomes import Failures
 from nokv.cli.paths import CHANGE, add_path
 
 if TYPE_CHECKING:
@@ -110,7 +110,8 @@ async def _chmod(fs: AsyncClient, options: argparse.Namespace) -> int:
 
     async def one(path: str) -> int:
         if options.recursive:
-            return await report(chmod_tree(fs, path, mode_of))
+            await chmod_tree(fs, path, mode_of, failures := Failures())
+            return failures.finish()
         is_octal = _OCTAL.fullmatch(options.mode)
         await fs.chmod(path, int(options.mode, 8) if is_octal else mode_of(await fs.stat(path)))
         return 0
@@ -175,6 +176,11 @@ def add_chown(parser: argparse.ArgumentParser) -> None:
 async def _chown(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.shell.owners import chown, chown_tree
 
+    async def tree(path: str) -> int:
+        uid, gid = options.owner
+        await chown_tree(fs, path, uid, gid, failures := Failures())
+        return failures.finish()
+
     if options.recursive:
-        return await each(options.paths, lambda path: report(chown_tree(fs, path, *options.owner)))
+        return await each(options.paths, tree)
     return await each(options.paths, lambda path: chown(fs, path, *options.owner))

@@ -6,7 +6,8 @@ import argparse
 import os
 import stat
 import time
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
@@ -63,13 +64,13 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     started_s = time.monotonic()
     trash, name = False, ""
     if options.replace and not options.no_trash:
-        trash, name = await keep_replaced(fs, options.path, count)
+        trash, name = await keep_replaced(fs, options.path, count or 0)
     if name:
         text = f"the cluster is not upgraded yet, so snapshot {name} keeps the old contents for a"
         command = output.command(options, "ls", "--at", name, options.path)
         output.note(f"{text} week", f"read them: {command}")
     async with awaiting_if_relative(options, options.path) if options.replace else nullcontext():
-        with output.progress(f"publish {options.path}", total) as done:
+        with output.progress(f"publish {options.path}", total) as done, _hinting(options, count):
             published = await fs.publish_tree(
                 local,
                 options.path,
@@ -101,23 +102,28 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _entries_there(fs: AsyncClient, options: argparse.Namespace) -> int:
-    """Return the number of entries at the path. Raise AlreadyExists if it must be free."""
+async def _entries_there(fs: AsyncClient, options: argparse.Namespace) -> int | None:
+    """Return the number of entries at the path, or None if it is not a directory."""
     from nokv.client.trees.walk import look_up
 
     there = await look_up(fs, options.path)
-    if there is None:
-        return 0
-    hint, count = "it is not a directory: publish to another path", 0
-    if stat.S_ISDIR(there.mode):
-        count = (await fs.usage(options.path)).entries
-        hint = _hint(options, count)
+    if there is None or not stat.S_ISDIR(there.mode):
+        return None
     if options.replace and there.view and await _is_workspace(fs, there):
         text = f"the workspace {options.path} becomes an ordinary directory"
         output.note(text, "to keep a workspace, publish to a directory in it")
-    if options.replace or options.merge:
-        return count
-    raise AlreadyExists(f"{options.path} already exists", hint=hint)
+    return (await fs.usage(options.path)).entries
+
+
+@contextmanager
+def _hinting(options: argparse.Namespace, count: int | None) -> Iterator[None]:
+    """Name the options of the command if the directory exists already."""
+    try:
+        yield
+    except AlreadyExists as error:
+        if count is not None and not (options.replace or options.merge):
+            error.hint = _hint(options, count)
+        raise
 
 
 async def _is_workspace(fs: AsyncClient, attr: Attr) -> bool:

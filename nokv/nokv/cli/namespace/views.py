@@ -13,7 +13,7 @@ from nokv.cli import output, relative
 from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
 from nokv.cli.complaints import each
 from nokv.cli.connection import explaining_links, warning_if_partial, with_client
-from nokv.cli.namespace.outcomes import report
+from nokv.cli.namespace.outcomes import Failures
 from nokv.cli.namespace.owners import new_mode
 from nokv.cli.paths import CHANGE, CREATE, READ, add_path
 from nokv.errors import (
@@ -261,7 +261,8 @@ async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
         copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
         raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
     if options.copy:
-        if not (code := await report(restore_part(fs, options.path, options.snapshot))):
+        await restore_part(fs, options.path, options.snapshot, failures := Failures())
+        if not (code := failures.finish()):
             print(f"{output.shown(options.path)} is restored from snapshot {options.snapshot}")
             listing = output.command(options, "trash", "list")
             print(f"anything that was there is in the trash: {listing}")

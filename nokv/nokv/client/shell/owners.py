@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Final
 
 from nokv.client.entries import entry_of
 from nokv.client.fs import AsyncClient
-from nokv.client.trees.outcomes import Item, Outcome, Report, outcomes
+from nokv.client.trees.outcomes import Item, OnOutcome, Report
 from nokv.errors import DeadlineExceeded, NokvError, NotPermitted, Unavailable
 from nokv.types.values import Attr, FileType
 
@@ -28,27 +27,27 @@ async def chown(
         raise NotPermitted(message, path) from None
 
 
-def chown_tree(
-    fs: AsyncClient, path: str, uid: int | None, gid: int | None
-) -> AsyncGenerator[Outcome, None]:
-    """Change the owners of a tree, and yield the failures. Links are changed, never followed."""
+async def chown_tree(
+    fs: AsyncClient, path: str, uid: int | None, gid: int | None, on_outcome: OnOutcome
+) -> None:
+    """Change the owners of a tree, and report the failures. Links are changed, never followed."""
 
     async def change(item: Item) -> None:
         await chown(fs, item.source, uid, gid, follow=False)
 
-    return outcomes(partial(_change_tree, fs, path, fs.lstat, change))
+    await _change_tree(fs, path, fs.lstat, change, Report(on_outcome))
 
 
-def chmod_tree(
-    fs: AsyncClient, path: str, mode_of: Callable[[Attr], int]
-) -> AsyncGenerator[Outcome, None]:
-    """Change the modes of a tree, and yield the failures. Only a link at `path` is followed."""
+async def chmod_tree(
+    fs: AsyncClient, path: str, mode_of: Callable[[Attr], int], on_outcome: OnOutcome
+) -> None:
+    """Change the modes of a tree, and report the failures. Only a link at `path` is followed."""
 
     async def change(item: Item) -> None:
         if item.file_type != FileType.SYMLINK:  # it has no permissions of its own
             await fs.chmod(item.source, mode_of(item.attr))
 
-    return outcomes(partial(_change_tree, fs, path, fs.stat, change))
+    await _change_tree(fs, path, fs.stat, change, Report(on_outcome))
 
 
 async def _change_tree(

@@ -5,15 +5,13 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from pathlib import PurePosixPath
 
 from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import child, decode_name, split
 from nokv.client.shell.names import make_parents
-from nokv.client.trees.outcomes import Outcome
+from nokv.client.trees.outcomes import OnOutcome
 from nokv.client.trees.walk import look_up
 from nokv.client.views import LEASE_S, plain_path
 from nokv.errors import NotFound
@@ -32,8 +30,8 @@ async def path_in(fs: AsyncClient, snapshot: SnapshotReply, path: str) -> str | 
     return None
 
 
-async def restore_part(fs: AsyncClient, path: str, snapshot: str) -> AsyncGenerator[Outcome, None]:
-    """Copy a path back from a snapshot, file by file, and yield the outcome of each.
+async def restore_part(fs: AsyncClient, path: str, snapshot: str, on_outcome: OnOutcome) -> None:
+    """Copy a path back from a snapshot, file by file, and report the outcome of each.
 
     Its present contents go to the trash first. A directory keeps its quota and its snapshots.
 
@@ -65,10 +63,9 @@ async def restore_part(fs: AsyncClient, path: str, snapshot: str) -> AsyncGenera
             await fs.clone(was, path, at=snapshot)
             return
         source = child(was, ".") if is_refilled else was
-        copying = fs.copy_tree(source, path, at=snapshot, preserve=True, keep_links=True)
-        async with aclosing(copying):
-            async for outcome in copying:
-                yield outcome
+        await fs.copy_tree(
+            source, path, at=snapshot, preserve=True, keep_links=True, on_outcome=on_outcome
+        )
     finally:
         if is_protected and not is_refilled:  # otherwise it has the mode in the snapshot now
             await fs.chmod(changed, stat.S_IMODE(attr.mode))

@@ -54,7 +54,7 @@ class CopyTree(IntoNamespace):
         """Refuse a copy into its source. Skip the copy, in case `_is_inside` could not tell."""
         if self._snapshot is None and await self._is_inside(top.target, top.attr):
             message = f"{top.source} cannot be copied into itself"
-            raise NotSupported(message, hint="clone it: nokv clone")
+            raise NotSupported(message, hint=Remedy.CLONE)
         found = listed(
             self._shown, top._replace(source=posixpath.normpath(top.source)), self.report
         )

@@ -53,7 +53,7 @@ class GetTree(TreeCopy):
         target, into = self._place(local, len(paths))
         try:
             await self.plan(paths, target, into=into)
-            await self.start(on_start)
+            self.start(on_start)
             await self._download(progress)
         finally:
             # Inner directories first, because writing into a directory changes its times.

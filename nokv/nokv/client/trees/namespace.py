@@ -21,6 +21,7 @@ from nokv.errors import (
     NotADirectory,
     NotFound,
     PermissionDenied,
+    Remedy,
     TooManyLinks,
 )
 from nokv.objects.upload import Progress
@@ -86,7 +87,7 @@ async def is_target_directory(fs: Reader, target: str, sources: int, *, tree: bo
     attr = await look_up(fs, target)
     into = attr is not None and file_type(attr) == FileType.DIRECTORY
     if not into and (sources > 1 or (target.endswith("/") and not tree)):
-        raise NotADirectory("{} is not a directory", target, hint="create it first: nokv mkdir")
+        raise NotADirectory("{} is not a directory", target, hint=Remedy.CREATE_DIRECTORY)
     return into
 
 

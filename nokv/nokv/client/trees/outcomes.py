@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
 from nokv.client.entries import file_type
@@ -45,6 +46,9 @@ class Outcome(NamedTuple):
     """The path or paths that the error is about, for a message."""
 
 
+OnOutcome = Callable[[Outcome], object]
+
+
 class Item(NamedTuple):
     """A file, link or directory to work on. As a path, it means its source."""
 
@@ -65,18 +69,17 @@ class Item(NamedTuple):
 
 
 class Report:
-    """Passes outcomes to the caller of `outcomes`."""
+    """Passes outcomes to the caller, and stops work that can only fail."""
 
-    def __init__(self) -> None:
-        self.queue: asyncio.Queue[Outcome | None] = asyncio.Queue()
+    def __init__(self, on_outcome: OnOutcome) -> None:
+        self.on_outcome = on_outcome
         self.stopped_by: OSError | None = None
 
     def add(
         self, item: Item, state: State, error: OSError | None = None, subject: str = ""
     ) -> None:
         """Report one outcome."""
-        outcome = Outcome(item.source, item.target, item.file_type, state, error, subject)
-        self.queue.put_nowait(outcome)
+        self.on_outcome(Outcome(item.source, item.target, item.file_type, state, error, subject))
 
     def fail(self, items: Iterable[Item], error: OSError, subject: str) -> None:
         """Report the error of some files. Abandon all others if they would meet it too."""
@@ -121,16 +124,17 @@ class Report:
                 workers.create_task(worker())
 
 
-async def outcomes(work: Callable[[Report], Awaitable[None]]) -> AsyncGenerator[Outcome, None]:
-    """Run `work` and yield what it reports. Closing the generator cancels it."""
-    report = Report()
-    task = asyncio.ensure_future(work(report))
-    task.add_done_callback(lambda _: report.queue.put_nowait(None))
-    try:
-        while (outcome := await report.queue.get()) is not None:
-            yield outcome
-            report.queue.task_done()
-        await task
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)  # it removes its temporary files
+@contextmanager
+def reporting(on_outcome: OnOutcome | None) -> Iterator[Report]:
+    """Return a report for `on_outcome`. Without that, raise the first error after the work."""
+    errors: list[OSError] = []
+
+    def keep_error(outcome: Outcome) -> None:
+        if outcome.error is not None:
+            errors.append(outcome.error)
+
+    yield Report(on_outcome or keep_error)
+    if len(errors) > 1:
+        errors[0].add_note(f"{len(errors) - 1:,} more failed; on_outcome receives each of them")
+    if errors:
+        raise errors[0]

@@ -80,7 +80,7 @@ class PutTree(IntoNamespace):
 
             await self.report.each(self.files, check, _TARGET, LOOKUPS)
             self.files = [item for item in self.files if item.target in needed]
-        await self.start(on_start)
+        self.start(on_start)
         await self.report.each_batch(_batches(self.files), self._store, _TARGET, PARALLEL)
 
     async def items(self, top: Item) -> AsyncIterator[Item]:
@@ -93,9 +93,7 @@ class PutTree(IntoNamespace):
             return child(top.source, os.fsdecode(path)), child(top.target, decode_name(path))
 
         for below, error in unread:
-            self.report.queue.put_nowait(
-                Outcome(*paths(below), FileType.DIRECTORY, "failed", error)
-            )
+            self.report.on_outcome(Outcome(*paths(below), FileType.DIRECTORY, "failed", error))
         yield top
         for below, status in found:
             yield Item(*paths(below), attr_of(status))

@@ -127,7 +127,7 @@ class TreeCopy(ABC):
                     await self.take(item)
             except OSError as error:
                 subject = "" if isinstance(error, NotSupported) else source  # it names its path
-                self.report.queue.put_nowait(Outcome(source, path, None, "failed", error, subject))
+                self.report.on_outcome(Outcome(source, path, None, "failed", error, subject))
 
     def name_of(self, source: str) -> str:
         """Return the name of a source in the target directory; empty to copy only its contents."""
@@ -207,8 +207,7 @@ class TreeCopy(ABC):
             return False
         return True
 
-    async def start(self, on_start: OnStart | None) -> None:
-        """Announce the files, after the caller has received all earlier outcomes."""
+    def start(self, on_start: OnStart | None) -> None:
+        """Announce the files."""
         if on_start is not None:
-            await self.report.queue.join()
             on_start(len(self.files), sum(item.attr.size for item in self.files))

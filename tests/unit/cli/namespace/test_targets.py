@@ -27,7 +27,7 @@ CASES = [
     ("put tree @/new", (IsADirectory, Remedy.RECURSE_OR_PUBLISH)),
     ("put -p tree/f @/a/b/f", (NotFound, Remedy.PUT_PARENTS)),
     ("put -p --parents tree/f @/a/b/f", ["@/a/b/f"]),
-    ("put tree/f @/new/", (NotADirectory, "nokv mkdir")),
+    ("put tree/f @/new/", (NotADirectory, Remedy.CREATE_DIRECTORY)),
     ("put fifo @/g", (NotSupported, "nokv put - ")),
     ("get @/d/f", ["f"]),
     ("get @/d -r", ["d/f"]),
@@ -41,7 +41,7 @@ CASES = [
     ("cp -r @/d @/new/", ["@/new/f"]),
     ("cp -r @/link @/new", ["@/new/f"]),
     ("cp @/d @/new", (IsADirectory, Remedy.RECURSE_OR_CLONE)),
-    ("cp -r @/link @/d/sub/copy", (NotSupported, "nokv clone")),
+    ("cp -r @/link @/d/sub/copy", (NotSupported, Remedy.CLONE)),
     ("cp tree/f @/g", (InvalidArgument, Remedy.ABSOLUTE_PATH)),
 ]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from contextlib import aclosing
 from pathlib import Path
 
 import pytest
@@ -14,8 +13,8 @@ from tests.unit.client.loopback import served
 from nokv import Client, connect_sync
 from nokv.client import Outcome
 from nokv.client.trees.local import attr_of
-from nokv.client.trees.outcomes import Item, Report, outcomes
-from nokv.errors import NotFound, NotSupported, ObjectStoreDenied, UploadFailed, UsageError
+from nokv.client.trees.outcomes import Item, Report
+from nokv.errors import NotFound, NotSupported, ObjectStoreDenied, Remedy, UploadFailed, UsageError
 
 WAYS = ("put", "get", "copy")
 ITEMS = [Item(str(n), "", attr_of(os.lstat(__file__))) for n in range(100)]
@@ -49,11 +48,12 @@ def copy(fs: Client, way: str, top: Path, **options: bool) -> tuple[dict[str, Ou
     """Copy the contents of top/from into top/to. Return the outcomes by name, and the result."""
     fs.publish_tree(top, there := f"/{top.parent.name}-{top.name}")
     source, target = f"{top if way == 'put' else there}/from/.", top if way == "get" else there
-    found = getattr(fs, f"{way}_tree")(source, f"{target}/to", **options)
+    found = []
+    getattr(fs, f"{way}_tree")(source, f"{target}/to", on_outcome=found.append, **options)
     by_name = {Path(one.target).name: one for one in found}
     if way == "get":
         return by_name, top / "to"
-    assert all(one.state == "done" for one in fs.get_tree(f"{there}/to", top / "result"))
+    fs.get_tree(f"{there}/to", top / "result")
     return by_name, top / "result"
 
 
@@ -111,9 +111,14 @@ def test_several_sources_and_their_progress(fs: Client, tmp_path: Path) -> None:
     sources = [tmp_path / name for name in ("missing", "a", "b")]
     for path in sources[1:]:
         path.write_text("123")
-    starts, pieces = [], []
-    found = fs.put_tree(
-        sources, "/a/b", parents=True, on_start=lambda *n: starts.append(n), progress=pieces.append
+    starts, pieces, found = [], [], []
+    fs.put_tree(
+        sources,
+        "/a/b",
+        parents=True,
+        on_start=lambda *n: starts.append(n),
+        progress=pieces.append,
+        on_outcome=found.append,
     )
     assert [(one.target, one.state) for one in found] == [
         ("/a/b/missing", "failed"),
@@ -123,8 +128,20 @@ def test_several_sources_and_their_progress(fs: Client, tmp_path: Path) -> None:
     assert (starts, sum(pieces)) == ([(2, 6)], 6)
     with pytest.raises(UsageError):
         fs.copy_tree(["/a/b/a", "/a"], "/")
-    (refused,) = fs.copy_tree("/a", "/a/b")
-    assert isinstance(refused.error, NotSupported), "it would be copied into itself"
+    with pytest.raises(NotSupported) as into_itself:
+        fs.copy_tree("/a", "/a/b")
+    assert into_itself.value.remedy == Remedy.CLONE
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_without_a_callback_the_first_error_is_raised_after_the_rest(fs, tmp_path, way) -> None:
+    for name in ("from/x", "to/kept"):
+        make(tmp_path / name, "text")
+    fs.publish_tree(tmp_path, there := f"/raised-{way}")
+    source, target = tmp_path if way == "put" else there, tmp_path if way == "get" else there
+    with pytest.raises(FileNotFoundError):
+        getattr(fs, f"{way}_tree")([f"{source}/missing", f"{source}/from/x"], f"{target}/to")
+    assert (tmp_path / "to/x").exists() if way == "get" else fs.exists(f"{there}/to/x")
 
 
 def test_work_ends_when_the_store_refuses_everything() -> None:
@@ -138,26 +155,7 @@ def test_work_ends_when_the_store_refuses_everything() -> None:
             raise UploadFailed("put") from ObjectStoreDenied("no credentials")
         raise NotFound
 
-    async def states() -> list[str]:
-        return [one.state async for one in outcomes(lambda to: to.each(ITEMS, work, str, 4))]
-
-    assert asyncio.run(states()) == ["failed"] * 11 + ["abandoned"] * 89
+    found: list[Outcome] = []
+    asyncio.run(Report(found.append).each(ITEMS, work, str, 4))
+    assert [one.state for one in found] == ["failed"] * 11 + ["abandoned"] * 89
     assert len(tried) < 20
-
-
-def test_closing_the_outcomes_ends_the_work() -> None:
-    ended = []
-
-    async def work(report: Report) -> None:
-        report.add(ITEMS[0], "done")
-        try:
-            await asyncio.Future()
-        finally:
-            ended.append(True)
-
-    async def test() -> None:
-        async with aclosing(outcomes(work)) as found:
-            await anext(found)
-        assert ended
-
-    asyncio.run(test())
