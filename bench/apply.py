@@ -28,10 +28,12 @@ from nokv.types.commands import (
     Mkdir,
     Op,
     OpenSession,
+    RaiseFormat,
     Rename,
     SetAttr,
     Unlink,
 )
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import SESSION_TTL_NS_DEFAULT
 from nokv.types.reads import GetAttr, Lookup, Read, ReadDir
 from nokv.types.values import At, Caller, Volume
@@ -47,13 +49,14 @@ REPEATS = 5
 
 
 class Driver:
-    """A state machine, its session, and where the log stands."""
+    """A state machine at the newest state format, and its session."""
 
     def __init__(self, kv: KV) -> None:
         self.machine = StateMachine(kv)
         self.session = 0
         self.seq = 0
         self.apply(InitVolume(Volume("0" * 32, "memory"), 1))
+        self.check(self.apply(RaiseFormat(STATE_FORMAT)))
         opened = result_codec.decode(self.apply(OpenSession(b"\x01" * 16, SESSION_TTL_NS_DEFAULT)))
         self.session = opened.value.session  # type: ignore[union-attr]
         self.seq = 0
