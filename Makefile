@@ -168,11 +168,11 @@ demo: $(DEMO_NEEDS)
 demo-down: $(PROJECT)
 	@$(BIN)/python -m nokv.testing.demo --down
 
-## make bench        speed tables and JSON in bench/results
+## make bench        speed tables, goals and JSON in bench/results: ARGS="commands --against DIR"
 .PHONY: bench
 bench: venv
 	@sh deploy/system-packages.sh bench >/dev/null
-	@$(BIN)/python -m bench
+	@$(BIN)/python -m bench $(ARGS)
 
 ## make campaign     `make test-long`, then many seeds and images of 2 GiB: SEEDS=200 FIRST_SEED=0
 .PHONY: campaign

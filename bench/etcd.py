@@ -26,7 +26,6 @@ class Etcd:
         self._directory = directory
         self._nodes: list[subprocess.Popen[bytes]] = []
         self._client_ports: list[int] = []
-        self.client_port = 0
 
     @staticmethod
     def missing() -> str:
@@ -60,13 +59,12 @@ class Etcd:
                 subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
             )
         self._client_ports = ports[3:]
-        self.client_port = ports[3]
         self._wait()
         return self
 
     def _wait(self) -> None:
         end = time.monotonic() + START_TIMEOUT_S
-        with grpc.insecure_channel(f"127.0.0.1:{self.client_port}") as channel:
+        with grpc.insecure_channel(f"127.0.0.1:{self._client_ports[0]}") as channel:
             put = channel.unary_unary(PUT)
             while True:
                 try:
@@ -77,6 +75,11 @@ class Etcd:
                     time.sleep(0.1)
                 else:
                     return
+
+    @property
+    def pids(self) -> list[int]:
+        """The processes of the nodes."""
+        return [node.pid for node in self._nodes]
 
     def leader_port(self) -> int:
         """Return the client port of the node that leads, as its JSON gateway tells."""

@@ -8,29 +8,29 @@ from __future__ import annotations
 
 import asyncio
 import compileall
+import itertools
 import os
-import shutil
 import statistics
-import subprocess
-import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
-
-from rich.console import Console
-from rich.table import Table
+from typing import Final, NamedTuple
 
 import nokv
-from bench.programs import LISTED, MIB, turns
-from bench.report import Row, cpu_s
+from bench import loads
+from bench.harness import Bench, store_on
+from bench.loads import LISTED, MIB, turns
+from bench.processes import cpu_s, node_pids
+from bench.report import Row, print_table, save
+from nokv import mounts
 from nokv.client.fs import AsyncClient
+from nokv.errors import ConfigError
 
 TITLE: Final = "A mount, the same commits and reads through the client, and a local filesystem"
 
 Call = Callable[[AsyncClient, str, float], Awaitable[float]]
-"""Does a work of `bench.programs` through the client."""
+"""Does a work of `bench.loads` through the client."""
 
 
 class Work(NamedTuple):
@@ -172,8 +172,6 @@ WORK: Final = (
     Work("list-names", "names of 100,000 entries", "1/s", _list(attrs=False), many=False),
     Work("list-attributes", "the same with attributes", "1/s", _list(attrs=True), many=False),
     Work("clone", "copy of that directory", "s", _clone, many=False),
-    Work("tar", "tar x of a source tree", "s", None, many=False),
-    Work("git-status", "git status in it", "s", None, many=False),
 )
 
 
@@ -216,51 +214,62 @@ class Measured(NamedTuple):
         return [self.work.label, str(self.callers), self.work.unit, *shown, share, *cpu]
 
 
-def prepare(local: Path) -> None:
-    """Make the local directory `many`, and the archive TREE of a source tree with its history."""
+async def run(bench: Bench) -> None:
+    """Measure the chosen works."""
+    try:
+        mounts.check()
+    except ConfigError as error:
+        print(f"mount: NOT MEASURED: {error}")
+        return
+    if not (works := [work for work in WORK if not bench.works or work.name in bench.works]):
+        return
     # `nokv clone` starts as after an installation, which compiles all modules.
     compileall.compile_dir(Path(nokv.__file__).parent, quiet=1)
-    (local / "many").mkdir()
-    for number in range(LISTED):
-        (local / "many" / f"{number:06d}").touch()
-    tree = local / "tree"
-    unwanted = shutil.ignore_patterns(
-        *("__pycache__", "*-packages", "test*", "idlelib", "lib*", "encodings")
-    )
-    shutil.copytree(Path(os.__file__).parent, tree, ignore=unwanted, symlinks=True)
-    git = ["git", "-C", str(tree), "-c", "user.name=bench", "-c", "user.email=bench@localhost"]
-    for command in (["init", "-q"], ["add", "-A"], ["commit", "-qm", "tree"], ["gc", "-q"]):
-        subprocess.run([*git, *command], check=True)
-    os.environ["TREE"] = str(local / "tree.tar")
-    subprocess.run(["tar", "-C", str(local), "-cf", os.environ["TREE"], "tree"], check=True)
+    with ExitStack() as stack:
+        server, path = bench.minio(stack), bench.scratch(stack)
+        cluster = bench.cluster(stack, 3, store=store_on(server))
+        tops = [
+            stack.enter_context(bench.builds[0].mounted(cluster.addresses, path / name, *options))
+            for name, options in (("mount", ()), ("absent", ("--absent-ttl", "60")))
+        ]
+        processes = {
+            "mount": [int(os.getxattr(top, mounts.PROCESS_XATTR)) for top in tops],
+            "nodes": list(itertools.chain(*node_pids(cluster))),
+            "store": [server.pid],
+        }
+        async with nokv.connect(cluster.addresses) as fs:
+            places = Places(fs, tops[0], tops[1], bench.scratch(stack), processes)
+            size_mib = min(512, int(170 * bench.seconds))
+            found = await measure(places, works, bench.seconds, size_mib, bench.repeats)
+    columns = ["what", "at once", "unit", "local", "client", "mount", "mount / client"]
+    columns += [f"CPU us, {name}" for name in processes]
+    print_table(TITLE, bench.facts, columns, (one.cells() for one in found))
+    save("mount", bench.facts, [row for one in found for row in (one.local, one.client, one.mount)])
 
 
-@contextmanager
-def mounted(addresses: str, directory: Path, log: Path, *options: str) -> Iterator[None]:
-    """Mount the whole namespace during a block."""
-    nokv = [sys.executable, "-m", "nokv"]
-    daemon = ["mount", addresses, str(directory), "--daemon", "--log", str(log), *options]
-    subprocess.run([*nokv, *daemon], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run([*nokv, "umount", str(directory)], check=True)
+async def _make_many(places: Places) -> None:
+    """Make the directory `many` in the cluster and on the local filesystem."""
+    await places.fs.mkdir("/many")
+    (places.local / "many").mkdir()
+    for first in range(0, LISTED, 1000):
+        names = [f"{number:06d}" for number in range(first, first + 1000)]
+        await places.fs.bulk_create("/many", names)
+        for name in names:
+            (places.local / "many" / name).touch()
 
 
 async def measure(
     places: Places, works: Sequence[Work], seconds: float, size_mib: int, repeats: int
 ) -> list[Measured]:
     """Measure works with one and with four callers, `size_mib` for a large file."""
-    await places.fs.mkdir("/many")
-    for first in range(0, LISTED, 1000):
-        names = [f"{number:06d}" for number in range(first, first + 1000)]
-        await places.fs.bulk_create("/many", names)
+    if not all(work.many for work in works):
+        await _make_many(places)
     found = []
     for callers in (1, 4):
         lines = [_line(places, work, callers) for work in works if callers == 1 or work.many]
         for turn in range(repeats):
             for one in lines:
-                amount = size_mib / callers if one.work.unit == "MiB/s" else seconds
+                amount = size_mib // callers if one.work.unit == "MiB/s" else seconds
                 await _measure(places, one, f"{callers}-{turn}", amount)
                 rates = (row.values[-1:] for row in (one.local, one.client, one.mount))
                 print(one.mount.name, *(f"{rate:,.1f}" for found in rates for rate in found))
@@ -305,14 +314,9 @@ def _value(work: Work, rate: float) -> float:
 
 async def _program(work: str, directory: Path, callers: int, amount: float) -> tuple[float, float]:
     """Return operations, and operations a second."""
-    command = [sys.executable, "-m", "bench.programs", work, str(directory)]
-    process = await asyncio.create_subprocess_exec(
-        *command, str(callers), str(amount), stdout=subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    assert process.returncode == 0, f"{work} failed in {directory}"
-    done, rate = map(float, out.split())
-    return done, rate
+    limit = f"--count={int(amount)}" if work.startswith("large-") else f"--seconds={amount}"
+    done, seconds = await loads.run(work, directory, f"--processes={callers}", limit)
+    return done, done / seconds
 
 
 async def _through_client(
@@ -324,14 +328,3 @@ async def _through_client(
     start_s = time.perf_counter()
     done = sum(await asyncio.gather(*(call(fs, top, amount) for top in tops)))
     return done / (time.perf_counter() - start_s)
-
-
-def show(found: Sequence[Measured], facts: dict[str, Any]) -> None:
-    """Print the table."""
-    table = Table(title=TITLE, caption=", ".join(f"{key} {value}" for key, value in facts.items()))
-    columns = ["what", "at once", "unit", "local", "client", "mount", "mount / client"]
-    for column in [*columns, *(f"CPU us, {name}" for name in found[0].cpu_us)]:
-        table.add_column(column, justify="left" if column == "what" else "right")
-    for one in found:
-        table.add_row(*one.cells())
-    Console(width=None if sys.stdout.isatty() else 180).print(table)

@@ -1,202 +1,152 @@
-"""What programs do with a directory, on any filesystem.
-
-    python -m bench.programs WORK DIRECTORY PROCESSES AMOUNT
-
-prints the operations (or MiB) of all processes together, and how many they were in a second. AMOUNT
-is in seconds; in MiB for `large-write` and `large-read`. Each process has a directory of its own.
-`stat`, `rename`, `unlink` and the reads use the files of an earlier work. TREE names an archive for
-`tar`, which contains a git repository `tree`.
-"""
+"""Real programs on a plain mount, beside a local filesystem and JuiceFS."""
 
 from __future__ import annotations
 
+import asyncio
 import os
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
-from multiprocessing import get_context
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from nokv.mounts import PROCESS_XATTR
+from bench import juicefs, loads, peers
+from bench.harness import Bench
+from bench.peers import Line, in_turns
+from nokv import mounts
+from nokv.errors import ConfigError
 
-MIB: Final = 1 << 20
-LISTED: Final = 100_000
-"""Entries of the directory `many`."""
-
-
-def turns(seconds: float) -> Iterator[int]:
-    """Count from 0 until the time is over."""
-    end, number = time.perf_counter() + seconds, 0
-    while time.perf_counter() < end:
-        yield number
-        number += 1
+TITLE: Final = "Programs on a plain mount of three durable nodes"
+FILES: Final = 1000
+"""Sizes are for `--seconds 1`, and grow with it."""
+EXPIRED_S: Final = 1.2
+"""Both kinds of mount let the kernel keep names and attributes for a second."""
 
 
-def _create(top: str, seconds: float) -> float:
-    for number in turns(seconds):
-        os.close(os.open(f"{top}/{number}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
-    return number + 1
+class Step(NamedTuple):
+    """A line of the table."""
+
+    name: str
+    label: str
+    kind: str
+    """`write` ends with a sync, and `cold` begins without cached pages; each turn has its own
+    files. `again` repeats on the same files, after the kernel's names and attributes expired."""
+    size: int = FILES
+    after: str = ""
+    """The step whose files it uses."""
+    load: str = ""
+    """The load, if its name is not that of the step."""
 
 
-def _mkdir(top: str, seconds: float) -> float:
-    for number in turns(seconds):
-        Path(f"{top}/d{number}").mkdir()
-    return number + 1
+STEPS: Final = (
+    Step("create", "create {:,} empty files", "write"),
+    Step("tar", "tar x, {:,} source files", "write"),
+    Step("rm", "rm -r of them", "write", after="tar"),
+    Step("git-clone", "git clone of them", "write"),
+    Step("git-status", "git status, again", "again", after="git-clone"),
+    Step("grep", "grep -r, again", "again", after="git-clone"),
+    Step("import", "import numpy, again", "again"),
+    Step("write-100k", "write {:,} samples of 100 KiB", "write", 500),
+    Step("epoch-1", "first epoch, 4 readers", "cold", 500, "write-100k", "epoch"),
+    Step("epoch-2", "second epoch", "cold", 500, "epoch-1", "epoch"),
+    Step("large-write", "write {:,} MiB, fsync", "write", 256),
+    Step("large-read", "read it", "cold", 256, "large-write"),
+    Step("large-reread", "read it again", "cold", 256, "large-read", "large-read"),
+)
+BY_NAME: Final = {step.name: step for step in STEPS}
 
 
-def _rename(top: str, seconds: float) -> float:
-    names = f"{top}/0", f"{top}/renamed"
-    for number in turns(seconds):
-        os.rename(names[number % 2], names[1 - number % 2])  # noqa: PTH104 - the call alone
-    if number % 2 == 0:
-        os.rename(names[1], names[0])  # noqa: PTH104
-    return number + 1
+def _chain(step: Step) -> list[Step]:
+    """Return the steps whose files a step needs, and then the step."""
+    return [*_chain(BY_NAME[step.after]), step] if step.after else [step]
 
 
-def _stat(top: str, seconds: float) -> float:
-    return sum(1 for _ in turns(seconds) if os.stat(f"{top}/0"))  # noqa: PTH116 - the call alone
+def chosen(works: Sequence[str]) -> list[Step]:
+    """Return the named steps and those that they need; all if none is named."""
+    needed = {one for name in works if name in BY_NAME for one in _chain(BY_NAME[name])}
+    return [step for step in STEPS if step in needed or not works]
 
 
-def _unlink(top: str, seconds: float) -> float:
-    count = 0
+class Places(NamedTuple):
+    """The filesystems that are compared."""
+
+    tops: dict[str, Path]
+    """A directory on each, by column."""
+    stores: list[Path]
+    """The local directories from which the mounts read: MinIO's data and JuiceFS's cache."""
+
+
+def places(bench: Bench, stack: ExitStack) -> Places | None:
+    """Mount each build and JuiceFS over one MinIO; None if this machine cannot mount."""
     try:
-        for number in turns(seconds):
-            os.unlink(f"{top}/{number}")  # noqa: PTH108 - the call alone
-            count += 1
-    except FileNotFoundError:  # all are removed
-        pass
-    return count
+        mounts.check()
+    except ConfigError as error:
+        print(f"NOT MEASURED: {error}")
+        return None
+    server, path, tops = bench.minio(stack), bench.scratch(stack), {}
+    for number, build in enumerate(bench.builds):
+        cluster = stack.enter_context(build.cluster(path / f"nokv-{number}", 3, server.endpoint))
+        top = path / f"mount-{number}"
+        tops[build.name] = stack.enter_context(build.mounted(cluster.addresses, top))
+    if program := os.environ.get("JUICEFS"):
+        bench.facts["juicefs"] = juicefs.version(program)
+        mount = juicefs.mounted(program, path / "juicefs", server)
+        tops[juicefs.JUICEFS] = stack.enter_context(mount)
+    else:
+        print("JuiceFS: NOT MEASURED: set JUICEFS to its program")
+    tops[bench.facts["filesystem"]] = bench.scratch(stack)
+    return Places(tops, [server.directory, path / "juicefs" / "cache"])
 
 
-def _crossing(top: str, seconds: float) -> float:
-    """Call the mount's process, which answers without asking anything else."""
-    return sum(1 for _ in turns(seconds) if os.getxattr(top, PROCESS_XATTR))
+def drop_pages(directories: Sequence[Path]) -> None:
+    """Drop all files below the directories from the page cache, as if they exceeded the memory."""
+    os.sync()
+    for directory in directories:
+        for folder, _, names in os.walk(directory):
+            for name in names:
+                # The stores delete files meanwhile.
+                with suppress(FileNotFoundError), open(f"{folder}/{name}", "rb", 0) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def _write(size_bytes: int) -> Callable[[str, float], float]:
-    data = os.urandom(size_bytes)
-
-    def write(top: str, seconds: float) -> float:
-        for number in turns(seconds):
-            with open(f"{top}/{size_bytes}-{number}", "xb", buffering=0) as file:
-                file.write(data)
-        return number + 1
-
-    return write
-
-
-def _read(size_bytes: int) -> Callable[[str, float], float]:
-    def read(top: str, seconds: float) -> float:
-        count = 0
-        try:
-            for number in turns(seconds):
-                with open(f"{top}/{size_bytes}-{number}", "rb", buffering=0) as file:
-                    assert len(file.read(size_bytes)) == size_bytes
-                count += 1
-        except FileNotFoundError:  # all were read
-            pass
-        return count
-
-    return read
+async def run(bench: Bench) -> list[Line]:
+    """Measure the chosen steps in all places."""
+    with ExitStack() as stack:
+        if not (steps := chosen(bench.works)) or not (found := places(bench, stack)):
+            return []
+        loads.prepare(bench.scratch(stack), _scaled(FILES, bench))
+        # A whole turn of each step would take minutes, so this warms up the writing ones.
+        for top in found.tops.values():
+            await loads.run("write-100k", top / "warm-up", "--count=50")
+        lines = [await _measure(bench, step, found) for step in steps]
+    peers.show("programs", TITLE, bench.facts, lines)
+    return lines
 
 
-def _large_write(top: str, size_mib: float) -> float:
-    data = os.urandom(MIB)
-    with open(f"{top}/large", "wb", buffering=0) as file:
-        file.writelines(data for _ in range(int(size_mib)))
-        os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    return size_mib
+def _scaled(size: int, bench: Bench) -> int:
+    return max(1, round(size * bench.seconds))
 
 
-def _large_read(top: str, size_mib: float) -> float:
-    out, found = bytearray(MIB), 0
-    with open(f"{top}/large", "rb", buffering=0) as file:
-        while n_bytes := file.readinto(out):
-            found += n_bytes
-    assert found == int(size_mib) * MIB
-    return size_mib
-
-
-def _list(kind: str) -> Callable[[str, float], float]:
-    def listed(top: str, _: float) -> float:
-        with os.scandir(Path(top).parents[1] / "many") as found:
-            if kind == "first":
-                next(found)
-                return 1
-            count = sum(1 for one in found if kind == "names" or one.stat().st_size == 0)
-        assert count == LISTED
-        return count
-
-    return listed
-
-
-def _clone(top: str, _: float) -> float:
-    """Copy `many`: as a clone on a mount, file by file elsewhere."""
-    command = [sys.executable, "-m", "nokv", "clone"]
-    try:
-        os.getxattr(top, PROCESS_XATTR)
-    except OSError:
-        command = ["cp", "-r"]
-    subprocess.run([*command, "../../many", "copy"], cwd=top, check=True, stdout=subprocess.DEVNULL)
-    return 1
-
-
-def _run(*command: str) -> Callable[[str, float], float]:
-    def run(top: str, _: float) -> float:
-        subprocess.run(command, cwd=top, check=True, stdout=subprocess.DEVNULL)
-        return 1
-
-    return run
-
-
-WORKS: Final[dict[str, Callable[[str, float], float]]] = {
-    "crossing": _crossing,
-    "create": _create,
-    "create-absent": _create,
-    "stat": _stat,
-    "rename": _rename,
-    "unlink": _unlink,
-    "mkdir": _mkdir,
-    "write-4k": _write(4096),
-    "read-4k": _read(4096),
-    "write-100k": _write(100 * 1024),
-    "read-100k": _read(100 * 1024),
-    "large-write": _large_write,
-    "large-read": _large_read,
-    "list-first": _list("first"),
-    "list-names": _list("names"),
-    "list-attributes": _list("attributes"),
-    "clone": _clone,
-    "tar": _run("tar", "-xf", os.environ.get("TREE", "")),
-    "git-status": _run("git", "-C", "tree", "status", "--short"),
-}
-
-
-def main() -> None:
-    """Run one work in several processes."""
-    work, directory, processes, amount = sys.argv[1:]
-    context = get_context("fork")
-    ready, results = context.Barrier(int(processes)), context.SimpleQueue()
-
-    def run(number: int) -> None:
-        top = f"{directory}/{number}"
-        os.makedirs(top, exist_ok=True)  # noqa: PTH103 - no more calls than needed
-        ready.wait()
-        start_s = time.perf_counter()
-        done = WORKS[work](top, float(amount))
-        results.put((done, done / (time.perf_counter() - start_s)))
-
-    running = [context.Process(target=run, args=(number,)) for number in range(int(processes))]
-    for process in running:
-        process.start()
-    for process in running:
-        process.join()
-        assert process.exitcode == 0, f"{work} failed"
-    print(*(sum(column) for column in zip(*(results.get() for _ in running), strict=True)))
-
-
-if __name__ == "__main__":
-    main()
+async def _measure(bench: Bench, step: Step, found: Places) -> Line:
+    size, load, again = _scaled(step.size, bench), step.load or step.name, step.kind == "again"
+    line = Line(step.name, step.label.format(size), "s")
+    folders = {column: top / _chain(step)[0].name for column, top in found.tops.items()}
+    options = [f"--count={size}", f"--processes={loads.READERS if load == 'epoch' else 1}"]
+    options += ["--settle"] * (step.kind == "write")
+    if load == "import":
+        for folder in folders.values():
+            await loads.run("install", folder / "0")
+    if step.kind == "cold":
+        drop_pages([*folders.values(), *found.stores])
+    used_s = dict.fromkeys(folders, time.monotonic() if step.after else 0.0)
+    # git reads all files again until its index is newer than they are, which takes two turns.
+    for turn, column in in_turns(folders, bench.repeats, warm_up=2 * again):
+        if step.kind == "write":
+            os.sync()  # Otherwise its syncs would wait for the pages of earlier turns.
+        await asyncio.sleep(used_s[column] + EXPIRED_S - time.monotonic())
+        _, seconds = await loads.run(load, folders[column] / str(0 if again else turn), *options)
+        line.add(turn, column, seconds)
+        if again:
+            used_s[column] = time.monotonic()
+    print(line.label, *(f"| {one} {line.median(one):.3f} s" for one in folders), flush=True)
+    return line

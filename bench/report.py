@@ -8,8 +8,9 @@ import platform
 import statistics
 import subprocess
 import sys
+import sysconfig
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -73,70 +74,70 @@ def machine(directory: Path) -> dict[str, Any]:
         check=False,
     )
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    # Debian's Python is built with PGO too, but only its path shows that.
+    optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    build = f"{Path(sys.executable).resolve()}{', PGO' * optimized}"
     return {
         "cores": os.cpu_count(),
         "memory_gib": round(memory / 2**30, 1),
         "kernel": platform.release(),
-        "python": platform.python_version(),
+        "python": f"{platform.python_version()} ({build})",
+        "load": round(os.getloadavg()[0], 1),
         "filesystem": stat.stdout.split()[0] if stat.stdout else "unknown",
         "sync_us": round(sync_cost_us(directory), 1),
     }
 
 
-def cpu_s(pids: Sequence[int]) -> float:
-    """Return user and system time of processes so far (proc(5): stat, fields 14 and 15)."""
-    ticks = 0
-    for pid in pids:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+def print_table(
+    title: str, facts: dict[str, Any], columns: Sequence[str], rows: Iterable[Sequence[str]]
+) -> None:
+    """Print a table with the facts of the machine below it."""
+    table = Table(*columns, title=title, caption=", ".join(f"{k} {v}" for k, v in facts.items()))
+    for row in rows:
+        table.add_row(*row)
+    Console(width=None if sys.stdout.isatty() else 200).print(table)
 
 
 def show(title: str, facts: dict[str, Any], rows: list[Row]) -> None:
     """Print one table."""
-    table = Table(title=title, caption=", ".join(f"{k} {v}" for k, v in facts.items()))
-    for column in (
-        "what",
-        "median",
-        "min - max",
-        "unit",
-        "durable",
-        "nodes",
-        "syncs in 1 s (strace)",
-    ):
-        table.add_column(column)
-    table.add_column("goal")
-    table.add_column("original")
-    for row in rows:
-        if row.median is None:
-            table.add_row(row.name, "NOT MEASURED", "", row.unit, row.durable, "", row.why)
-            continue
-        table.add_row(
-            row.name,
-            _number(row.median),
-            f"{_number(min(row.values))} - {_number(max(row.values))}",
-            row.unit,
-            row.durable,
-            str(row.nodes),
-            row.syncs,
-            row.goal,
-            row.peer,
-        )
-    console = Console(width=None if sys.stdout.isatty() else 180)
-    console.print(table)
+    columns = ["what", "median", "min - max", "unit", "durable", "nodes", "syncs in 1 s (strace)"]
+    print_table(title, facts, [*columns, "goal", "original"], map(_cells, rows))
     for row in rows:
         if row.why and row.values:
-            console.print(f"  {row.name}: {row.why}")
+            print(f"  {row.name}: {row.why}")
 
 
-def _number(value: float) -> str:
+def _cells(row: Row) -> list[str]:
+    if row.median is None:
+        return [row.name, "NOT MEASURED", "", row.unit, row.durable, "", row.why]
+    figures = number(row.median), f"{number(min(row.values))} - {number(max(row.values))}"
+    return [
+        row.name,
+        *figures,
+        row.unit,
+        row.durable,
+        str(row.nodes),
+        row.syncs,
+        row.goal,
+        row.peer,
+    ]
+
+
+def number(value: float) -> str:
+    """Return a figure with three digits, or as a whole number."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def save(name: str, facts: dict[str, Any], rows: list[Row]) -> Path:
-    """Write the JSON beside earlier ones, and return its path."""
+    """Save rows as JSON, and return its path."""
+    return save_json(
+        name, {"machine": facts, "rows": [{**asdict(row), "median": row.median} for row in rows]}
+    )
+
+
+def save_json(name: str, data: dict[str, Any]) -> Path:
+    """Write JSON beside earlier results, and return its path."""
     RESULTS.mkdir(exist_ok=True)
     path = RESULTS / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}.json"
-    data = {"machine": facts, "rows": [{**asdict(row), "median": row.median} for row in rows]}
     path.write_text(json.dumps(data, indent=2) + "\n")
     return path

@@ -19,6 +19,7 @@ from typing import Final
 import uvloop
 
 import nokv
+from bench.processes import cpu_s
 from bench.report import Row
 from bench.workloads import keep_busy
 from nokv.client.fs import AsyncClient
@@ -51,11 +52,6 @@ def _together(addresses: str, directories: Sequence[str], seconds: float) -> flo
     return sum(float(writer.communicate()[0]) for writer in writers)
 
 
-def _cpu_s(pids: Sequence[int]) -> float:
-    """Return the processor time of processes so far (clock_getcpuclockid(3)), without ticks."""
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
-
-
 async def _turn(fs: AsyncClient) -> float:
     """Create `TURN` files in a new directory; return the client's processor time."""
     top, numbers = f"/here/{time.time_ns()}", iter(range(TURN))
@@ -78,14 +74,14 @@ async def _costs_us(
     Both get the same files. A node's time counts during the other's turns too, because it commits
     its state later. An idle shard costs time per second, so a busy machine overstates its share.
     """
-    before_s, client_s, made = [_cpu_s(pids) for pids in nodes], [0.0, 0.0], 0
+    before_s, client_s, made = [cpu_s(pids) for pids in nodes], [0.0, 0.0], 0
     end_s = time.monotonic() + 2 * seconds
     while time.monotonic() < end_s:
         for side in (0, 1, 1, 0):
             client_s[side] += await _turn(clients[side])
         made += 2 * TURN
     return [
-        ((_cpu_s(pids) - began_s) / made * 1e6, own_s / made * 1e6)
+        ((cpu_s(pids) - began_s) / made * 1e6, own_s / made * 1e6)
         for pids, began_s, own_s in zip(nodes, before_s, client_s, strict=True)
     ]
 

@@ -8,15 +8,14 @@ import os
 import random
 import statistics
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
 
 from nokv.client.fs import AsyncClient
 
 BULK = 128
-DIRECTORIES = 32
 STAT_FILES = 10_000
-PUBLISH_BYTES = 1024 * 1024
-READ_BYTES = 16 * 1024
+T = TypeVar("T")
 
 _fresh = itertools.count()
 
@@ -37,6 +36,17 @@ async def keep_busy(
 
     await asyncio.gather(*(loop() for _ in range(outstanding)))
     return count / (time.perf_counter() - start)
+
+
+async def each(items: Iterable[T], one: Callable[[T], Awaitable[object]]) -> None:
+    """Call `one` for every item, 16 at once."""
+    left = iter(items)
+
+    async def loop() -> None:
+        for item in left:
+            await one(item)
+
+    await asyncio.gather(*(loop() for _ in range(16)))
 
 
 async def bulk_sequential(fs: AsyncClient, seconds: float) -> float:
@@ -62,36 +72,12 @@ async def fill(fs: AsyncClient, directory: str, files: int) -> None:
         await fs.bulk_create(below, names[:files])
 
 
-async def bulk_random(fs: AsyncClient, seconds: float) -> float:
-    """The same with random names over 32 directories."""
-    top = f"/random-{os.getpid()}-{next(_fresh)}"
-    await fs.mkdir(top)
-    directories = [f"{top}/{i}" for i in range(DIRECTORIES)]
-    for directory in directories:
-        await fs.mkdir(directory)
-    rng = random.Random(1)
-    turns = itertools.cycle(directories)
-
-    async def one() -> None:
-        names = [b"%016x" % rng.getrandbits(64) for _ in range(BULK)]
-        await fs.bulk_create(next(turns), names)
-
-    return await keep_busy(4, seconds, one) * BULK
-
-
 async def single_creates(fs: AsyncClient, seconds: float) -> float:
     """Creates a second, one a request, 64 outstanding."""
     directory = f"/single-{os.getpid()}-{next(_fresh)}"
     await fs.mkdir(directory)
     numbers = itertools.count()
     return await keep_busy(64, seconds, lambda: fs.create(f"{directory}/{next(numbers):012d}"))
-
-
-async def serial_commit_ms(fs: AsyncClient, seconds: float) -> float:
-    """Median milliseconds of one create after the other."""
-    directory = f"/serial-{os.getpid()}-{next(_fresh)}"
-    await fs.mkdir(directory)
-    return await serial_ms(seconds, lambda n: fs.create(f"{directory}/{n:012d}"))
 
 
 async def serial_ms(seconds: float, one: Callable[[int], Awaitable[object]]) -> float:
@@ -123,27 +109,3 @@ async def stats(fs: AsyncClient, directory: str, outstanding: int, seconds: floa
     return await keep_busy(
         outstanding, seconds, lambda: fs.stat(f"{directory}/{rng.randrange(STAT_FILES):06d}")
     )
-
-
-async def publishes(fs: AsyncClient, seconds: float) -> float:
-    """Publishes of 1 MiB a second at concurrency 16."""
-    top = f"/publish-{os.getpid()}-{next(_fresh)}"
-    await fs.mkdir(top)
-    data = os.urandom(PUBLISH_BYTES)
-    numbers = itertools.count()
-    return await keep_busy(16, seconds, lambda: fs.write_bytes(f"{top}/{next(numbers):08d}", data))
-
-
-async def make_read_files(fs: AsyncClient, count: int) -> list[str]:
-    """Publish files of 16 KiB to read once each."""
-    top = f"/read-{os.getpid()}-{next(_fresh)}"
-    await fs.mkdir(top)
-    names = [f"{top}/{n:06d}" for n in range(count)]
-    gate = asyncio.Semaphore(16)
-
-    async def one(name: str) -> None:
-        async with gate:
-            await fs.write_bytes(name, os.urandom(READ_BYTES))
-
-    await asyncio.gather(*map(one, names))
-    return names

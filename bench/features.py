@@ -1,0 +1,139 @@
+"""The groups of single features. Each starts what it needs, and its own module measures."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+
+import nokv
+from bench import (
+    agent,
+    branches,
+    copies,
+    diff,
+    gc,
+    index,
+    libraries,
+    searches,
+    shards,
+    trees,
+    watch,
+)
+from bench import views as in_apply
+from bench.harness import Bench, raw_bucket, store_on
+from bench.processes import node_pids, shard_pids
+from bench.replication import replication
+from bench.report import Row, save
+from bench.workloads import each
+from nokv.objects.local import LocalStore
+
+
+async def published_trees(bench: Bench) -> None:
+    """Publish and read trees on MinIO, compared with plain PUTs and GETs."""
+    with ExitStack() as stack:
+        server, path = bench.minio(stack), bench.scratch(stack)
+        cluster = bench.cluster(stack, 1, store=store_on(server))
+        pids = {"node": shard_pids(cluster)[0], "store": server.pid}
+        async with nokv.connect(cluster.addresses) as fs:
+            rows = await trees.rows(fs, raw_bucket(server), path, bench.repeats, pids)
+            bench.show("trees", trees.TITLE, rows)
+
+
+async def through_fsspec(bench: Bench) -> None:
+    """Read many files through fsspec and through the SDK."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 1)
+        rows = await libraries.rows(cluster.addresses, bench.repeats)
+    bench.show("fsspec", "Many files through fsspec", rows)
+
+
+async def agent_grep(bench: Bench) -> None:
+    """Search files as agents do."""
+    with ExitStack() as stack:
+        store = LocalStore(bench.scratch(stack))
+        names = [f"grep/{number:05}/0" for number in range(searches.FILES)]
+        await each(names, lambda name: store.put(name, searches.text()))
+        cluster = bench.cluster(stack, 1)
+        rows = await searches.rows(cluster.addresses, lambda n: store.get(names[n]), bench.repeats)
+        await store.close()
+    bench.show("agent-grep", "Searches in files", rows)
+
+
+async def asked(bench: Bench) -> None:
+    """Answer questions about runs as agents do."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 1)
+        folder = bench.scratch(stack)
+        answers = await agent.ask_all(cluster.addresses, folder)
+    agent.show(answers, bench.facts)
+    save("agent", bench.facts, agent.rows(answers))
+
+
+async def questions(bench: Bench) -> None:
+    """Ask about fields of 50,000 files."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 1)
+        folder = bench.scratch(stack)
+        rows = await index.rows(cluster.addresses, folder, bench.repeats)
+    bench.show("index", "Questions about fields", rows)
+
+
+async def ordering(bench: Bench) -> None:
+    """Replication alone beside etcd; `python -m bench.replication` runs it by itself."""
+    await replication(bench.directory, bench.seconds, bench.repeats)
+
+
+async def diffs(bench: Bench) -> None:
+    """Diffs whose cost follows the change; `python -m bench.diff` runs it by itself."""
+    bench.show("diff", diff.TITLE, await asyncio.to_thread(diff.rows, bench.directory))
+
+
+async def views(bench: Bench) -> None:
+    """Snapshots, clones and rollbacks of trees of several sizes, and creates under a snapshot."""
+    rows: list[Row] = []
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3)
+        async with nokv.connect(cluster.addresses) as fs:
+            rows += await branches.creates_under_a_snapshot(fs, bench.seconds, bench.repeats)
+            rows += await branches.reads_through_clones(fs, bench.seconds, bench.repeats)
+            for files in (1_000, 100_000, 1_000_000):
+                rows += await branches.latencies(fs, files, bench.repeats)
+    for files in (1_000, 100_000, 1_000_000):
+        rows += await asyncio.to_thread(in_apply.rows, bench.directory, files)
+    bench.show("views", "Views", rows)
+
+
+async def runs(bench: Bench) -> None:
+    """Private copies of trees of two sizes, beside `git worktree`."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3)
+        async with nokv.connect(cluster.addresses) as fs:
+            found = await copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
+    bench.show("runs", copies.TITLE, found)
+
+
+async def watches(bench: Bench) -> None:
+    """What watchers are told how soon, and what a thousand of them cost."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3, settings=watch.settings())
+        idle_row = await watch.idle_watches(cluster)
+        rows = await watch.rates(cluster, bench.seconds, bench.repeats)
+    bench.show("watch", "Watches", [*rows, idle_row])
+
+
+async def collector(bench: Bench) -> None:
+    """What is freed a second, alone and beside creates; `python -m bench.gc` runs it by itself."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3, settings=gc.settings())
+        found = await gc.rows(cluster, bench.seconds, bench.repeats)
+    bench.show("gc", gc.TITLE, found)
+
+
+async def sharded(bench: Bench) -> None:
+    """Two groups on one node: what the second costs, and what it brings."""
+    with ExitStack() as stack:
+        one, two = bench.cluster(stack, 1), bench.cluster(stack, 1)
+        found = await shards.rows(
+            one, two, lambda node: node_pids(node)[0], bench.seconds, bench.repeats
+        )
+    bench.show("shards", shards.TITLE, found)

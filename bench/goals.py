@@ -1,0 +1,63 @@
+"""The goals beside the peers, as one table at the end of a run."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from bench.builds import NOKV, Build
+from bench.commands import ETCD
+from bench.juicefs import JUICEFS
+from bench.peers import Line
+from bench.report import number, print_table
+
+AGAINST: Final = "--against"
+
+
+class Goal(NamedTuple):
+    """A limit for the ratios of lines to a peer: the least for a rate, the most for a time."""
+
+    label: str
+    peer: str
+    group: str
+    limits: dict[str, float]
+
+
+GOALS: Final = (
+    Goal("serial stat, p50", ETCD, "commands", {"serial-stat": 0.55}),
+    Goal("serial create, p50", ETCD, "commands", {"serial-create": 1.0}),
+    Goal("64 outstanding write_bytes of an empty new file, rate", ETCD, "commands", {"write": 2}),
+    Goal("processor time of nokv ls", AGAINST, "commands", {"ls": 0.75}),
+    Goal("plain mount, empty files, time", JUICEFS, "programs", {"create": 2}),
+    Goal(
+        "plain mount, tar x / git clone, time", JUICEFS, "programs", {"tar": 1.2, "git-clone": 1.5}
+    ),
+)
+
+
+def cells(goal: Goal, lines: Sequence[Line], peer: str) -> list[str]:
+    """Return NoKV's figures, their ratios to the peer, the limits, and whether they are met."""
+    by_key = {line.key: line for line in lines}
+    found = []
+    for key, limit in goal.limits.items():
+        line = by_key.get(key)
+        figure = f"{number(line.median(NOKV))} {line.unit}" if line else "-"
+        if line is None or peer not in line.values:
+            found.append((figure, "-", f"{limit:g}", "not measured"))
+            continue
+        ratio = statistics.median(line.ratios(peer))
+        met = ratio >= limit if line.unit == "1/s" else ratio <= limit
+        found.append((figure, f"{ratio:.2f}", f"{limit:g}", "yes" if met else "no"))
+    return [" / ".join(column) for column in zip(*found, strict=True)]
+
+
+def show(measured: dict[str, list[Line]], builds: Sequence[Build]) -> None:
+    """Print the goals of the groups that ran."""
+    rows = []
+    for goal in GOALS:
+        if goal.group in measured:
+            peer = builds[1].name if goal.peer == AGAINST and builds[1:] else goal.peer
+            rows.append([goal.label, peer, *cells(goal, measured[goal.group], peer)])
+    if rows:
+        print_table("Goals", {}, ["what", "peer", NOKV, f"{NOKV} / peer", "goal", "met"], rows)
