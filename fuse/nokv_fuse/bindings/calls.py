@@ -19,7 +19,7 @@ from nokv.types.locks import LockKind
 from nokv.types.values import InodeFlag
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.kernel import protocol
-from nokv_fuse.kernel.protocol import Opcode, SetAttrField
+from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Entry, Lock, Opened, Who, os_error
 
 
@@ -109,26 +109,29 @@ async def _getattr(fs: Operations, who: Who, node: int, args: protocol.GetAttr) 
 
 
 async def _setattr(fs: Operations, who: Who, node: int, args: protocol.SetAttr) -> bytes:
-    fields = SetAttrField(args.fields)
+    return _attributes(await fs.setattr(who, node, *_changes(args)))
+
+
+def _changes(args: protocol.SetAttr) -> tuple[Changes, int | None]:
+    """Return what a SETATTR changes, and its handle."""
+    fields, atime_ns, mtime_ns = args.fields, None, None
+    if fields & protocol.FATTR_ATIME:
+        atime_ns = _time(fields & protocol.FATTR_ATIME_NOW, args.atime_s, args.atime_ns)
+    if fields & protocol.FATTR_MTIME:
+        mtime_ns = _time(fields & protocol.FATTR_MTIME_NOW, args.mtime_s, args.mtime_ns)
     changes = Changes(
-        mode=args.mode & 0o7777 if SetAttrField.MODE in fields else None,
-        uid=args.uid if SetAttrField.UID in fields else None,
-        gid=args.gid if SetAttrField.GID in fields else None,
-        size=args.size if SetAttrField.SIZE in fields else None,
-        atime_ns=_time(fields, SetAttrField.ATIME, args.atime_s, args.atime_ns),
-        mtime_ns=_time(fields, SetAttrField.MTIME, args.mtime_s, args.mtime_ns),
+        mode=args.mode & 0o7777 if fields & protocol.FATTR_MODE else None,
+        uid=args.uid if fields & protocol.FATTR_UID else None,
+        gid=args.gid if fields & protocol.FATTR_GID else None,
+        size=args.size if fields & protocol.FATTR_SIZE else None,
+        atime_ns=atime_ns,
+        mtime_ns=mtime_ns,
     )
-    handle = args.handle if SetAttrField.HANDLE in fields else None
-    return _attributes(await fs.setattr(who, node, changes, handle))
+    return changes, args.handle if fields & protocol.FATTR_FH else None
 
 
-def _time(fields: SetAttrField, field: SetAttrField, seconds: int, rest_ns: int) -> int | None:
-    if field not in fields:
-        return None
-    now = SetAttrField.ATIME_NOW if field == SetAttrField.ATIME else SetAttrField.MTIME_NOW
-    if now in fields:
-        return TIME_NOW
-    return storable_time(seconds * 1_000_000_000 + rest_ns)
+def _time(now: int, seconds: int, rest_ns: int) -> int:
+    return TIME_NOW if now else storable_time(seconds * 1_000_000_000 + rest_ns)
 
 
 def storable_time(time_ns: int) -> int:
@@ -367,36 +370,51 @@ CALLS: Final[dict[int, Call]] = {
 # ---------------------------------------------------------------- without waiting
 
 
-def _lookup_at_once(fs: Operations, node: int, args: protocol.Name) -> bytes | None:
+def _lookup_at_once(fs: Operations, _: Who, node: int, args: protocol.Name) -> bytes | None:
     absent_s = fs.known_absent_s(node, args.name) if fs.absent_s else 0.0
     return protocol.encode_absent(absent_s) if absent_s else None
 
 
-def _getattr_at_once(fs: Operations, node: int, _: protocol.GetAttr) -> bytes | None:
+def _getattr_at_once(fs: Operations, _: Who, node: int, __: protocol.GetAttr) -> bytes | None:
     entry = fs.getattr_at_once(node)
     return None if entry is None else _attributes(entry)
 
 
-def _read_at_once(fs: Operations, _: int, args: protocol.Read) -> Data | None:
+def _setattr_at_once(fs: Operations, who: Who, node: int, args: protocol.SetAttr) -> bytes | None:
+    entry = fs.setattr_at_once(who, node, *_changes(args))
+    return None if entry is None else _attributes(entry)
+
+
+def _write_at_once(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes | None:
+    if args.flags & os.O_APPEND:
+        return None
+    data, clear = args.data[: args.size], bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
+    is_done = fs.write_at_once(args.handle, args.offset, data, clear_set_id=clear)
+    return protocol.encode_number(len(data)) if is_done else None
+
+
+def _read_at_once(fs: Operations, _: Who, __: int, args: protocol.Read) -> Data | None:
     return fs.read_at_once(args.handle, args.offset, args.size)
 
 
-def _flush_at_once(fs: Operations, _: int, args: protocol.Flush) -> bytes | None:
+def _flush_at_once(fs: Operations, _: Who, __: int, args: protocol.Flush) -> bytes | None:
     return b"" if fs.is_idle(args.handle) else None
 
 
-def _release_at_once(fs: Operations, _: int, args: protocol.Release) -> bytes | None:
+def _release_at_once(fs: Operations, _: Who, __: int, args: protocol.Release) -> bytes | None:
     return b"" if fs.release_at_once(args.handle) else None
 
 
-def _getxattr_at_once(fs: Operations, node: int, args: protocol.GetXattr) -> None:
+def _getxattr_at_once(fs: Operations, _: Who, node: int, args: protocol.GetXattr) -> None:
     fs.check_xattr(node, args.name)
 
 
-AT_ONCE: Final[dict[int, Callable[[Operations, int, Any], Data | None]]] = {
+AT_ONCE: Final[dict[int, Callable[[Operations, Who, int, Any], Data | None]]] = {
     Opcode.LOOKUP: _lookup_at_once,
     Opcode.GETATTR: _getattr_at_once,
+    Opcode.SETATTR: _setattr_at_once,
     Opcode.READ: _read_at_once,
+    Opcode.WRITE: _write_at_once,
     Opcode.FLUSH: _flush_at_once,
     Opcode.RELEASE: _release_at_once,
     Opcode.GETXATTR: _getxattr_at_once,

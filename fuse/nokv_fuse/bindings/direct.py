@@ -133,18 +133,21 @@ class Binding:
         if header.opcode not in CALLS:
             self._reply(header.unique, b"", errno.ENOSYS)
             return
-        fs = self._find(header, arguments)
-        if header.opcode in AT_ONCE and fs is self._operations and self._at_once(header, arguments):
+        fs, who = self._find(header, arguments), Who(header.uid, header.gid, header.pid)
+        if self._squash:
+            who = squashed(who, self._squash)
+        may_be_known = header.opcode in AT_ONCE and fs is self._operations
+        if may_be_known and self._at_once(who, header, arguments):
             return
         self.metrics.begin(header)
-        task = self._loop.create_task(self._work(fs, header, arguments))
+        task = self._loop.create_task(self._work(fs, who, header, arguments))
         self._running[header.unique] = header, task
 
-    def _at_once(self, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
+    def _at_once(self, who: Who, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
         """Answer a request that needs no waiting. Return False if it does."""
         begun_s, code = time.monotonic(), 0
         try:
-            data = AT_ONCE[header.opcode](self._operations, header.node, arguments)
+            data = AT_ONCE[header.opcode](self._operations, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             data, code = b"", errno_of(error, header)
         if data is None:
@@ -192,13 +195,11 @@ class Binding:
     async def _work(
         self,
         fs: Operations | None,
+        who: Who,
         header: protocol.Header,
         arguments: Any,  # noqa: ANN401
     ) -> None:
         call, unique, code = CALLS[header.opcode], header.unique, 0
-        who = Who(header.uid, header.gid, header.pid)
-        if self._squash:
-            who = squashed(who, self._squash)
         try:
             if fs is None:
                 raise ReadOnly
@@ -211,6 +212,7 @@ class Binding:
                 result = await call(fs, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             result, code = b"", errno_of(error, header)
+            error.__traceback__ = None  # its frames refer to it, and would wait for the collector
         data = result.data if isinstance(result, Answer) else result or b""
         is_taken = unique not in self._released and self._reply(unique, data, code)
         del self._running[unique]

@@ -143,7 +143,8 @@ class Contents:
     @property
     def memory_bytes(self) -> int:
         """Memory of the unpublished bytes."""
-        return sum(one.ranges.memory_bytes for one in self.changes)
+        sending = 0 if self.sending is None else self.sending.ranges.memory_bytes
+        return sending if self.dirty is None else sending + self.dirty.ranges.memory_bytes
 
     @property
     def size(self) -> int:
@@ -235,7 +236,7 @@ class Contents:
         """
         if self.unnamed:
             return True
-        if uid not in {0, self.shown().uid}:
+        if uid and uid != self.shown().uid:
             return False
         if changes.uid is not None or changes.gid is not None:
             return self.fresh and uid == 0
@@ -252,18 +253,19 @@ class Contents:
 
     def set(self, changes: Changes, now_ns: int) -> None:
         """Set attributes other than the size."""
-        mode = self.shown().mode
-        given = changes._replace(size=None)._asdict()
-        attributes = {
-            name: now_ns if value == TIME_NOW and name.endswith("_ns") else value
-            for name, value in given.items()
-            if value is not None
-        }
+        attributes = self._change(now_ns).attributes
         if changes.mode is not None:
-            attributes["mode"] = mode & ~PERMISSIONS | changes.mode
-        elif without_set_id(mode) != mode and (changes.uid, changes.gid) != (None, None):
-            attributes["mode"] = without_set_id(mode)
-        self._change(now_ns).attributes |= attributes
+            attributes["mode"] = self.attr.mode & ~PERMISSIONS | changes.mode
+        elif changes.uid is not None or changes.gid is not None:
+            mode = self.shown().mode
+            if without_set_id(mode) != mode:
+                attributes["mode"] = without_set_id(mode)
+        for name, owner in ("uid", changes.uid), ("gid", changes.gid):
+            if owner is not None:
+                attributes[name] = owner
+        for name, time_ns in ("atime_ns", changes.atime_ns), ("mtime_ns", changes.mtime_ns):
+            if time_ns is not None:
+                attributes[name] = now_ns if time_ns == TIME_NOW else time_ns
 
     def _change(self, now_ns: int) -> Unpublished:
         if self.dirty is None:

@@ -472,19 +472,27 @@ class File:
         """Write bytes. Wait if there is no memory for them."""
         async with self._appending if append else nullcontext():
             await self._room(len(data), append=append)
-            now_ns = self._shared.requests.clock.now_ns()
-            if append:
-                self.contents.append(data, now_ns)
-            else:
-                hid_bytes = self.hides_bytes
-                self.contents.write(offset, data, now_ns)
-                if self._read_end is not None and not hid_bytes:
-                    self._read_end = self._size  # the kernel has written to its pages
+            self.keep(offset, data, append=append, clear_set_id=clear_set_id)
+        if append:  # the reply tells the kernel that the file has grown
+            await self._drop_read_end(0, b"")
+
+    def has_room(self, n_bytes: int) -> bool:
+        """Return whether so many bytes can be written at a position without waiting."""
+        return self.contents.accepts(append=False) and self._shared.memory.can_write(n_bytes)
+
+    def keep(self, offset: int, data: bytes, *, append: bool, clear_set_id: bool) -> None:
+        """Keep written bytes for the next publish. The caller has found room for them."""
+        now_ns = self._shared.requests.clock.now_ns()
+        if append:
+            self.contents.append(data, now_ns)
+        else:
+            follows = self._read_end is not None and not self.hides_bytes
+            self.contents.write(offset, data, now_ns)
+            if follows:
+                self._read_end = self._size  # the kernel has written to its pages
         if clear_set_id:
             self.contents.clear_set_id(now_ns)
         self._changed()
-        if append:  # the reply tells the kernel that the file has grown
-            await self._drop_read_end(0, b"")
 
     async def truncate(self, size: int, *, clear_set_id: bool) -> None:
         """Set the size. Publish it at once if that removes published bytes, else later.

@@ -10,7 +10,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.values import At
@@ -29,6 +29,21 @@ DIRECTORIES_MAX: Final = 1024
 NO_LIMIT: Final = sys.maxsize
 
 
+class Limit(NamedTuple):
+    """How many bytes the mount may have accepted in total before a quota is full."""
+
+    until_s: float
+    """Until when that counts (monotonic)."""
+    n_bytes: int
+
+    def allows(self, total_bytes: int) -> bool:
+        """Return whether a total certainly fits now."""
+        return total_bytes <= self.n_bytes and time.monotonic() <= self.until_s
+
+
+UNKNOWN: Final = Limit(0.0, -1)
+
+
 class Quotas:
     """The room below the quotas, for all files of a mount.
 
@@ -42,8 +57,17 @@ class Quotas:
         self._memory = memory
         self._accepted_bytes = 0
         """Everything that programs have written so far."""
-        self._limits: dict[int, tuple[float, int]] = {}
-        """By directory: until when it counts, and what `_accepted_bytes` may reach."""
+        self._own: dict[At, Limit] = {}
+        """What the quota of each directory allows."""
+        self._limits: dict[int, Limit] = {}
+        """By directory: what its own quota and all above it allow."""
+
+    def accept_at_once(self, n_bytes: int, directory: int) -> bool:
+        """Count bytes if they are known to fit. Otherwise do nothing, and return False."""
+        fits = self._limits.get(directory, UNKNOWN).allows(self._accepted_bytes + n_bytes)
+        if fits:
+            self._accepted_bytes += n_bytes
+        return fits
 
     async def accept(self, n_bytes: int, directory: int, above: Callable[[], Sequence[At]]) -> bool:
         """Count bytes that will be written now. Return whether they certainly fit.
@@ -53,28 +77,29 @@ class Quotas:
             directory: the number of the file's directory.
             above: returns this directory and all above it.
         """
+        if self.accept_at_once(n_bytes, directory):
+            return True
+        published_bytes = self._accepted_bytes - self._memory.written_bytes
         self._accepted_bytes += n_bytes
-        until_s, limit = self._limits.get(directory, (0.0, 0))
-        now_s = time.monotonic()
-        if self._accepted_bytes > limit or now_s > until_s:
-            limit = await self._limit(above(), n_bytes)
-            if len(self._limits) >= DIRECTORIES_MAX:
-                self._limits.clear()
-            self._limits[directory] = now_s + VALID_S, limit
-        return self._accepted_bytes <= limit
-
-    async def _limit(self, places: Sequence[At], n_bytes: int) -> int:
-        """Return what `_accepted_bytes` may reach before a quota is full.
-
-        `n_bytes` of these are not in the memory yet.
-        """
-        published_bytes = self._accepted_bytes - n_bytes - self._memory.written_bytes
+        unlimited = Limit(time.monotonic() + VALID_S, NO_LIMIT)
+        known = {place: self._own.get(place, UNKNOWN) for place in above()}
+        due = [place for place, own in known.items() if not own.allows(self._accepted_bytes)]
         try:
             async with asyncio.timeout(PATIENCE_S):
-                free = await asyncio.gather(*map(self._free_bytes, places))
+                free = await asyncio.gather(*map(self._free_bytes, due))
         except (OSError, TimeoutError):
-            return NO_LIMIT
-        return published_bytes + min(free, default=NO_LIMIT)
+            limit = unlimited
+        else:
+            for place, free_bytes in zip(due, free, strict=True):
+                own = Limit(unlimited.until_s, published_bytes + free_bytes)
+                known[place] = self._own[place] = own
+            all_of = [unlimited, *known.values()]
+            limit = Limit(min(one.until_s for one in all_of), min(one.n_bytes for one in all_of))
+        if max(len(self._own), len(self._limits)) >= DIRECTORIES_MAX:
+            self._own.clear()
+            self._limits.clear()
+        self._limits[directory] = limit
+        return self._accepted_bytes <= limit.n_bytes
 
     async def _free_bytes(self, place: At) -> int:
         quota = await self._requests.read(GetQuota(place), QuotaReply)

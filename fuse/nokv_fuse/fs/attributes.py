@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,6 +23,8 @@ from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import ROOT_NODE, Changes, Entry, Who
+
+UNCHANGED: Final = Changes()
 
 
 @dataclass
@@ -75,7 +78,7 @@ class Attributes:
         unpublished contents, owner and mode with those of a new file. All others are set at once.
         """
         self.tree.need_writable()
-        if changes == Changes():  # chown(2) with neither owner nor group
+        if changes == UNCHANGED:  # chown(2) with neither owner nor group
             return await self.getattr(who, node, handle)
         truncates = changes.size is not None
         if handle is not None:
@@ -88,6 +91,21 @@ class Attributes:
             return await self._set_open(who, file, changes, handle)
         finally:
             file.truncations -= truncates
+
+    def setattr_at_once(
+        self, who: Who, node: int, changes: Changes, handle: int | None
+    ) -> Entry | None:
+        """Do what `setattr` would. Return None, and do nothing, if that may have to wait."""
+        file = self.table.files.get(node)
+        if file is None or file.is_retired or changes.size is not None or changes == UNCHANGED:
+            return None
+        if not file.contents.can_wait(who.uid, changes):
+            return None
+        self.tree.need_writable()
+        if handle is not None:
+            self.table.use(handle)
+        file.set(changes)
+        return self.entries.local(file)
 
     async def _set_open(self, who: Who, file: File, changes: Changes, handle: int | None) -> Entry:
         """Set attributes of an open file."""

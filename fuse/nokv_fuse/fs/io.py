@@ -107,6 +107,23 @@ class Io:
             opened.check()
         return len(data)
 
+    def write_at_once(self, handle: int, offset: int, data: bytes, *, clear_set_id: bool) -> bool:
+        """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
+        opened, file = self.table.use(handle)
+        node, contents, n_bytes = file.node, file.contents, len(data)
+        if opened.error or file.was_locked or contents.unnamed or contents.attr.flags:
+            return False
+        if (
+            node.name is None
+            or node.is_named(b"-wal")
+            or not 0 < n_bytes <= FILE_BYTES_MAX - offset
+        ):
+            return False
+        if not (file.has_room(n_bytes) and self.quotas.accept_at_once(n_bytes, node.name[0])):
+            return False
+        file.keep(offset, data, append=False, clear_set_id=clear_set_id)
+        return True
+
     async def _check_new_flags(self, file: File, *, append: bool) -> None:
         """Refuse a write if chattr(1) has protected the file since it was opened."""
         flags = os.O_WRONLY | (os.O_APPEND if append else 0)

@@ -91,8 +91,8 @@ class Operations:
 
         attributes = Attributes(requests, nodes, cache, lookups, table, tree, entries, permissions)
         self.getattr, self.getattr_at_once = attributes.getattr, attributes.getattr_at_once
-        self.setattr, self.set_flags = attributes.setattr, attributes.set_flags
-        self.access = attributes.access
+        self.setattr, self.setattr_at_once = attributes.setattr, attributes.setattr_at_once
+        self.set_flags, self.access = attributes.set_flags, attributes.access
 
         names = Names(
             requests, nodes, cache, lookups, table, locking, tree, entries, permissions, attributes
@@ -128,7 +128,8 @@ class Operations:
         self.statfs = room.statfs
 
         io = Io(requests, table, locking, tree, replacements, room, Quotas(requests, self.memory))
-        self.read, self.read_at_once, self.write = io.read, io.read_at_once, io.write
+        self.read, self.read_at_once = io.read, io.read_at_once
+        self.write, self.write_at_once = io.write, io.write_at_once
         self.fallocate, self.lseek = io.fallocate, io.lseek
         self.copy_file_range = io.copy_file_range
 

@@ -96,20 +96,16 @@ class InitFlag(IntFlag):
     DIRECT_IO_ALLOW_MMAP = 1 << 36
 
 
-class SetAttrField(IntFlag):
-    """The fields that a SETATTR changes."""
-
-    MODE = 1 << 0
-    UID = 1 << 1
-    GID = 1 << 2
-    SIZE = 1 << 3
-    ATIME = 1 << 4
-    MTIME = 1 << 5
-    HANDLE = 1 << 6
-    ATIME_NOW = 1 << 7
-    MTIME_NOW = 1 << 8
-    KILL_SUIDGID = 1 << 11
-
+# The fields that a SETATTR changes. They are plain numbers, because an IntFlag is slow.
+FATTR_MODE: Final = 1 << 0
+FATTR_UID: Final = 1 << 1
+FATTR_GID: Final = 1 << 2
+FATTR_SIZE: Final = 1 << 3
+FATTR_ATIME: Final = 1 << 4
+FATTR_MTIME: Final = 1 << 5
+FATTR_FH: Final = 1 << 6
+FATTR_ATIME_NOW: Final = 1 << 7
+FATTR_MTIME_NOW: Final = 1 << 8
 
 GETATTR_HANDLE: Final = 1
 WRITE_KILL_SUIDGID: Final = 4

@@ -168,7 +168,9 @@ class Node(Struct, eq=False, gc=False):
 
     def is_named(self, end: bytes) -> bool:
         """Return whether a name of the file ends like this. sqlite has two such files."""
-        return any(name.endswith(end) for _, name in self.names)
+        if self.links:
+            return any(name.endswith(end) for _, name in self.names)
+        return self.name is not None and self.name[1].endswith(end)
 
 
 class Nodes:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 
 import pytest
-from tests.unit.fuse.test_operations import ROOT, close, make, run, write
+from tests.unit.fuse.test_operations import ROOT, USER, close, make, run, write
 
 from nokv.errors import AlreadyExists, NotFound, QuotaExceeded
+from nokv.types.limits import FILE_BYTES_MAX
 from nokv.types.locks import LockKind
-from nokv_fuse.values import Lock
+from nokv.types.values import InodeFlag
+from nokv_fuse.files import quotas
+from nokv_fuse.files.memory import Memory
+from nokv_fuse.values import Changes, Lock, Who
 
 
 def test_a_close_waits_only_if_it_has_something_to_do() -> None:
@@ -41,6 +45,64 @@ def test_a_close_reports_a_publish_that_failed_earlier() -> None:
         for one in (other, handle):
             with pytest.raises(QuotaExceeded):
                 await close(fs, one)
+
+    run(test)
+
+
+@pytest.mark.allow_logs("were lost")
+@pytest.mark.parametrize(
+    "reason", ["none", "lock", "wal", "unnamed", "flags", "failed", "memory", "quota", "size"]
+)
+def test_a_write_waits_if_more_than_the_memory_decides(reason: str, monkeypatch) -> None:
+    async def test(_, client, fs) -> None:
+        await client.set_quota("/", size_bytes=100 if reason == "quota" else 10_000)
+        entry, handle = await make(fs, b"f", b"old")
+        offset, data = 0, bytes(200)
+        match reason:
+            case "lock":
+                await fs.lock(handle, Lock(LockKind.RECORD, 7), wait=False)
+            case "wal":
+                await fs.link(ROOT, entry.node, 1, b"f-wal")
+                await fs.link(ROOT, entry.node, 1, b"g")
+            case "unnamed":
+                await client.unlink("/f")
+                await fs.fsync(handle)
+            case "flags":
+                await fs.set_flags(ROOT, entry.node, InodeFlag.IMMUTABLE)
+            case "failed":
+                await client.set_quota("/", size_bytes=1)
+                await fs.table.shared.finish()
+            case "memory":
+                data = bytes(1000)
+            case "size":
+                offset = FILE_BYTES_MAX - 1
+        is_done = fs.write_at_once(handle, offset, data, clear_set_id=False)
+        assert is_done == (reason == "none")
+        kept = b"" if reason == "failed" else b"old"
+        assert await fs.read(handle, 0, 9999) == (data if is_done else kept)
+
+    monkeypatch.setattr(quotas, "VALID_S", 600)
+    monkeypatch.setattr(quotas, "PATIENCE_S", 600)
+    run(test, memory=Memory(1000))
+
+
+def test_attributes_are_set_at_once_only_if_they_travel_with_the_contents() -> None:
+    async def test(_, client, fs) -> None:
+        entry, handle = await make(fs, b"f", b"new")
+
+        def is_set(who: Who, **changes: int) -> bool:
+            return fs.setattr_at_once(who, entry.node, Changes(**changes), handle) is not None
+
+        assert is_set(ROOT, mode=0o600)
+        assert not any((is_set(USER, mode=0o666), is_set(ROOT, size=0), is_set(ROOT)))
+        await fs.fsync(handle)
+        assert not any((is_set(ROOT, mode=0o666), is_set(ROOT, uid=5), is_set(ROOT, mtime_ns=1)))
+        await write(fs, handle, 3, b"er")
+        assert is_set(ROOT, mtime_ns=2)
+        await close(fs, handle)
+        assert not is_set(ROOT, mtime_ns=3)
+        attr = await client.stat("/f")
+        assert (attr.mode, attr.uid, attr.size, attr.mtime_ns) == (0o100600, 0, 5, 2)
 
     run(test)
 

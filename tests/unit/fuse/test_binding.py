@@ -171,6 +171,7 @@ class Refusing:
         raise PermissionError(errno.EACCES, "refused")
 
     known_absent_s = getattr_at_once = read_at_once = refuse_at_once
+    setattr_at_once = write_at_once = refuse_at_once
     is_idle = release_at_once = check_xattr = refuse_at_once
 
 

@@ -68,8 +68,10 @@ def run(test: Test, **how: Any) -> None:
 async def write(
     fs: Operations, handle: int, offset: int, data: bytes, *, append: bool = False
 ) -> None:
-    written = await fs.write(handle, offset, data, append=append, clear_set_id=False)
-    assert written == len(data)
+    """WRITE, as the direct binding does it."""
+    if append or not fs.write_at_once(handle, offset, data, clear_set_id=False):
+        written = await fs.write(handle, offset, data, append=append, clear_set_id=False)
+        assert written == len(data)
 
 
 async def make(
