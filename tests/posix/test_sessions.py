@@ -24,6 +24,8 @@ SESSIONS: Final = sorted((Path(__file__).parent / "sessions").iterdir())
 ORDINARY: Final = {"git", "editing"}
 """Sessions of an ordinary user. The others need root, or a Python that only root may read."""
 USER: Final = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
+ENV: Final = ("env", "--unset=MAKELEVEL", "--unset=MAKEFLAGS")
+"""Below another make, such as `make test-mount`, make would print its directory."""
 BUSY: Final = ("test_utime_current", "test_utime_current_old", "*_many_open_files", "test_fd_leak")
 """Tests of Python that expect a time within 50 ms, or list thousands of directories."""
 SOURCE: Final = Path(nokv.__file__).parent / "types"
@@ -36,7 +38,7 @@ def run(namespace: Namespace, directory: str, session: Path) -> str:
     user = USER if session.stem in ORDINARY else ()
     setting = (f"--chdir={directory}", f"SOURCE={SOURCE}", f"PYTHON={sys.executable}")
     namespace.shell(f"mkdir -m 777 {directory}; chmod 777 {directory}")
-    done = namespace.run("env", *setting, *user, *program, text, timeout_s=280)
+    done = namespace.run(*ENV, *setting, *user, *program, text, timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
