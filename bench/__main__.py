@@ -1,8 +1,10 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
-    python -m bench                            all groups
+    python -m bench                            all groups except dlio
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
+    python -m bench commands programs --charts docs/images
+    python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
 
@@ -21,7 +23,7 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from bench import commands, features, goals, mount, nodes, original, programs
+from bench import commands, dlio, features, goals, mount, nodes, original, programs
 from bench.builds import NOKV, ROOT, Build
 from bench.harness import Bench
 from bench.peers import Line
@@ -41,6 +43,7 @@ GROUPS: Final = {
     "programs": Group(programs.run, 1.0),
     **{name: Group(partial(original.metadata, name), 0.6) for name in original.METADATA},
     **{name: Group(partial(original.bodies, name), 1.0) for name in original.BODIES},
+    "dlio": Group(dlio.run, 1.0, 1),
     "trees": Group(features.published_trees),
     "fsspec": Group(features.through_fsspec),
     "agent": Group(features.asked),
@@ -89,11 +92,18 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     of_mount = [work.name for work in mount.WORK]
     works = list(dict.fromkeys([*of_mount, *programs.BY_NAME]))
     add("--work", action="append", choices=works, help="only this line of mount or programs")
-    add("--against", type=_checkout, metavar="CHECKOUT", help="a column in commands and programs")
+    add(
+        "--against",
+        type=_checkout,
+        metavar="CHECKOUT",
+        help="a column in commands, programs and dlio",
+    )
+    add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of commands and programs")
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
-    groups = [one for name in given.groups or GROUPS for one in ALIASES.get(name, [name])]
+    asked = given.groups or [name for name in GROUPS if name != "dlio"]
+    groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
         groups.append("programs")
     given.groups = list(dict.fromkeys(groups))
@@ -107,7 +117,8 @@ async def run(given: argparse.Namespace) -> None:
     for name in given.groups:
         group = GROUPS[name]
         seconds, repeats = given.seconds or group.seconds, given.repeats or group.repeats
-        bench = Bench(directory, seconds, repeats, machine(directory), builds, given.work or ())
+        facts = machine(directory)
+        bench = Bench(directory, seconds, repeats, facts, builds, given.work or (), given.charts)
         if lines := await group.run(bench):
             measured[name] = lines
     goals.show(measured, builds)

@@ -64,6 +64,8 @@ async def run(bench: Bench) -> list[Line]:
         found = [await _measure(bench, call, sides, keys) for call in CALLS]
     lines = [*(speed for speed, _ in found), *(cost for _, cost in found), listing]
     peers.show("commands", TITLE, bench.facts, lines)
+    compared = [speed for call, (speed, _) in zip(CALLS, found, strict=True) if call.etcd]
+    bench.chart("commands", TITLE, "etcd gets one key, or puts 256 bytes.", compared, [ETCD])
     return lines
 
 

@@ -13,7 +13,9 @@ from typing import Any
 
 import obstore.store
 
-from bench.builds import Build
+from bench.builds import NOKV, Build
+from bench.charts import draw
+from bench.peers import Line
 from bench.report import Row, save, show
 from nokv.local.cluster import LocalCluster, Settings
 from nokv.local.folder import Store
@@ -37,6 +39,8 @@ class Bench:
     """This checkout, and then that of `--against`."""
     works: Sequence[str]
     """The chosen lines of `mount` and `programs`; empty: all."""
+    charts: Path | None
+    """The directory for charts; None: draw none."""
 
     def scratch(self, stack: ExitStack, *, synced: bool = True) -> Path:
         """Return a new directory on the disk, or on tmpfs, which the stack removes."""
@@ -69,6 +73,15 @@ class Bench:
         """Print a table and save its JSON."""
         show(title, self.facts, rows)
         save(name, self.facts, rows)
+
+    def chart(
+        self, name: str, title: str, note: str, lines: Sequence[Line], peers: Sequence[str]
+    ) -> None:
+        """Draw this checkout beside its peers, if the run asks for charts."""
+        if self.charts:
+            note += f" Medians of {self.repeats} turns; all processes share {os.cpu_count()} cores."
+            self.charts.mkdir(parents=True, exist_ok=True)
+            (self.charts / f"{name}.svg").write_text(draw(title, note, lines, [NOKV, *peers]))
 
 
 def store_on(server: S3Server) -> Store:

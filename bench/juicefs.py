@@ -47,18 +47,15 @@ def mounted(juicefs: str, directory: Path, server: S3Server) -> Iterator[Path]:
         mount = [*command, "mount", "--no-usage-report", "--no-syslog"]
         mount += ["--metrics", f"127.0.0.1:{metrics_port}", "--cache-dir", str(directory / "cache")]
         mount += ["--log", str(directory / "mount.log"), metadata, str(top)]
-        with _running(mount, directory / "mount.log", top.is_mount) as process:
+        with _running(mount, directory / "mount.log", top.is_mount):
             try:
                 yield top
             finally:
                 subprocess.run([*command, "--quiet", "umount", top], check=True)
-                process.wait(TIMEOUT_S)
 
 
 @contextmanager
-def _running(
-    command: Sequence[str], log: Path, is_ready: Callable[[], bool]
-) -> Iterator[subprocess.Popen[bytes]]:
+def _running(command: Sequence[str], log: Path, is_ready: Callable[[], bool]) -> Iterator[None]:
     """Run a server during a block, which begins when it is ready."""
     with log.open("ab") as out, subprocess.Popen(command, stdout=out, stderr=out) as process:
         try:
@@ -67,6 +64,6 @@ def _running(
                 if process.poll() is not None or time.monotonic() > end_s:
                     raise RuntimeError(f"{command[0]} did not start:\n{log.read_text()}")
                 time.sleep(0.05)
-            yield process
+            yield
         finally:
             process.terminate()

@@ -41,17 +41,17 @@ class Step(NamedTuple):
 STEPS: Final = (
     Step("create", "create {:,} empty files", "write"),
     Step("tar", "tar x, {:,} source files", "write"),
-    Step("rm", "rm -r of them", "write", after="tar"),
-    Step("git-clone", "git clone of them", "write"),
+    Step("rm", "rm -r, {:,} source files", "write", after="tar"),
+    Step("git-clone", "git clone, {:,} source files", "write"),
     Step("git-status", "git status, again", "again", after="git-clone"),
     Step("grep", "grep -r, again", "again", after="git-clone"),
     Step("import", "import numpy, again", "again"),
     Step("write-100k", "write {:,} samples of 100 KiB", "write", 500),
     Step("epoch-1", "first epoch, 4 readers", "cold", 500, "write-100k", "epoch"),
-    Step("epoch-2", "second epoch", "cold", 500, "epoch-1", "epoch"),
+    Step("epoch-2", "second epoch, 4 readers", "cold", 500, "epoch-1", "epoch"),
     Step("large-write", "write {:,} MiB, fsync", "write", 256),
-    Step("large-read", "read it", "cold", 256, "large-write"),
-    Step("large-reread", "read it again", "cold", 256, "large-read", "large-read"),
+    Step("large-read", "read {:,} MiB", "cold", 256, "large-write"),
+    Step("large-reread", "read {:,} MiB, again", "cold", 256, "large-read", "large-read"),
 )
 BY_NAME: Final = {step.name: step for step in STEPS}
 
@@ -120,6 +120,8 @@ async def run(bench: Bench) -> list[Line]:
             await loads.run("write-100k", top / "warm-up", "--count=50")
         lines = [await _measure(bench, step, found) for step in steps]
     peers.show("programs", TITLE, bench.facts, lines)
+    note = "Shorter is better. JuiceFS uses a Redis that syncs every write."
+    bench.chart("programs", TITLE, note, lines, [juicefs.JUICEFS, bench.facts["filesystem"]])
     return lines
 
 
