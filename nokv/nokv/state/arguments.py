@@ -7,6 +7,7 @@ error.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, NoReturn
 
 from nokv.errors import (
@@ -59,6 +60,8 @@ DEVICES = frozenset({FileType.CHARACTER, FileType.BLOCK})
 _NODES = DEVICES | {FileType.REGULAR, FileType.FIFO, FileType.SOCKET}
 _FLAGS = int(InodeFlag.IMMUTABLE | InodeFlag.APPEND)
 _DOTS = frozenset({b".", b".."})
+_SLASH = ord("/")
+"""A search for a number in bytes is much faster than one for bytes."""
 _XATTR_SPACES = (b"user.", b"trusted.", b"security.")
 
 
@@ -82,7 +85,8 @@ def check_caller(caller: Caller) -> None:
 
 def check_name(name: bytes) -> None:
     """Raise NameTooLong or InvalidArgument unless `name` can name a directory entry."""
-    _check_component(name)
+    if not 0 < len(name) <= NAME_BYTES_MAX or _SLASH in name or 0 in name:
+        _check_component(name)
     if name in _DOTS:
         _refuse(f"'{told(name)}' can't name an entry")
 
@@ -103,7 +107,7 @@ def check_at(at: At) -> None:
     if not path:
         return
     whole = b"/".join(path)
-    has_odd_names = b"" in path or b"\0" in whole or whole.count(b"/") != len(path) - 1
+    has_odd_names = b"" in path or 0 in whole or whole.count(_SLASH) != len(path) - 1
     has_long_names = len(whole) > PATH_BYTES_MAX or max(map(len, path)) > NAME_BYTES_MAX
     if not (has_odd_names or has_long_names):
         return
@@ -115,6 +119,10 @@ def check_at(at: At) -> None:
     if size > PATH_BYTES_MAX:
         message = f"a path of {size} bytes; the limit is {PATH_BYTES_MAX}"
         raise NameTooLong(message)
+
+
+check_parent = lru_cache(maxsize=256)(check_at)
+"""Like `check_at`, for the directory of a name: many commands in a row have the same one."""
 
 
 def _check_permissions(mode: int) -> None:
@@ -144,7 +152,7 @@ def check_xattr_name(name: bytes) -> None:
 
 
 def _check_make(op: Mkdir | Create) -> None:
-    check_at(op.parent)
+    check_parent(op.parent)
     check_name(op.name)
     _check_permissions(op.mode)
     check_umask(op.umask)
@@ -202,7 +210,7 @@ def _check_link(op: Link) -> None:
 
 
 def _check_remove(op: Unlink | Rmdir | RemoveTree) -> None:
-    check_at(op.parent)
+    check_parent(op.parent)
     check_name(op.name)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
+from operator import itemgetter
 
 from msgspec import structs
 
@@ -14,6 +15,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.quota import check_quota
 from nokv.state.store.records import (
+    BORN_BYTES,
     Counters,
     Dentry,
     Drop,
@@ -31,11 +33,11 @@ from nokv.state.store.records import (
     decode_usage,
 )
 from nokv.state.store.txn import Txn
-from nokv.types.commands import Pack
+from nokv.types.commands import Command, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import DEPTH_MAX
-from nokv.types.values import ROOT_INODE, At, Attr, Caller, FileType
+from nokv.types.values import ROOT_INODE, At, Attr, FileType
 
 S_IFMT = 0o170000
 DIRECTORY = FileType.DIRECTORY << 12
@@ -45,6 +47,10 @@ SYMLINK = FileType.SYMLINK << 12
 _INODE = Family.INODE
 _DENTRY = Family.DENTRY
 _USAGE = Family.USAGE
+_UNUSED = Usage(0, 0)
+
+CHAINS_MAX = 1024
+"""Limit of directories whose ancestors are cached."""
 
 READER = -1
 """In place of a session's id: a reader, which can also address the caller's trash."""
@@ -66,10 +72,14 @@ JOB_FLAGS = 6
 """Index the inode flags that were set under older state formats."""
 
 
+Chains = dict[tuple[int, ...], int]
+"""The ancestor lists that the events of an entry refer to, with their numbers."""
+
+
 class Context:
     """Everything that one command reads and changes.
 
-    The operations of an `Atomic` share one context.
+    The operations of an `Atomic` share one context, and so do the commands of a series.
     """
 
     __slots__ = (
@@ -77,57 +87,53 @@ class Context:
         "chain_numbers",
         "chains",
         "cluster_ns",
+        "counted",
         "counters",
         "effects",
         "events",
         "limited",
         "newest_range",
         "packs",
-        "publishes_to",
+        "postponed",
         "seq",
         "session",
         "session_id",
         "txn",
         "unsettled",
+        "usage_writes",
         "wall_ns",
     )
 
-    def __init__(
-        self,
-        txn: Txn,
-        wall_ns: int,
-        cluster_ns: int,
-        caller: Caller,
-        session_id: int,
-        seq: int,
-        session: Session | None,
-    ) -> None:
+    def __init__(self, txn: Txn, command: Command, session: Session | None, chains: Chains) -> None:
         self.txn = txn
         self.counters: Counters = txn.counters
-        self.wall_ns = wall_ns
-        self.cluster_ns = cluster_ns
-        self.caller = caller
-        self.session_id = session_id
-        self.seq = seq
+        self.wall_ns = txn.counters.wall_ns
+        self.cluster_ns = txn.counters.cluster_ns
+        self.caller = command.caller
+        self.session_id = command.session
+        self.seq = command.seq
         self.session = session
         """The session's record after this command. It is written together with the result."""
         self.events: list[StoredEvent] = []
-        self.chains: dict[tuple[int, ...], int] = {}
-        """The ancestor lists that the events refer to, with their numbers."""
+        self.chains = chains
         self.effects: list[Effect] = []
         self.newest_range: tuple[int, int] | None = None
         """The range of published uploads that this command wrote last. An `Atomic` of many
         publishes extends it without a scan."""
         self.packs: dict[int, Pack] = {}
         """The packs that this command declared, by upload."""
-        self.publishes_to: tuple[At, int, int] | None = None
-        """The directory of the last publish: its address, view and inode."""
         self.chain_numbers: dict[tuple[int, int], int] = {}
         """(view, directory) -> the number of its list in `chains`."""
         self.unsettled: dict[tuple[int, int], tuple[int, int, int]] = {}
         """(view, directory) -> what `settle_usage` adds to its usage."""
         self.limited: dict[tuple[int, int], Usage] = {}
         """(view, directory) -> its usage before this command, if it has a quota."""
+        self.usage_writes = 0
+        self.counted: set[tuple[int, int]] | None = None
+        """In a series: each (view, directory) that it has written, with the usage above it."""
+        self.postponed: dict[tuple[int, int], tuple[int, int, int, int]] = {}
+        """(view, directory) -> version of its last change, and the entries, bytes and links that
+        `write_postponed` adds."""
 
     @property
     def version(self) -> int:
@@ -283,7 +289,12 @@ class Context:
 
     def _add_above(self, place: tuple[int, int], entries: int, size: int, grafts: int) -> None:
         """Add to the usage of a directory and its ancestors, also in the views above."""
-        if entries or size or grafts:
+        if not (entries or size or grafts):
+            return
+        view, directory = place
+        if not view:
+            self.add_usage_to(view, chain(self.txn, view, directory), entries, size, grafts)
+        else:
             for view, up in chains_above(self.txn, *place):
                 self.add_usage_to(view, up, entries, size, grafts)
 
@@ -294,31 +305,54 @@ class Context:
 
         Under state format 1, this raises QuotaExceeded.
         """
-        if not entries and not size and not grafts:
-            return
-        get, put, pack = self.txn.get, self.txn.put, keys.pack2
+        if entries or size or grafts:
+            if self.postponed:
+                self.write_postponed()
+            self._write_usage(view, directories, entries, size, grafts)
+
+    def write_postponed(self) -> None:
+        """Write the changes that a series has summed, each at the version of its last command.
+
+        The oldest comes first, and all come before any newer write of usage. So a common ancestor
+        is born with the last command that changed it, even if the sums are zero.
+        """
+        txn, version = self.txn, self.txn.version
+        for (view, ino), sums in sorted(self.postponed.items(), key=itemgetter(1)):
+            txn.version, entries, size, nlink = sums
+            old = need_inode(txn, view, ino)
+            new = structs.replace(old, children=old.children + entries, nlink=old.nlink + nlink)
+            assert new.children >= 0, f"directory {ino} with fewer than no entries"
+            self.store_inode(view, ino, new)
+            for holder, up in chains_above(txn, view, ino):
+                self._write_usage(holder, up, entries, size, 0)
+        self.postponed.clear()
+        txn.version = version
+
+    def _write_usage(
+        self, view: int, directories: Iterable[int], entries: int, size: int, grafts: int
+    ) -> None:
+        txn = self.txn
         for ino in directories:
-            key = pack(view, ino)
-            value = get(_USAGE, key)
-            new = Usage(entries, size, grafts)
-            if value is not None:
-                old = decode_usage(body_of(value))
-                new = Usage(
-                    old.entries + entries,
-                    old.size_bytes + size,
-                    old.grafts + grafts,
-                    old.entries_max,
-                    old.size_bytes_max,
-                )
-                if old.entries_max or old.size_bytes_max:
-                    if self.counters.format > FIRST_STATE_FORMAT:
-                        self.limited.setdefault((view, ino), old)
-                    elif self._is_shown(view, chain(self.txn, view, ino)):
-                        check_quota(self.txn, view, ino, old, new)
+            key = keys.pack2(view, ino)
+            value = txn.get(_USAGE, key)
+            old = _UNUSED if value is None else decode_usage(value[BORN_BYTES:])
+            new = Usage(
+                old.entries + entries,
+                old.size_bytes + size,
+                old.grafts + grafts,
+                old.entries_max,
+                old.size_bytes_max,
+            )
+            if old.entries_max or old.size_bytes_max:
+                if self.counters.format > FIRST_STATE_FORMAT:
+                    self.limited.setdefault((view, ino), old)
+                elif self._is_shown(view, chain(txn, view, ino)):
+                    check_quota(txn, view, ino, old, new)
             assert new.entries >= 0, f"entries below inode {ino}: {new.entries}"
             assert new.size_bytes >= 0, f"bytes below inode {ino}: {new.size_bytes}"
             assert new.grafts >= 0, f"views below inode {ino}: {new.grafts}"
-            put(_USAGE, key, self.txn.encode(new))
+            txn.put(_USAGE, key, txn.encode(new))
+            self.usage_writes += 1
 
     def _is_shown(self, view: int, ancestors: Iterable[int]) -> bool:
         """Whether ancestors lead to the root of the view or of a staged tree, not a removed one."""
@@ -355,13 +389,17 @@ class Context:
         If the name is a graft, `inode_view` is the view that it leads to. `StoredEvent` describes
         the last three.
         """
-        at = self._chain(view, directory)
+        at = self.chain_numbers.get((view, directory))
+        if at is None:
+            at = self._chain(view, directory)
         if at < 0:
             return
         to = self._chain(view, to_directory) if to_directory else -1
+        if self.counters.format == FIRST_STATE_FORMAT:
+            other, kept_bytes = None, 0
         self.events.append(
             StoredEvent(
-                self.version,
+                self.txn.version,
                 kind,
                 view,
                 at,
@@ -376,14 +414,13 @@ class Context:
                 names,
                 None if inode_view == view else inode_view,
                 replaces,
-                other if self.counters.format > FIRST_STATE_FORMAT else None,
-                kept_bytes if self.counters.format > FIRST_STATE_FORMAT else 0,
+                other,
+                kept_bytes,
             )
         )
 
     def forget_places(self) -> None:
         """Forget where directories are, before an operation that may move them."""
-        self.publishes_to = None
         self.chain_numbers.clear()
 
     def _chain(self, view: int, directory: int) -> int:
@@ -611,15 +648,16 @@ def load_inode(source: Source, view: int, ino: int) -> Inode | None:
 
 def need_inode(source: Source, view: int, ino: int) -> Inode:
     """Return an inode that must exist, because a name or a parent refers to it."""
-    value = source.get(_INODE, keys.inode(view, ino))
+    value = source.get(_INODE, keys.pack2(view, ino))
     assert value is not None, f"inode {view}:{ino} is named and does not exist"
-    return local(source, view, ino, decode_inode(body_of(value)))
+    inode = decode_inode(value[BORN_BYTES:])
+    return local(source, view, ino, inode) if view else inode
 
 
 def load_dentry(source: Source, view: int, directory: int, name: bytes) -> Dentry | None:
     """Return a directory entry, or None if it does not exist."""
-    value = source.get(_DENTRY, keys.dentry(view, directory, name))
-    return None if value is None else decode_dentry(body_of(value))
+    value = source.get(_DENTRY, keys.pack2(view, directory) + name)
+    return None if value is None else decode_dentry(value[BORN_BYTES:])
 
 
 def load_usage(source: Source, view: int, directory: int) -> Usage:
@@ -635,6 +673,16 @@ def chain(source: Source, view: int, directory: int) -> tuple[int, ...]:
     clone's root it can be the root of the origin. Raises NameTooLong beyond DEPTH_MAX, which a
     renamed tree can exceed.
     """
+    known: dict[int, tuple[int, ...]] = {} if view else getattr(source, "ancestors", {})
+    found = known.get(directory)
+    if found is None:
+        if len(known) >= CHAINS_MAX:
+            known.clear()
+        found = known[directory] = _walk_up(source, view, directory)
+    return found
+
+
+def _walk_up(source: Source, view: int, directory: int) -> tuple[int, ...]:
     parents: dict[tuple[int, int], int] = getattr(source, "parents", {})
     root = _root_of(source, view)
     found = [directory]

@@ -32,11 +32,20 @@ from nokv.state.ops import (
 from nokv.state.views import flatten
 from nokv.types.commands import (
     INTERNAL_OPS,
+    Create,
     EndBackup,
     ExpireSession,
     InnerOp,
+    Link,
+    Mkdir,
     Op,
     OpenSession,
+    Pack,
+    Publish,
+    PublishPacked,
+    SetAttr,
+    Symlink,
+    Unlink,
 )
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
@@ -55,6 +64,14 @@ SESSIONLESS: tuple[type, ...] = (
     *INTERNAL_OPS,
 )
 """Operations that may run without a session."""
+
+_KEEPING_WALKS = frozenset(
+    {Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, Symlink, Unlink}
+)
+"""Operations after which `Txn.walks` is still right. Only these may use it.
+
+`SetAttr` of a directory and `Unlink` of a symbolic link clear it themselves.
+"""
 
 _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **create.HANDLERS,
@@ -116,5 +133,8 @@ def run(ctx: Context, op: Op | InnerOp) -> ResultValue:
 
     Any NokvError undoes the command.
     """
-    value: ResultValue = _HANDLERS[type(op)](ctx, op)
+    kind = type(op)
+    value: ResultValue = _HANDLERS[kind](ctx, op)
+    if kind not in _KEEPING_WALKS:
+        ctx.txn.walks.clear()
     return value

@@ -27,11 +27,16 @@ _SESSION = Family.SESSION
 def load_session(txn: Txn, session_id: int) -> Session:
     """Return a session's record, even if the session has ended. Raises UnknownSession."""
     known = 0 < session_id < 2**64
-    row = txn.get(_SESSION, keys.session(session_id)) if known else None
+    row = txn.own(_SESSION, keys.session(session_id)) if known else None
     if row is None:
         message = f"no session {session_id:016x}"
         raise UnknownSession(message)
     return decode_session(row)
+
+
+def store_session(txn: Txn, session_id: int, session: Session) -> None:
+    """Write a session's record."""
+    txn.set_row(_SESSION, keys.session(session_id), txn.encode(session))
 
 
 def find_result(txn: Txn, command: Command, session: Session) -> bytes | None:
@@ -39,22 +44,22 @@ def find_result(txn: Txn, command: Command, session: Session) -> bytes | None:
 
     Raises SessionExpired, SequenceReused, InvalidArgument or WindowFull if it may not be applied.
     """
-    if command.seq >= 1 and command.seq > session.acked:
-        stored = txn.get(_SESSION, keys.result(command.session, command.seq))
+    seq, acked = command.seq, session.acked
+    if seq > acked:
+        stored = txn.own(_SESSION, keys.result(command.session, seq))
         if stored is not None:
             return stored
     if session.died:
         message = f"session {command.session:016x} ended at version {session.died}"
         raise SessionExpired(message)
-    if command.seq < 1 or command.seq <= session.acked:
-        message = f"sequence number {command.seq} was acknowledged ({session.acked})"
+    if seq <= acked:
+        message = f"sequence number {seq} was acknowledged ({acked})"
         raise SequenceReused(message)
-    if not 0 <= command.acked < command.seq:
-        message = f"command {command.seq} acknowledges {command.acked}"
+    if not 0 <= command.acked < seq:
+        message = f"command {seq} acknowledges {command.acked}"
         raise InvalidArgument(message)
-    acked = max(session.acked, command.acked)
-    if command.seq > acked + RESULT_WINDOW:
-        message = f"command {command.seq} with results kept from {acked + 1}"
+    if seq > acked + RESULT_WINDOW and seq > command.acked + RESULT_WINDOW:
+        message = f"command {seq} with results kept from {max(acked, command.acked) + 1}"
         raise WindowFull(message)
     return None
 
@@ -64,13 +69,14 @@ def keep_result(txn: Txn, command: Command, session: Session, result: bytes) -> 
 
     Return the session's new record, which the caller writes.
     """
-    session_id, results = command.session, session.results
-    acked = max(session.acked, command.acked)
-    for seq in range(session.acked + 1, min(acked, session.acked + RESULT_WINDOW) + 1):
-        key = keys.result(session_id, seq)
-        if txn.get(_SESSION, key) is not None:
-            txn.delete_row(_SESSION, key)
-            results -= 1
+    session_id, results, acked = command.session, session.results, session.acked
+    if command.acked > acked:
+        for seq in range(acked + 1, min(command.acked, acked + RESULT_WINDOW) + 1):
+            key = keys.result(session_id, seq)
+            if txn.own(_SESSION, key) is not None:
+                txn.delete_row(_SESSION, key)
+                results -= 1
+        acked = command.acked
     if result:
         txn.set_row(_SESSION, keys.result(session_id, command.seq), result)
         results += 1

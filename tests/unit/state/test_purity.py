@@ -17,6 +17,7 @@ from nokv.state.store.memory import MemoryKV
 from nokv.state.store.port import KV
 from nokv.state.store.records import Position
 from nokv.types.commands import Command, SetAttr
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Result
 from nokv.wire.codec import encode_command
 
@@ -26,10 +27,10 @@ STEPS = 300
 class Recorded(Shard):
     """A shard that keeps its log, (wall_ns, cluster_ns, payloads) of each entry, and results."""
 
-    def __init__(self, kv: KV | None = None) -> None:
+    def __init__(self, kv: KV | None = None, state_format: int = STATE_FORMAT) -> None:
         self.log: list[tuple[int, int, list[bytes]]] = []
         self.results: list[list[Result]] = []
-        super().__init__(kv)
+        super().__init__(kv, state_format)
 
     def entry(self, *commands: Command) -> list[Result]:
         """Apply and record one entry."""

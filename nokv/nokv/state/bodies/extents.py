@@ -28,14 +28,14 @@ def name_of(obj: StoredObject) -> ObjectName:
 
 def from_publish(chunk: ChunkMap, session: int, upload: int, born: int) -> StoredChunk:
     """Return the record of a published chunk, in which all holds are born at `born`."""
-    objects = tuple(
+    objects = [
         StoredObject(session, upload, p.chunk, p.block, p.piece, p.length, p.sums)
         for p in chunk.parts
-    )
-    extents = tuple(
+    ]
+    extents = [
         StoredExtent(e.offset, e.length, e.part, e.part_offset, born, e.data) for e in chunk.extents
-    )
-    return StoredChunk(objects, extents)
+    ]
+    return StoredChunk(tuple(objects), tuple(extents))
 
 
 def slice_extent(extent: StoredExtent, start: int, end: int) -> StoredExtent:

@@ -25,6 +25,7 @@ from nokv.state.store.naming import told_at
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.tree.access import X, inherit, may_create, need, need_not_frozen, need_root
 from nokv.state.tree.acl import inherited
+from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.inodes import add_name, announce, touch_directory
 from nokv.state.tree.parents import home
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
@@ -51,6 +52,15 @@ def place(ctx: Context, at: At, name: bytes) -> Found:
     return parent
 
 
+def _place(ctx: Context, op: Create | Mkdir | Symlink) -> Found:
+    """Return what `place` does, with times and counts that may be old."""
+    parent = searchable(ctx, op.parent)
+    need_free(ctx, parent, op.parent, op.name)
+    if not parent.is_writable:
+        may_create(parent.inode, ctx.caller)
+    return parent
+
+
 def need_free(ctx: Context, parent: Found, at: At, name: bytes) -> None:
     """Raise AlreadyExists if the directory at the address `at` already has the name."""
     key = keys.pack2(parent.view, parent.ino) + name
@@ -63,25 +73,14 @@ def add_entry(ctx: Context, view: int, directory: int, inode: Inode) -> Made:
     ino = ctx.new_inode()
     ctx.store_inode(view, ino, inode)
     ctx.put_dentry(view, directory, inode.name, Dentry(inode.mode >> 12, ino))
-    return Made(make_attr(view, ino, inode, ctx.version))
+    return Made(make_attr(view, ino, inode, ctx.txn.version))
 
 
 def count_entries(
-    ctx: Context,
-    view: int,
-    ino: int,
-    directory: Inode,
-    count: int,
-    *,
-    size: int = 0,
-    nlink: int = 0,
+    ctx: Context, view: int, directory: int, count: int, size: int = 0, nlink: int = 0
 ) -> None:
-    """Count new entries in their directory, in the usage of its ancestors and in the volume.
-
-    `size` is in bytes; `nlink` is the number of directories among the entries.
-    """
-    touch_directory(ctx, view, ino, directory, children=count, nlink=nlink)
-    ctx.add_usage(view, ino, count, size)
+    """Count new inodes in the volume, and their names as `count_names` does."""
+    count_names(ctx, view, directory, count, size, nlink)
     ctx.counters.files += count
     ctx.counters.size_bytes += size
 
@@ -100,35 +99,24 @@ def _make(
     mode, gid = inherit(parent.inode, ctx.caller, mode)
     mode, acls = inherited(parent.inode, mode, umask)
     now, size = ctx.wall_ns, len(target)
-    inode = Inode(
-        mode,
-        ctx.caller.uid,
-        gid,
-        2 if directory else 1,
-        size,
-        now,
-        now,
-        now,
-        parent.ino,
-        rdev=rdev,
-        target=target,
-        acls=acls,
-        name=name,
-    )
+    nlink, uid = 2 if directory else 1, ctx.caller.uid
+    inode = Inode(mode, uid, gid, nlink, size, now, now, now, parent.ino, name=name)
+    if rdev or target or acls is not None:  # each keyword costs time
+        inode = replace(inode, rdev=rdev, target=target, acls=acls)
     made = add_entry(ctx, view, parent.ino, inode)
-    count_entries(ctx, view, parent.ino, parent.inode, 1, size=size, nlink=int(directory))
+    count_entries(ctx, view, parent.ino, 1, size, nlink - 1)
     ctx.emit(_CREATE, view, parent.ino, name, made.attr.inode, size=size)
     return made
 
 
 def mkdir(ctx: Context, op: Mkdir) -> Made:
     """Make a directory."""
-    return _make(ctx, place(ctx, op.parent, op.name), op.name, DIRECTORY | op.mode, umask=op.umask)
+    return _make(ctx, _place(ctx, op), op.name, DIRECTORY | op.mode, umask=op.umask)
 
 
 def create(ctx: Context, op: Create) -> Made:
     """Make an empty regular file."""
-    return _make(ctx, place(ctx, op.parent, op.name), op.name, REGULAR | op.mode, umask=op.umask)
+    return _make(ctx, _place(ctx, op), op.name, REGULAR | op.mode, umask=op.umask)
 
 
 def mknod(ctx: Context, op: Mknod) -> Made:
@@ -143,8 +131,7 @@ def mknod(ctx: Context, op: Mknod) -> Made:
 
 def symlink(ctx: Context, op: Symlink) -> Made:
     """Make a symbolic link."""
-    parent = place(ctx, op.parent, op.name)
-    return _make(ctx, parent, op.name, SYMLINK | 0o777, target=op.target)
+    return _make(ctx, _place(ctx, op), op.name, SYMLINK | 0o777, target=op.target)
 
 
 def bulk_create(ctx: Context, op: BulkCreate) -> MadeMany:
@@ -168,7 +155,7 @@ def bulk_create(ctx: Context, op: BulkCreate) -> MadeMany:
     encode, rows = txn.encode, list(zip(names, numbers, strict=True))
     txn.put_fresh(_INODE, [(pack(view, ino), head + encode(name) + tail) for name, ino in rows])
     txn.put_fresh(_DENTRY, [(prefix + name, encode(Dentry(file_type, ino))) for name, ino in rows])
-    count_entries(ctx, view, parent.ino, parent.inode, count)
+    count_entries(ctx, view, parent.ino, count)
     ctx.emit(_CREATE, view, parent.ino, b"", first, names=names)
     return MadeMany(first, count)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted
 from nokv.state.arguments import ID_MAX, PERMISSIONS
-from nokv.state.context import DIRECTORY, JOB_FLAGS, JOB_TRIM, Context, load_dentry, need_inode
+from nokv.state.context import DIRECTORY, JOB_FLAGS, JOB_TRIM, Context, load_dentry
 from nokv.state.effects import CheckpointReached
 from nokv.state.ops.collect import collected
 from nokv.state.ops.create import add_entry, count_entries
@@ -174,8 +174,7 @@ def reserve_names(ctx: Context, op: ReserveNames) -> Done:
     now = ctx.wall_ns
     inode = Inode(DIRECTORY | MODE, 0, 0, 2, 0, now, now, now, ROOT_INODE, name=NAME)
     made = add_entry(ctx, ROOT_VIEW, ROOT_INODE, inode).attr.inode
-    root = need_inode(ctx.txn, ROOT_VIEW, ROOT_INODE)
-    count_entries(ctx, ROOT_VIEW, ROOT_INODE, root, 1, nlink=1)
+    count_entries(ctx, ROOT_VIEW, ROOT_INODE, 1, nlink=1)
     ctx.emit(EventKind.CREATE, ROOT_VIEW, ROOT_INODE, NAME, made)
     ctx.txn.set_row(Family.META, keys.RESERVED, ctx.txn.encode(made))
     return Done()

@@ -277,8 +277,7 @@ def make_tree(ctx: Context, op: MakeTree) -> Done:
     now = ctx.wall_ns
     inode = Inode(DIRECTORY | op.mode, op.uid, op.gid, 2, 0, now, now, now, ROOT_INODE, name=name)
     made = add_entry(ctx, ROOT_VIEW, ROOT_INODE, inode).attr.inode
-    root = need_inode(ctx.txn, ROOT_VIEW, ROOT_INODE)
-    count_entries(ctx, ROOT_VIEW, ROOT_INODE, root, 1, nlink=1)
+    count_entries(ctx, ROOT_VIEW, ROOT_INODE, 1, nlink=1)
     ctx.emit(EventKind.CREATE, ROOT_VIEW, ROOT_INODE, name, made)
     return Done()
 

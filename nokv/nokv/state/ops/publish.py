@@ -18,7 +18,7 @@ from nokv.errors import (
     NotSupported,
     ResultTooLarge,
 )
-from nokv.state.arguments import check_at, check_name, check_umask
+from nokv.state.arguments import check_name, check_parent, check_umask
 from nokv.state.bodies.drops import created_of, drop_body, load_chunk, write_chunk
 from nokv.state.bodies.extents import from_publish, move, name_of, overlay, refreshed
 from nokv.state.context import (
@@ -29,9 +29,12 @@ from nokv.state.context import (
     is_regular,
     load_attr,
     load_dentry,
+    local,
+    make_attr,
     need_inode,
     root_of,
 )
+from nokv.state.ops.create import count_entries
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -39,9 +42,10 @@ from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.tree import access
 from nokv.state.tree.acl import inherited
-from nokv.state.tree.inodes import add_size, touch_directory
+from nokv.state.tree.directories import Directory, searchable
+from nokv.state.tree.inodes import add_size
 from nokv.state.tree.parents import home
-from nokv.state.tree.resolve import Found, resolve, resolve_parent
+from nokv.state.tree.resolve import Found, resolve
 from nokv.state.views.flatten_copy import Copier
 from nokv.types.commands import TIME_NOW, Publish, PublishMode
 from nokv.types.events import EventKind
@@ -58,12 +62,16 @@ from nokv.types.limits import (
     UINT63_MAX,
 )
 from nokv.types.results import Published
-from nokv.types.values import At, ChunkMap, FileType, InodeFlag, ObjectPart, StoredChunk
+from nokv.types.values import At, Attr, ChunkMap, FileType, InodeFlag, ObjectPart, StoredChunk
 
 _KEEPS_BODY = (PublishMode.PATCH, PublishMode.APPEND, PublishMode.FOLD)
 _KEEPS_BYTES = (PublishMode.APPEND, PublishMode.FOLD)
 """The modes that an append-only file accepts."""
 _NEEDS_GENERATION = (PublishMode.REPLACE_GENERATION, PublishMode.FOLD)
+# On CPython 3.11, looking up an enum member costs as much as reading a record from the store.
+_CREATE, _APPEND, _FOLD = PublishMode.CREATE, PublishMode.APPEND, PublishMode.FOLD
+_PUBLISH, _REGULAR_FILE, _CHUNK = EventKind.PUBLISH, int(FileType.REGULAR), Family.CHUNK
+_IMMUTABLE, _FROZEN = int(InodeFlag.IMMUTABLE), int(InodeFlag.IMMUTABLE | InodeFlag.APPEND)
 _SUM_SIZE = 8
 _SHA256_SIZES = (0, 32)
 
@@ -73,12 +81,12 @@ Fullness = tuple[int, int]
 
 def check_publish(op: Publish) -> None:
     """Raise InvalidArgument, NameTooLong or FileTooLarge for arguments invalid in any state."""
-    check_at(op.parent)
+    check_parent(op.parent)
     if op.name:
         check_name(op.name)
-    if not 0 <= op.publish_mode <= PublishMode.FOLD:
+    if not 0 <= op.publish_mode <= _FOLD:
         _refuse(f"publish mode {op.publish_mode}")
-    if not op.name and op.publish_mode == PublishMode.CREATE:
+    if not op.name and op.publish_mode == _CREATE:
         _refuse("a publish by handle can't create")
     if not 0 <= op.mode <= 0o7777:
         _refuse(f"mode {op.mode:o}")
@@ -106,7 +114,7 @@ def check_publish(op: Publish) -> None:
     if op.body:
         if not 0 < op.body <= UINT63_MAX:
             _refuse(f"body {op.body}")
-        if op.publish_mode != PublishMode.FOLD or op.name or op.parent.path:
+        if op.publish_mode != _FOLD or op.name or op.parent.path:
             _refuse("only a FOLD names a body, and gives the file by its handle")
 
 
@@ -181,48 +189,53 @@ def publish_body(ctx: Context, op: Publish) -> Published:
     if not op.name:
         found = resolve(ctx.txn, ctx.caller, ctx.session_id, op.parent)
         return _rewrite(ctx, op, found.view, found.ino, found.inode, *place_of(ctx, found))
-    parent = _directory(ctx, op.parent)
-    access.need(parent.inode, ctx.caller, access.X)
+    parent = searchable(ctx, op.parent)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     if dentry is None:
-        return _make(ctx, op, parent.view, parent.ino, parent.inode)
-    if op.publish_mode == PublishMode.CREATE:
+        return _make(ctx, op, parent)
+    if op.publish_mode == _CREATE:
         raise AlreadyExists("{}: file exists", told_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
     return _rewrite(ctx, op, view, ino, inode, parent.ino, op.name)
 
 
-def _directory(ctx: Context, at: At) -> Found:
-    """Return the directory to publish to. A series of publishes resolves it once."""
-    if ctx.publishes_to is not None and ctx.publishes_to[0] == at:
-        _, view, ino = ctx.publishes_to
-        return Found(view, ino, need_inode(ctx.txn, view, ino), 0)
-    found = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, at)
-    ctx.publishes_to = at, found.view, found.ino
-    return found
-
-
-def _make(ctx: Context, op: Publish, view: int, directory: int, parent: Inode) -> Published:
+def _make(ctx: Context, op: Publish, parent: Directory) -> Published:
     if op.publish_mode in _KEEPS_BODY:
         raise NotFound("{}: no such file or directory", told_at(op.parent, op.name))
-    if op.publish_mode == PublishMode.REPLACE_GENERATION and op.if_generation:
+    if op.if_generation and op.publish_mode == PublishMode.REPLACE_GENERATION:
         message = "{} does not exist; generation {} was expected"
         raise GenerationMismatch(message, told_at(op.parent, op.name), op.if_generation)
-    access.may_create(parent, ctx.caller)
-    mode, gid = access.inherit(parent, ctx.caller, REGULAR | op.mode)
-    mode, acls = inherited(parent, mode, op.umask)
-    uid, now = ctx.caller.uid, ctx.wall_ns
-    ino = ctx.new_inode()
-    empty = Inode(mode, uid, gid, 1, 0, now, now, now, directory, name=op.name, acls=acls)
-    after = _new_body(ctx, op, view, ino, empty)
+    view, directory, now = parent.view, parent.ino, ctx.wall_ns
+    if not parent.is_writable:
+        access.may_create(parent.inode, ctx.caller)
+    mode, gid = access.inherit(parent.inode, ctx.caller, REGULAR | op.mode)
+    mode, acls = inherited(parent.inode, mode, op.umask)
+    ino, version = ctx.new_inode(), ctx.txn.version
+    body = _write_body(ctx, op, view, ino) if op.chunks else 0
+    mtime_ns = now if op.mtime_ns == TIME_NOW else op.mtime_ns
+    after = Inode(
+        mode,
+        ctx.caller.uid,
+        gid,
+        1,
+        op.size,
+        now,
+        mtime_ns,
+        now,
+        directory,
+        version,
+        body,
+        version if body else 0,
+        sha256=op.sha256,
+        name=op.name,
+        acls=acls,
+    )
     ctx.store_inode(view, ino, after)
-    ctx.put_dentry(view, directory, op.name, Dentry(FileType.REGULAR, ino))
-    touch_directory(ctx, view, directory, parent, children=1)
-    ctx.counters.files += 1
-    ctx.counters.size_bytes += after.size
-    ctx.add_usage(view, directory, 1, after.size)
-    return published(ctx, op.name, view, ino, directory, after, empty, map(fullness, op.chunks))
+    ctx.put_dentry(view, directory, op.name, Dentry(_REGULAR_FILE, ino))
+    count_entries(ctx, view, directory, 1, op.size)
+    ctx.emit(_PUBLISH, view, directory, op.name, ino, size=op.size, generation=version)
+    return _result(ctx, make_attr(view, ino, after, version), 0, map(fullness, op.chunks))
 
 
 def place_of(ctx: Context, found: Found) -> tuple[int, bytes]:
@@ -254,21 +267,21 @@ def _rewrite(
     ctx: Context, op: Publish, view: int, ino: int, inode: Inode, directory: int, name: bytes
 ) -> Published:
     """Publish to an existing inode."""
-    flags = InodeFlag.IMMUTABLE | (0 if op.publish_mode in _KEEPS_BYTES else InodeFlag.APPEND)
+    flags = _IMMUTABLE if op.publish_mode in _KEEPS_BYTES else _FROZEN
     need_writable(ctx, inode, flags, op.parent, op.name)
     if op.publish_mode in _NEEDS_GENERATION and inode.generation != op.if_generation:
         message = "the file has generation {}, and {} was expected"
         raise GenerationMismatch(message, inode.generation, op.if_generation)
-    if op.publish_mode == PublishMode.FOLD:
+    if op.publish_mode == _FOLD:
         access.need(inode, ctx.caller, access.R)
         if op.size > inode.size:
             message = f"a fold up to {op.size} of a file of {inode.size} bytes"
             raise InvalidArgument(message)
     offset = 0
-    if op.publish_mode == PublishMode.APPEND:
+    if op.publish_mode == _APPEND:
         offset = inode.size
         if not op.size and ctx.counters.format > FIRST_STATE_FORMAT:
-            return _result(ctx, view, ino, inode, inode, (), offset)
+            return _unchanged(ctx, view, ino, (), offset)
     written: Iterable[Fullness] = map(fullness, op.chunks)
     kept_bytes = 0
     if op.publish_mode in _KEEPS_BODY:
@@ -308,9 +321,9 @@ def published(
     *,
     kept_bytes: int = 0,
 ) -> Published:
-    """Record the event of a new generation, and return the result."""
+    """Record the event of a generation that was just stored, and return the result."""
     ctx.emit(
-        EventKind.PUBLISH,
+        _PUBLISH,
         view,
         directory,
         name,
@@ -319,24 +332,30 @@ def published(
         generation=after.generation,
         kept_bytes=kept_bytes,
     )
-    return _result(ctx, view, ino, after, before, written, offset)
+    attr = make_attr(view, ino, local(ctx.txn, view, ino, after), ctx.version)
+    return _result(ctx, attr, before.generation, written, offset)
+
+
+def _unchanged(
+    ctx: Context, view: int, ino: int, written: Iterable[Fullness], offset: int = 0
+) -> Published:
+    """Return the result of a publish that makes no new generation."""
+    attr = load_attr(ctx.txn, view, ino)
+    assert attr is not None, f"inode {view}:{ino} was just found"
+    return _result(ctx, attr, attr.generation, written, offset)
 
 
 def _result(
-    ctx: Context,
-    view: int,
-    ino: int,
-    after: Inode,
-    before: Inode,
-    written: Iterable[Fullness],
-    offset: int = 0,
+    ctx: Context, attr: Attr, before: int, written: Iterable[Fullness], offset: int = 0
 ) -> Published:
-    attr = load_attr(ctx.txn, view, ino)
-    result = Published(ino, after.generation, after.size, offset, attr)
     if ctx.counters.format == FIRST_STATE_FORMAT:
-        return result
-    extents, inline_bytes = map(max, zip((0, 0), *written, strict=True))
-    return replace(result, before=before.generation, extents=extents, inline_bytes=inline_bytes)
+        return Published(attr.inode, attr.generation, attr.size, offset, attr)
+    extents = inline = 0
+    for n_extents, inline_bytes in written:
+        extents, inline = max(extents, n_extents), max(inline, inline_bytes)
+    return Published(
+        attr.inode, attr.generation, attr.size, offset, attr, None, before, extents, inline
+    )
 
 
 def _compact(ctx: Context, op: Publish, found: Found) -> Published:
@@ -366,7 +385,7 @@ def _compact(ctx: Context, op: Publish, found: Found) -> Published:
     if is_changed and ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
         # The removal of a view finds chunk records through the view's own inodes.
         Copier(ctx, view, None, ctx.txn).inode(ino)
-    return _result(ctx, view, ino, inode, inode, written)
+    return _unchanged(ctx, view, ino, written)
 
 
 def _mtime(ctx: Context, op: Publish) -> int:
@@ -380,18 +399,18 @@ def mint_body(ctx: Context) -> int:
     return body
 
 
+def _write_body(ctx: Context, op: Publish, view: int, ino: int) -> int:
+    """Write the published chunks as a new body, and return its id."""
+    txn, body = ctx.txn, mint_body(ctx)
+    for chunk in op.chunks:
+        record = txn.encode(from_publish(chunk, ctx.session_id, op.upload, txn.version))
+        txn.set_record(_CHUNK, keys.chunk(view, ino, body, chunk.index), record)
+    return body
+
+
 def _new_body(ctx: Context, op: Publish, view: int, ino: int, inode: Inode) -> Inode:
     """Return the inode with the published body. The caller drops the old body."""
-    body = mint_body(ctx) if op.chunks else 0
-    rows = [
-        (
-            keys.chunk(view, ino, body, chunk.index),
-            ctx.txn.encode(from_publish(chunk, ctx.session_id, op.upload, ctx.version)),
-        )
-        for chunk in op.chunks
-    ]
-    for key, record in rows:
-        ctx.txn.set_record(Family.CHUNK, key, record)
+    body = _write_body(ctx, op, view, ino) if op.chunks else 0
     return replace(
         inode,
         size=op.size,
@@ -425,7 +444,7 @@ def _merge_body(
     ctx: Context, op: Publish, view: int, ino: int, inode: Inode
 ) -> tuple[Inode, list[Fullness]]:
     """Return the inode after a patch, append or `FOLD`, and how full the written chunks are."""
-    if op.publish_mode == PublishMode.APPEND:
+    if op.publish_mode == _APPEND:
         size = inode.size + op.size
         base = inode.size
     else:
@@ -443,7 +462,7 @@ def _merge_body(
         merged = overlay(load_chunk(ctx, key), new)
         written.append(need_room(index, merged))
         write_chunk(ctx, key, merged)
-    if op.publish_mode == PublishMode.APPEND:
+    if op.publish_mode == _APPEND:
         _note_shared(ctx, op, view, ino, body, base)
     after = replace(
         inode,
@@ -460,7 +479,7 @@ def _merge_body(
 
 def _placed(ctx: Context, op: Publish, base: int) -> dict[int, StoredChunk]:
     """Return the published chunks at their place in the file, by index."""
-    if op.publish_mode != PublishMode.APPEND:
+    if op.publish_mode != _APPEND:
         return {c.index: from_publish(c, ctx.session_id, op.upload, ctx.version) for c in op.chunks}
     placed: dict[int, StoredChunk] = {}
     for chunk in op.chunks:

@@ -8,12 +8,21 @@ from typing import Any
 from msgspec.structs import replace
 
 from nokv.errors import IsADirectory, NotADirectory, NotEmpty, NotFound
-from nokv.state.context import Context, enter, is_directory, load_dentry, need_inode, view_of
+from nokv.state.context import (
+    Context,
+    enter,
+    is_directory,
+    is_symlink,
+    load_dentry,
+    need_inode,
+    view_of,
+)
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.access import X, may_delete, need, need_owner
+from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, destroy, drop_name, touch_directory
 from nokv.state.tree.reserved import is_for_private_copies
@@ -38,14 +47,18 @@ def find_entry(ctx: Context, op: Named) -> tuple[Found, int, int, Inode]:
     """Return the parent and the (view, inode, record) of an entry that the caller may look up."""
     parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
     need(parent.inode, ctx.caller, X)
+    return parent, *_entry_in(ctx, parent, op)
+
+
+def _entry_in(ctx: Context, parent: Found, op: Named) -> tuple[int, int, Inode]:
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     if dentry is None:
         raise NotFound("{}: no such file or directory", told_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
-    return parent, view, ino, need_inode(ctx.txn, view, ino)
+    return view, ino, need_inode(ctx.txn, view, ino)
 
 
-def deletable(ctx: Context, op: Unlink | Rmdir | RemoveTree) -> tuple[Found, int, int, Inode]:
+def deletable(ctx: Context, op: Rmdir | RemoveTree) -> tuple[Found, int, int, Inode]:
     """Return the parent and the (view, inode, record) of an entry that the caller may remove."""
     parent, view, ino, inode = find_entry(ctx, op)
     may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller)
@@ -66,12 +79,15 @@ def need_directory(inode: Inode, op: Named) -> None:
 
 def unlink(ctx: Context, op: Unlink) -> Done:
     """Remove a name that is not a directory. The inode is deleted with its last name."""
-    parent, _, ino, inode = deletable(ctx, op)
+    parent = searchable(ctx, op.parent)
+    view, ino, inode = _entry_in(ctx, parent, op)
+    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller)
     if is_directory(inode):
         raise IsADirectory("{} is a directory", told_at(op.parent, op.name))
+    if is_symlink(inode):
+        ctx.txn.walks.clear()
     ctx.delete_dentry(parent.view, parent.ino, op.name)
-    touch_directory(ctx, parent.view, parent.ino, parent.inode, children=-1)
-    ctx.add_usage(parent.view, parent.ino, -1, -inode.size)
+    count_names(ctx, parent.view, parent.ino, -1, -inode.size)
     drop_name(ctx, parent.view, ino, inode, parent.ino)
     announce(ctx, EventKind.REMOVE, parent, op.name, ino, inode)
     return removed(ctx)

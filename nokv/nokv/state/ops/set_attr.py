@@ -77,6 +77,8 @@ def set_attr(ctx: Context, op: SetAttr) -> Made:
         after = _with_times(ctx, before, after, op)
     after = replace(after, ctime_ns=ctx.wall_ns)
     ctx.store_inode(view, ino, after)
+    if is_directory(after):
+        ctx.txn.walks.clear()
     if before.flags and not after.flags:
         flag_index.prune(ctx.txn, flag_index.row_of(view, ino, before))
     add_size(ctx, view, ino, after, after.size - before.size)

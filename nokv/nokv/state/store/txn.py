@@ -15,7 +15,7 @@ import heapq
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator, KeysView, Mapping
-from itertools import groupby, islice
+from itertools import compress, groupby, islice
 from operator import itemgetter
 
 import msgspec
@@ -35,16 +35,19 @@ from nokv.state.store.records import (
     decode_pin,
     decode_snapshot,
     decode_view,
+    encode,
     encode_chunk,
     is_whiteout,
     whiteout,
 )
+from nokv.types import formats
 from nokv.types.formats import FIRST_STATE_FORMAT, encode_at
 from nokv.types.limits import SNAPSHOTS_MAX
 from nokv.types.values import ROOT_VIEW, StoredChunk
 
 _Layer = list[dict[bytes, bytes | None]]
 _FAMILIES = tuple(Family)
+_NUMBERS = range(len(_FAMILIES))
 _INODE = Family.INODE
 _PIN = Family.PIN
 _VIEW = Family.VIEW
@@ -71,6 +74,7 @@ class Present:
         self.own = kv.get
         self.own_scan = kv.scan
         self.parents = txn.parents
+        self.ancestors = txn.ancestors
         self.shown = txn.shown
         self.view = txn.view
         self.pins = txn.pins
@@ -166,9 +170,14 @@ class Txn:
         self.shown: dict[tuple[Family, bytes], bytes | None] = {}
         self.trail: object = None
         """The `Trail` that path lookups of the running operation may use."""
+        self.walks: dict[object, object] = {}
+        """The directories that addresses led to (`tree/directories.py`)."""
         self.parents: dict[tuple[int, int], int] = {}
         """(view, directory) -> parent, as the running command sees it, because walks to the root
         are frequent. At most PARENTS_MAX after an entry."""
+        self.ancestors: dict[int, tuple[int, ...]] = {}
+        """Directory of the live tree -> its `chain`, made of `parents` and cleared with any change
+        there."""
         self._replanted = False
         """Whether the running command created or moved a directory."""
         self.present = Present(kv, self)
@@ -205,8 +214,7 @@ class Txn:
 
     def begin(self) -> None:
         """Begin a command with the next version."""
-        self.counters.version += 1
-        self.version = self.counters.version
+        self.version = self.counters.version = self.counters.version + 1
 
     def merge(self) -> None:
         """Add the command's writes to those of the entry."""
@@ -214,11 +222,11 @@ class Txn:
         self._pin_changes.clear()
         if self._own[_VIEW]:
             self._keep_views(self._own[_VIEW])
-        for number, own in enumerate(self._own):
-            if own:
-                overlay[number].update(own)
-                own.clear()
-                self._own_order[number].clear()
+        for family in compress(_NUMBERS, self._own):
+            own = self._own[family]
+            overlay[family].update(own)
+            own.clear()
+            self._own_order[family].clear()
         self._replanted = False
 
     def abort(self) -> None:
@@ -228,32 +236,36 @@ class Txn:
             self.shown.clear()
             self._replanted = True
             self._branched = bool(self._branches)
-        for own, order in zip(self._own, self._own_order, strict=True):
-            own.clear()
-            order.clear()
+        self.walks.clear()
+        for family in compress(_NUMBERS, self._own):
+            self._own[family].clear()
+            self._own_order[family].clear()
         while self._pin_changes:
             view, version, pin, change = self._pin_changes.pop()
             self._count_pin(view, version, pin, -change)
         if self._replanted:
             self.parents.clear()
+            self.ancestors.clear()
             self._replanted = False
 
     def flush(self) -> None:
         """Write the overlay to the store, family by family in key order."""
         assert not any(self._own), "a command is still open"
-        for number, overlay in enumerate(self._overlay):
-            if overlay:
-                self._kv.write(_FAMILIES[number], sorted(overlay.items()))
-                overlay.clear()
-                self._overlay_order[number].clear()
+        for family in compress(_FAMILIES, self._overlay):
+            overlay = self._overlay[family]
+            self._kv.write(family, sorted(overlay.items()))
+            overlay.clear()
+            self._overlay_order[family].clear()
         if len(self.parents) > PARENTS_MAX:
             self.parents.clear()
+            self.ancestors.clear()
 
     def set_parent(self, view: int, directory: int, parent: int) -> None:
         """Cache the parent of a directory that this command writes."""
         key = (view, directory)
         if self.parents.get(key) != parent:
             self.parents[key] = parent
+            self.ancestors.clear()
             self._replanted = True
 
     # ------------------------------------------------------------------ reading
@@ -319,9 +331,12 @@ class Txn:
 
     def encode(self, record: object) -> bytes:
         """Return a record's bytes at the state format in force."""
+        state_format = self.counters.format
         if type(record) is StoredChunk:
-            return encode_chunk(record, self.counters.format)
-        return encode_at(record, self.counters.format)
+            return encode_chunk(record, state_format)
+        if state_format >= formats.STATE_FORMAT:  # as `encode_at` does, without its call
+            return encode(record)
+        return encode_at(record, state_format)
 
     # ------------------------------------------------------------------ unversioned rows
 
