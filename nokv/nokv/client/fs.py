@@ -9,6 +9,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Collection,
     Iterable,
     Mapping,
     Sequence,
@@ -540,13 +541,17 @@ class AsyncClient(ReadHandle):
             await self._check_room(path, len(data), is_new=if_absent)
 
         async def write() -> FileInfo:
-            async with uploading(self._core, self._options) as upload:
+            # `uploading` would cost a tenth of a small write.
+            upload = await begin_upload(self._core, self._options.deadline_s)
+            try:
                 await self._core.fault_point("upload")
                 await upload.upload(data, progress=progress)
                 await self._core.fault_point("uploaded")
                 return await self._publish_body(
                     upload, path, kind, mode, if_generation or 0, mtime_ns, predicates
                 )
+            finally:
+                await upload.release()
 
         return await self._in_one_session([data], write)
 
@@ -557,7 +562,7 @@ class AsyncClient(ReadHandle):
         return await self.write_bytes(path, text.encode(encoding))
 
     async def _in_one_session(
-        self, sources: Iterable[object], work: Callable[[], Awaitable[T]]
+        self, sources: Collection[object], work: Callable[[], Awaitable[T]]
     ) -> T:
         """Run an upload with its publish. If their session ended, as after an outage, start again.
 
@@ -567,17 +572,16 @@ class AsyncClient(ReadHandle):
             Unavailable: the directory was placed on another shard just now, and a source cannot be
                 read again.
         """
-        lasting = all(isinstance(one, LASTING) for one in sources)
         loop = asyncio.get_running_loop()
         end = loop.time() + self._options.deadline_s
         while True:
             try:
                 return await work()
             except SessionExpired:
-                if not lasting or loop.time() >= end:
+                if not _are_lasting(sources) or loop.time() >= end:
                     raise
             except CrossesShard as error:
-                if lasting:
+                if _are_lasting(sources):
                     raise
                 message = f"{error.message}, which this client has just learned"
                 raise Unavailable(message, hint="write the file again") from None
@@ -1202,6 +1206,11 @@ async def _pin(core: Core, op: PinView, deadline_s: float) -> tuple[Session, Pin
         session = await core.session(deadline_s)
         result = await core.acquire(session, op, deadline_s, undo)
     return session, expect(None if result is None else result.value, Pinned)
+
+
+def _are_lasting(sources: Iterable[object]) -> bool:
+    """Return whether all sources can be read again."""
+    return all(isinstance(one, LASTING) for one in sources)
 
 
 def _publish_mode(if_generation: int | None, *, if_absent: bool) -> PublishMode:

@@ -275,7 +275,6 @@ async def propose_uploads(
         DeadlineExceeded: the command may still be applied. The client keeps asking for its outcome.
         NokvError: every attempt was refused with this error.
     """
-    assert all(one.session is session for one in carried), "an upload of another session"
     await core.fault_point("publish")
     if core.shard or core.router.sharded:
         op, predicates = await core.here((op, predicates))
@@ -287,7 +286,9 @@ async def propose_uploads(
         for one in carried:
             one.answered(outcome)
 
-    assert not any(one.is_given_up for one in carried), "a publish of objects that are deleted"
+    for one in carried:
+        assert one.session is session, "an upload of another session"
+        assert not one.is_given_up, "a publish of objects that are deleted"
     answer = stream.submit(op, timeout_s=deadline_s, predicates=predicates, on_settled=settled)
     for one in carried:
         one.sent()
