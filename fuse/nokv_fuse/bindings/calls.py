@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from nokv.types.values import InodeFlag
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.protocol import Opcode
-from nokv_fuse.values import Changes, Entry, Lock, Opened, Who, os_error
+from nokv_fuse.values import Changes, Entry, Listed, Lock, Opened, Who, os_error
 
 
 class Answer(Struct, frozen=True):
@@ -37,7 +37,9 @@ class Answer(Struct, frozen=True):
 
 Call = Callable[[Operations, Who, int, Any], Awaitable[Data | Answer | None]]
 """Gets the caller, the node that the request is about, and the arguments in the class that
-`protocol.LAYOUTS` names. Returns None if the reply has no data."""
+`protocol.LAYOUTS` names. Returns None if the reply has no data.
+
+If the kernel has skipped OPEN or OPENDIR, the handle is 0, and the node takes its place."""
 
 
 def _entry(entry: Entry) -> Answer:
@@ -183,8 +185,16 @@ _FLAGS: Final = (
 """The inode flags, and both ways in which the kernel writes them."""
 
 
+def _check_ioctl(_: Operations, __: Who, ___: int, args: protocol.Ioctl) -> None:
+    """Refuse other commands. Python asks for each file that it opens whether it is a terminal."""
+    known = protocol.FS_IOC_SETFLAGS, protocol.FS_IOC_GETFLAGS, protocol.FS_IOC_FSGETXATTR
+    if args.command not in known:
+        raise os_error(errno.ENOTTY)
+
+
 async def _ioctl(fs: Operations, who: Who, node: int, args: protocol.Ioctl) -> bytes:
     """Get or set the inode flags, as lsattr(1) and chattr(1) do."""
+    _check_ioctl(fs, who, node, args)
     if args.command == protocol.FS_IOC_SETFLAGS:
         wanted = int.from_bytes(args.data[:4], "little")
         flags = sum(flag for flag, bit, _ in _FLAGS if wanted & bit)
@@ -193,8 +203,6 @@ async def _ioctl(fs: Operations, who: Who, node: int, args: protocol.Ioctl) -> b
             raise NotSupported(message)
         await fs.set_flags(who, node, flags)
         return protocol.encode_ioctl(b"")
-    if args.command not in {protocol.FS_IOC_GETFLAGS, protocol.FS_IOC_FSGETXATTR}:
-        raise os_error(errno.ENOTTY)
     column = 1 if args.command == protocol.FS_IOC_GETFLAGS else 2
     now = (await fs.getattr(who, node, None)).attr.flags
     found = sum(one[column] for one in _FLAGS if now & one[0])
@@ -222,8 +230,8 @@ def _created(entry: Entry, opened: Opened) -> Answer:
     )
 
 
-async def _read(fs: Operations, _: Who, __: int, args: protocol.Read) -> Data:
-    return await fs.read(args.handle, args.offset, args.size)
+async def _read(fs: Operations, _: Who, node: int, args: protocol.Read) -> Data:
+    return await fs.read(args.handle or node, args.offset, args.size)
 
 
 async def _write(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes:
@@ -251,8 +259,8 @@ async def _fallocate(fs: Operations, _: Who, __: int, args: protocol.Allocate) -
     await fs.fallocate(args.handle, args.mode, args.offset, args.length)
 
 
-async def _lseek(fs: Operations, _: Who, __: int, args: protocol.Seek) -> bytes:
-    return protocol.encode_long(await fs.lseek(args.handle, args.offset, args.whence))
+async def _lseek(fs: Operations, _: Who, node: int, args: protocol.Seek) -> bytes:
+    return protocol.encode_long(await fs.lseek(args.handle or node, args.offset, args.whence))
 
 
 async def _copy(fs: Operations, _: Who, __: int, args: protocol.CopyRange) -> bytes:
@@ -301,14 +309,18 @@ async def _opendir(fs: Operations, who: Who, node: int, _: protocol.Open) -> Ans
     return _opened(await fs.opendir(who, node))
 
 
-async def _readdir(fs: Operations, _: Who, __: int, args: protocol.Read, *, plus: bool) -> Answer:
+async def _readdir(fs: Operations, _: Who, node: int, args: protocol.Read, *, plus: bool) -> Answer:
+    limit = args.size // (protocol.SMALLEST_NAME + plus * len(protocol.NO_ENTRY))
+    found = await fs.readdir(args.handle or node, args.offset, plus=plus, limit=limit)
+    return _filled(fs, found, args.size, plus=plus)
+
+
+def _filled(fs: Operations, found: Iterable[Listed], room: int, *, plus: bool) -> Answer:
     """Fill the kernel's buffer with names."""
     parts: list[bytes] = []
     nodes: list[int] = []
-    room = args.size
-    smallest = protocol.SMALLEST_NAME + plus * len(protocol.NO_ENTRY)
     encode = protocol.encode_listed if plus else protocol.encode_name
-    for listed in await fs.readdir(args.handle, args.offset, plus=plus, limit=room // smallest):
+    for listed in found:
         part, entry = encode(listed), listed.entry
         room -= len(part)
         if room < 0:
@@ -393,8 +405,8 @@ def _write_at_once(fs: Operations, _: Who, __: int, args: protocol.Write) -> byt
     return protocol.encode_number(len(data)) if is_done else None
 
 
-def _read_at_once(fs: Operations, _: Who, __: int, args: protocol.Read) -> Data | None:
-    return fs.read_at_once(args.handle, args.offset, args.size)
+def _read_at_once(fs: Operations, _: Who, node: int, args: protocol.Read) -> Data | None:
+    return fs.read_at_once(args.handle or node, args.offset, args.size)
 
 
 def _flush_at_once(fs: Operations, _: Who, __: int, args: protocol.Flush) -> bytes | None:
@@ -409,7 +421,9 @@ def _getxattr_at_once(fs: Operations, _: Who, node: int, args: protocol.GetXattr
     fs.check_xattr(node, args.name)
 
 
-AT_ONCE: Final[dict[int, Callable[[Operations, Who, int, Any], Data | None]]] = {
+AtOnce = Callable[[Operations, Who, int, Any], Data | Answer | None]
+
+AT_ONCE: Final[dict[int, AtOnce]] = {
     Opcode.LOOKUP: _lookup_at_once,
     Opcode.GETATTR: _getattr_at_once,
     Opcode.SETATTR: _setattr_at_once,
@@ -418,6 +432,52 @@ AT_ONCE: Final[dict[int, Callable[[Operations, Who, int, Any], Data | None]]] = 
     Opcode.FLUSH: _flush_at_once,
     Opcode.RELEASE: _release_at_once,
     Opcode.GETXATTR: _getxattr_at_once,
+    Opcode.IOCTL: _check_ioctl,
 }
 """Frequent requests that the mount can mostly answer from its memory, which is faster without a
 task. Each function returns None, and changes nothing, if the request needs its `CALLS`."""
+
+
+# ---------------------------------------------------------------- a snapshot in memory
+
+
+def _lookup_frozen(fs: Operations, _: Who, node: int, args: protocol.Name) -> Answer | None:
+    assert fs.frozen is not None
+    try:
+        entry = fs.frozen.lookup_at_once(node, args.name)
+    except NotFound:
+        return Answer(protocol.encode_absent(fs.absent_s))
+    return None if entry is None else _entry(entry)
+
+
+def _readlink_frozen(fs: Operations, _: Who, node: int, __: protocol.Nothing) -> bytes | None:
+    assert fs.frozen is not None
+    return fs.frozen.readlink_at_once(node)
+
+
+def _readdir_frozen(
+    fs: Operations, _: Who, node: int, args: protocol.Read, *, plus: bool
+) -> Answer | None:
+    assert fs.frozen is not None
+    found = fs.frozen.readdir_at_once(node, args.offset, plus=plus)
+    return None if found is None else _filled(fs, found, args.size, plus=plus)
+
+
+def _lseek_frozen(fs: Operations, _: Who, node: int, args: protocol.Seek) -> bytes | None:
+    assert fs.frozen is not None
+    position = fs.frozen.lseek_at_once(node, args.offset, args.whence)
+    return None if position is None else protocol.encode_long(position)
+
+
+FROZEN_AT_ONCE: Final[dict[int, AtOnce]] = {
+    Opcode.LOOKUP: _lookup_frozen,
+    Opcode.GETATTR: _getattr_at_once,
+    Opcode.READLINK: _readlink_frozen,
+    Opcode.READ: _read_at_once,
+    Opcode.READDIR: partial(_readdir_frozen, plus=False),
+    Opcode.READDIRPLUS: partial(_readdir_frozen, plus=True),
+    Opcode.LSEEK: _lseek_frozen,
+    Opcode.GETXATTR: _getxattr_at_once,
+    Opcode.IOCTL: _check_ioctl,
+}
+"""The same for `Operations.frozen`."""

@@ -12,7 +12,7 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, Final, cast
 
@@ -27,7 +27,7 @@ from nokv.mounts import (
     pid_namespace,
 )
 from nokv.objects.port import Data
-from nokv_fuse.bindings.calls import AT_ONCE, CALLS, Answer, sized
+from nokv_fuse.bindings.calls import AT_ONCE, CALLS, FROZEN_AT_ONCE, Answer, sized
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
@@ -88,7 +88,7 @@ def errno_of(error: Exception, request: protocol.Header) -> int:
 
 
 class Binding:
-    """Answers the requests of one mount."""
+    """Answers the requests of one mount. The kernel stops sending those in `skipped`."""
 
     def __init__(
         self,
@@ -97,9 +97,12 @@ class Binding:
         snapshots: SnapshotDirectory | None = None,
         squash: str = "",
         metrics: Metrics | None = None,
+        skipped: Collection[int] = (),
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._squash = squash
+        self._answered = CALLS.keys() - set(skipped)
+        self._quick = FROZEN_AT_ONCE if operations.frozen else AT_ONCE
         self._operations = operations
         self._snapshots = snapshots
         self._all_nodes = snapshots or operations
@@ -130,13 +133,13 @@ class Binding:
         if header.opcode == GETXATTR and arguments.name in OWN_XATTRS:
             self._answer_about_itself(header.unique, arguments)
             return
-        if header.opcode not in CALLS:
+        if header.opcode not in self._answered:
             self._reply(header.unique, b"", errno.ENOSYS)
             return
         fs, who = self._find(header, arguments), Who(header.uid, header.gid, header.pid)
         if self._squash:
             who = squashed(who, self._squash)
-        may_be_known = header.opcode in AT_ONCE and fs is self._operations
+        may_be_known = header.opcode in self._quick and fs is self._operations
         if may_be_known and self._at_once(who, header, arguments):
             return
         self.metrics.begin(header)
@@ -147,12 +150,15 @@ class Binding:
         """Answer a request that needs no waiting. Return False if it does."""
         begun_s, code = time.monotonic(), 0
         try:
-            data = AT_ONCE[header.opcode](self._operations, who, header.node, arguments)
+            data = self._quick[header.opcode](self._operations, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             data, code = b"", errno_of(error, header)
         if data is None:
             return False
-        self._reply(header.unique, data, code)
+        nodes, data = (data.nodes, data.data) if isinstance(data, Answer) else ((), data)
+        if not self._reply(header.unique, data, code):
+            for node in nodes:
+                self._operations.forget(node, 1)
         self.metrics.count(header.opcode, begun_s, data, code)
         return True
 

@@ -126,7 +126,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         self._appending: set[int] = set()
         """Handles with O_APPEND."""
         self._listed: dict[int, int] = {}
-        """The nodes of opened directories."""
+        """The nodes of opened directories. `Frozen` uses the node as the handle of each open."""
         self._abandoned: set[asyncio.Task[None]] = set()
         """What killed programs asked for."""
         self._fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks)
@@ -181,7 +181,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     def forget_files(self, files: Sequence[Node]) -> None:
         """Make the kernel forget those of these files that no program uses."""
-        for parent, name in (name for one in files for name in one.names):
+        for parent, name in (name for one in files if not one.is_directory for name in one.names):
             pyfuse3.invalidate_entry_async(self._inos.get(parent, 0), name, ignore_enoent=True)
 
     def close(self) -> None:
@@ -271,14 +271,10 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
                 elif isinstance(one, Entry) and name not in {"getattr", "setattr"}:
                     (self._snapshots or self._operations).forget(one.node, 1)
 
-    async def _use(
-        self, method: Callable[..., Coroutine[Any, Any, T]], handle: int, *arguments: object
-    ) -> T:
+    async def _use(self, name: str, handle: int, *arguments: object) -> None:
         """Call a method of `Operations` for an open file. pyfuse3 does not name the program."""
-        name = method.__name__
         with self._request(name):
-            call = getattr(self._find(handle), name)
-            return cast("T", await call(_number(handle), *arguments))
+            await getattr(self._find(handle), name)(_number(handle), *arguments)
 
     # ------------------------------------------------------------ names
 
@@ -478,16 +474,16 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     async def flush(self, handle: int) -> None:
         """Publish what was written, because a process closes a descriptor."""
-        await self._use(self._operations.flush, handle, 0)
+        await self._use("flush", handle, 0)
 
     async def fsync(self, handle: int, _: object) -> None:
         """Publish what was written."""
-        await self._use(self._operations.fsync, handle)
+        await self._use("fsync", handle)
 
     async def release(self, handle: int) -> None:
         """Close a file."""
         self._appending.discard(handle)
-        await self._use(self._operations.release, handle, 0)
+        await self._use("release", handle, 0)
 
     # ------------------------------------------------------------ directories
 
@@ -505,12 +501,12 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         pyfuse3 cannot leave the attributes out, so look up what `Operations` listed without them.
         """
         with self._request("readdirplus"):
-            fs = self._find(handle)
+            fs, node = self._find(handle), self._listed.get(handle, handle)
             for listed in await fs.readdir(_number(handle), cookie, plus=True):
                 entry = listed.entry
                 if listed.name not in {b".", b".."} and entry is None:
                     try:
-                        entry = await fs.lookup(SERVICE, self._listed[handle], listed.name)
+                        entry = await fs.lookup(SERVICE, node, listed.name)
                     except NotFound:
                         continue
                 shown = self._attributes(entry) if entry else _directory(listed)
@@ -523,8 +519,8 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
-        del self._listed[handle]
-        await self._use(self._operations.releasedir, handle)
+        self._listed.pop(handle, None)
+        await self._use("releasedir", handle)
 
 
 def _number(handle: int) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Container
+from collections.abc import Awaitable, Container
 from contextlib import nullcontext, suppress
 from functools import cached_property
 from math import inf
@@ -236,7 +236,7 @@ class File:
             try:
                 data: Data = b""
                 if body is not None and length:
-                    data = await _read_until(limit_s, body, offset, length)
+                    data = await read_until(limit_s, body.read(offset, length))
                 # If the kernel knows by now that the file has grown, it would show zeros there.
                 if length == size or self._size <= end:
                     break
@@ -260,7 +260,7 @@ class File:
             base = one.size_after(base)
         return out
 
-    async def refresh(self) -> BodyReader | None:
+    async def refresh(self) -> BodyReader[OpenBody] | None:
         """Return the newest known body and keep it readable. Return None for a file without one.
 
         Raises:
@@ -685,13 +685,13 @@ class File:
         return failure
 
 
-async def _read_until(limit_s: float | None, body: BodyReader, offset: int, length: int) -> Data:
-    """Read a range. Raises ObjectStoreUnavailable at `limit_s`, a time of the event loop."""
+async def read_until(limit_s: float | None, reading: Awaitable[Data]) -> Data:
+    """Wait for a read. Raises ObjectStoreUnavailable at `limit_s`, a time of the event loop."""
     if limit_s is None:
-        return await body.read(offset, length)
+        return await reading
     try:
         async with asyncio.timeout_at(limit_s):
-            return await body.read(offset, length)
+            return await reading
     except TimeoutError:
         message = "the object store did not answer in time"
         raise ObjectStoreUnavailable(message) from None

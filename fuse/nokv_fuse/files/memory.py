@@ -13,6 +13,7 @@ from typing import Final
 
 from nokv.objects.port import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
+from nokv_fuse.metadata.directories import KeptDirectories
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 """Parameters of mallopt(3)."""
@@ -73,6 +74,8 @@ class Memory:
         self.block_bytes = 0
         self.ahead_bytes = 0
         """Blocks that no program has asked for yet."""
+        self.metadata = KeptDirectories(0)
+        """The metadata of a snapshot. Blocks get what it leaves."""
         self._blocks: dict[Block, None] = {}
         self._waiting: list[asyncio.Future[None]] = []
 
@@ -92,7 +95,7 @@ class Memory:
     @property
     def free_bytes(self) -> int:
         """What can be read ahead without dropping what others have read ahead."""
-        return self.limit_bytes - self.written_bytes - self.ahead_bytes
+        return self.limit_bytes - self.metadata.n_bytes - self.written_bytes - self.ahead_bytes
 
     def can_write(self, n_bytes: int) -> bool:
         """Return whether there is room for so many written bytes. Blocks give way to them.
@@ -112,7 +115,7 @@ class Memory:
         return self._make_room(n_bytes) or not (ahead or self._blocks)
 
     def _make_room(self, n_bytes: int) -> bool:
-        most = self.limit_bytes - self.written_bytes - n_bytes
+        most = self.limit_bytes - self.metadata.n_bytes - self.written_bytes - n_bytes
         if self.block_bytes > most:
             for block in list(self._blocks):
                 if not block.readers:

@@ -8,9 +8,8 @@ run, the more is read ahead.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Final, Generic, Protocol, TypeVar
 
-from nokv.client.inner import OpenBody
 from nokv.errors import Stale
 from nokv.objects.port import Data
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
@@ -27,7 +26,31 @@ GIVEN: Final = 1 << 16
 """How many sub-blocks a file remembers that the kernel has: 16 GiB."""
 
 
-class BodyReader:
+class Body(Protocol):
+    """What a reader uses of `OpenBody`."""
+
+    @property
+    def size(self) -> int:
+        """The size in bytes."""
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether the map contains all bytes."""
+
+    def inline(self, offset: int, length: int) -> Data:
+        """Return a range of such a body."""
+
+    async def view(self, offset: int, length: int) -> Data:
+        """Return a range of bytes."""
+
+    def close(self) -> None:
+        """Release the body."""
+
+
+B = TypeVar("B", bound=Body)
+
+
+class BodyReader(Generic[B]):
     """The bytes of one generation of a file.
 
     Args:
@@ -35,7 +58,7 @@ class BodyReader:
         memory: for blocks that were read and not used yet.
     """
 
-    def __init__(self, body: OpenBody, memory: Memory) -> None:
+    def __init__(self, body: B, memory: Memory) -> None:
         self.body: Final = body
         self._memory = memory
         self._blocks: dict[int, Block] = {}

@@ -91,7 +91,7 @@ class Entries:
 
     def forget_surplus(self) -> None:
         """Make the kernel forget old files if it knows too many."""
-        if old := self.nodes.surplus():
+        if old := self.nodes.surplus(with_directories=bool(self.snapshot)):
             closed = [one for one in old if one.id not in self.table.files]
             self.table.shared.kernel.forget_files(closed)
 

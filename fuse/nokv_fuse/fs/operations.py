@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from nokv.client import AsyncClient
-from nokv.client.inner import Options
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import Shared
 from nokv_fuse.files.locking import Locking
@@ -16,6 +15,7 @@ from nokv_fuse.fs.attributes import Attributes
 from nokv_fuse.fs.closing import Closing
 from nokv_fuse.fs.directories import Directories
 from nokv_fuse.fs.entries import Entries
+from nokv_fuse.fs.frozen import Frozen
 from nokv_fuse.fs.io import Io
 from nokv_fuse.fs.locks import FileLocks
 from nokv_fuse.fs.names import Names
@@ -23,7 +23,7 @@ from nokv_fuse.fs.opening import Opening
 from nokv_fuse.fs.permissions import Permissions
 from nokv_fuse.fs.replaced import Replacements
 from nokv_fuse.fs.space import Room
-from nokv_fuse.fs.top import VOLUME, Cover, Top
+from nokv_fuse.fs.top import VOLUME, Cover, Top, options_of
 from nokv_fuse.fs.tree import Tree
 from nokv_fuse.fs.xattrs import Xattrs
 from nokv_fuse.kernel.notices import Notices
@@ -55,7 +55,10 @@ class Operations:
         cover: a directory to show in the place of another one.
         owner: show everything as owned by this uid and gid, because a user namespace has no others.
         kernel: receives the notifications; None: nothing does.
+        is_frozen: keep a snapshot in memory. The kernel alone then checks the permissions.
     """
+
+    frozen: Frozen | None = None
 
     def __init__(
         self,
@@ -70,14 +73,13 @@ class Operations:
         cover: Cover | None = None,
         owner: tuple[int, int] | None = None,
         kernel: Notices | None = None,
+        is_frozen: bool = False,
     ) -> None:
-        options = Options(wait_s)
         if top.snapshot is not None:
-            options = options._replace(at_version=top.snapshot.version, snapshot=top.snapshot.name)
             valid_s = absent_s = FOREVER_S
         self.absent_s: Final = absent_s
         self.memory: Final = memory or Memory(MEMORY_BYTES)
-        self.requests = requests = Requests(fs.core, options)
+        self.requests = requests = Requests(fs.core, options_of(top.snapshot, wait_s))
         self.nodes = nodes = Nodes(top.at, number)
         cache = Cache(valid_s, absent_s)
         self.lookups = lookups = Lookups(requests, nodes, cache)
@@ -135,3 +137,20 @@ class Operations:
 
         locks = FileLocks(nodes, cache, lookups, table, locking, tree)
         self.lock, self.unlock, self.test_lock = locks.lock, locks.unlock, locks.test_lock
+
+        if is_frozen:
+            self._freeze(Frozen(shared, lookups, entries, permissions, xattrs))
+
+    def _freeze(self, frozen: Frozen) -> None:
+        assert self.requests.options.at_version
+        self.frozen, self.close = frozen, frozen.close
+        self.lookup, self.readlink = frozen.lookup, frozen.readlink
+        self.getattr, self.getattr_at_once = frozen.getattr, frozen.getattr_at_once
+        self.getxattr = frozen.getxattr
+        self.opendir, self.readdir = frozen.opendir, frozen.readdir
+        self.open, self.lseek = frozen.open, frozen.lseek
+        self.read, self.read_at_once = frozen.read, frozen.read_at_once
+        self.write, self.fallocate = frozen.write, frozen.write
+        self.flush = self.release = frozen.release
+        self.fsync = self.releasedir = frozen.release
+        self.unlock = frozen.release

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from nokv.client import AsyncClient
-from nokv.client.inner import AnyPath, Components, components, join, shown_path
+from nokv.client.inner import AnyPath, Components, Options, components, join, shown_path
 from nokv.errors import NotADirectory
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.reads import AttrReply
@@ -45,6 +45,13 @@ class Cover(NamedTuple):
 
 VOLUME: Final = Top()
 """The whole namespace."""
+
+
+def options_of(snapshot: SnapshotReply | None, wait_s: float) -> Options:
+    """Return the options with which requests read a snapshot; None: the present state."""
+    if snapshot is None:
+        return Options(wait_s)
+    return Options(wait_s, at_version=snapshot.version, snapshot=snapshot.name)
 
 
 async def find_top(requests: Requests, path: Components) -> Top:

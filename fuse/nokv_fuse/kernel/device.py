@@ -56,6 +56,13 @@ LACKING: Final = {
 }
 """What users notice if the kernel is too old for a flag."""
 
+SKIPPED: Final = {
+    Opcode.OPEN: InitFlag.NO_OPEN_SUPPORT,
+    Opcode.OPENDIR: InitFlag.NO_OPENDIR_SUPPORT,
+    Opcode.FLUSH: InitFlag(0),
+}
+"""The requests that a snapshot does not need, and the flag of a kernel that can skip each."""
+
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
@@ -85,6 +92,7 @@ class Device:
         *,
         kernel_checks: bool = True,
         made: mounts.Made | None = None,
+        is_frozen: bool = False,
     ) -> None:
         """Mount `directory`, and agree with the kernel on what both support.
 
@@ -93,6 +101,7 @@ class Device:
             directory: an absolute path.
             flags, kernel_checks: as for `mounts.mount`.
             made: a mount of another namespace, to use instead.
+            is_frozen: nothing ever changes, and the kernel alone checks the permissions.
 
         Raises:
             ConfigError: this machine or user cannot mount.
@@ -106,6 +115,11 @@ class Device:
             made = mounts.Made(fd, mounts.device_of(directory))
         self._fd = made.connection
         self._wanted = WANTED if kernel_checks else WANTED & ~InitFlag.POSIX_ACL
+        self._is_frozen = is_frozen
+        if is_frozen:  # without OPEN, only SETATTR can refuse O_TRUNC
+            self._wanted = self._wanted & ~InitFlag.ATOMIC_O_TRUNC | InitFlag.CACHE_SYMLINKS
+        self.skipped: list[Opcode] = []
+        """The requests that the kernel does without, once they got ENOSYS."""
         try:
             self._negotiate()
         except BaseException:
@@ -137,6 +151,8 @@ class Device:
         asked: protocol.Init = protocol.decode(header, message)
         offered, consequences = offered_by(asked)
         self.consequences += consequences
+        if self._is_frozen:
+            self.skipped = [opcode for opcode, flag in SKIPPED.items() if offered & flag == flag]
         self._prunes = asked.minor >= protocol.MINOR_PRUNE
         answer = protocol.encode_init(
             min(asked.minor, protocol.MINOR),
@@ -241,11 +257,14 @@ class Device:
             os.write(self._fd, protocol.encode_inval_inode(node, -1))
 
     def forget_files(self, files: Sequence[Node]) -> None:
-        """Make the kernel forget those of these files that no program uses."""
+        """Make the kernel forget those of these files that no program uses.
+
+        Older kernels keep directories, because forgetting a name detaches the mounts on it.
+        """
         if self._prunes:
             self._forgetter.invalidate((protocol.encode_prune([one.id for one in files]),))
         else:
-            self.forget_names([name for one in files for name in one.names])
+            self.forget_names([name for one in files if not one.is_directory for name in one.names])
 
     def forget_names(self, names: Sequence[Name]) -> asyncio.Future[None]:
         """Make the kernel look these names up again. The result: when it will."""

@@ -86,7 +86,7 @@ class Lookups:
         thread, directory.is_elsewhere = who.pid, False
         path, opens = self._place(directory), self._will_open(who, directory, name)
         if not opens and self._cache.is_scanning(who):
-            found = await self._scan(who, caller, directory, path or directory.at, name)
+            found = await self.scan(who, caller, directory, path or directory.at, name)
             if found is not None and not self._nodes.is_outdated(found.attr):
                 return found, None
         try:
@@ -174,10 +174,10 @@ class Lookups:
         directory = self._nodes.known(node.name[0])
         if directory is None:
             return None
-        found = await self._scan(who, caller, directory, directory.at, node.name[1])
+        found = await self.scan(who, caller, directory, directory.at, node.name[1])
         return found if found is not None and node.is_current(found.attr) else None
 
-    async def _scan(
+    async def scan(
         self, who: Who, caller: Caller, directory: Node, at: At, name: bytes
     ) -> AttrReply | None:
         """Return the attributes of a name from a page of its directory, which was found at `at`."""

@@ -97,6 +97,9 @@ class Node(Struct, eq=False, gc=False):
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
     """The groups in its access list, as the kernel last got it."""
+    marks: list[tuple[int, bytes]] | None = None
+    """The position of each page of a directory in a snapshot, and the name before it. So a listing
+    continues without a handle, also if its pages have left the memory."""
 
     # Only `Cache` writes the following fields.
 
@@ -250,10 +253,10 @@ class Nodes:
         node.is_directory = attr.mode >> 12 == DIRECTORY
         return node
 
-    def surplus(self) -> list[Node]:
+    def surplus(self, *, with_directories: bool = False) -> list[Node]:
         """Return files that the kernel should forget now, because it knows too many inodes.
 
-        Directories remain: programs may work in them.
+        Directories remain, because programs may work in them, unless `with_directories`.
         """
         if len(self._nodes) <= KNOWN_MAX or self._next < self._checked + BATCH:
             return []
@@ -261,7 +264,9 @@ class Nodes:
         oldest = list(islice(self._nodes.values(), 2 * BATCH))
         for node in oldest:  # the kernel may still need some: then others are next
             self._nodes[node.id] = self._nodes.pop(node.id)
-        return [node for node in oldest if not node.is_directory]
+        return [
+            node for node in oldest if not (node.is_top if with_directories else node.is_directory)
+        ]
 
     def settle(self, node: Node, attr: Attr) -> None:
         """Note which inode a file has got in the cluster."""

@@ -34,6 +34,7 @@ from nokv_fuse.fs.snapshots import SnapshotDirectory
 from nokv_fuse.fs.top import Cover, Top, find_in_snapshot, find_top
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
+from nokv_fuse.process.audience import is_open_to_all, watch
 from nokv_fuse.process.lease import kept
 
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ PUBLISH_FORMAT: Final = 3
 
 DIRECT: Final = "direct"
 """The binding of this package, as opposed to `pyfuse3`."""
+
+NOT_OPEN: Final = "some users may not read this snapshot, so each open asks the cluster"
 
 _LOG: Final = logging.getLogger("nokv.mount")
 
@@ -108,10 +111,15 @@ async def run(
                 top = await find_top(Requests(fs.core, Options(how.wait_s)), components(how.subdir))
             async with kept(fs, top.snapshot), _pages(how.metrics) as pages:
                 flags = MS_RDONLY * read_only | MS_NOEXEC * how.noexec
-                checks = how.squash != "all"
-                device = _binding(how.binding)(source, directory, flags, kernel_checks=checks)
+                frozen = False
+                if top.snapshot is not None and not how.squash:
+                    frozen = await is_open_to_all(fs, top.snapshot, how.wait_s)
+                device = _mount(source, directory, flags, how, is_frozen=frozen)
+                if top.snapshot is not None and not (how.squash or frozen):
+                    device.consequences.append(NOT_OPEN)
                 _unmount_on_signals(directory, device)
-                await answer(fs, device, top, lambda: ready(device.consequences), how, pages=pages)
+                mounted = partial(ready, device.consequences)
+                await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
 
 
 async def answer(
@@ -124,12 +132,14 @@ async def answer(
     pages: dict[str, Callable[[], Answer]] | None = None,
     cover: Cover | None = None,
     owner: tuple[int, int] | None = None,
+    is_frozen: bool = False,
 ) -> int:
     """Answer the requests of a mount until its end, and store what programs have written.
 
     Return how often changes of a file were lost. `pages` gets the page of metrics. The other
     arguments are those of `run` and `Operations`.
     """
+    watching = None
     try:
         operations = Operations(
             fs,
@@ -141,10 +151,13 @@ async def answer(
             cover=cover,
             owner=owner,
             kernel=device.notices,
+            is_frozen=is_frozen,
         )
         past = None
         if top.snapshot is None:
             past = SnapshotDirectory(fs, operations, join(top.path), how.wait_s)
+        elif operations.frozen is not None:
+            watching = asyncio.create_task(watch(fs, top.snapshot, how.wait_s, operations.frozen))
         counted = Metrics()
         if pages is not None:
             pages["/metrics"] = partial(counted.page, operations)
@@ -155,17 +168,22 @@ async def answer(
         ready()
         await serving
     finally:
+        if watching is not None:
+            watching.cancel()
         device.close()
     await operations.close()
     return operations.table.shared.losses
 
 
-def _binding(name: str) -> type[Device | Pyfuse]:
-    if name == DIRECT:
-        return Device
+def _mount(
+    source: str, directory: str, flags: int, how: Settings, *, is_frozen: bool
+) -> Device | Pyfuse:
+    checks = how.squash != "all"
+    if how.binding == DIRECT:
+        return Device(source, directory, flags, kernel_checks=checks, is_frozen=is_frozen)
     from nokv_fuse.bindings.pyfuse import Pyfuse
 
-    return Pyfuse
+    return Pyfuse(source, directory, flags, kernel_checks=checks)
 
 
 async def _serve(
@@ -179,7 +197,7 @@ async def _serve(
     if not isinstance(device, Device):
         await device.answer(operations, snapshots, squash, metrics)
         return
-    binding = Binding(operations, device.reply, snapshots, squash, metrics)
+    binding = Binding(operations, device.reply, snapshots, squash, metrics, device.skipped)
     await device.serve(binding.receive)
     await binding.finish()
 

@@ -40,6 +40,7 @@ from nokv.client.views import plain_path
 
 # Reading contents.
 from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
+from nokv.client.files.bodies import read_inline, read_mapped
 from nokv.client.files.file_objects import check_fits_memory
 from nokv.client.files.many import File, Group, group, plan, read_group
 

@@ -148,7 +148,7 @@ async def read_at(
 async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int) -> Data:
     """Read an existing range. Without objects in it, this does not open the object store."""
     if n_bytes <= INLINE_BYTES_CAP and not any(chunk.objects for chunk in chunks.values()):
-        return _read_inline(chunks, offset, n_bytes)
+        return read_inline(chunks, offset, n_bytes)
     reader = await core.reader()
     packed = find_packed(chunks, attr.size, attr.sha256)
     if packed is not None:
@@ -157,7 +157,7 @@ async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_byt
     return await reader.view(chunks, offset, n_bytes)
 
 
-def _read_inline(chunks: Chunks, offset: int, n_bytes: int) -> Data:
+def read_inline(chunks: Chunks, offset: int, n_bytes: int) -> Data:
     """Read an existing range of a map that names no objects."""
     extents = chunks[0].extents if 0 in chunks else ()
     if extents and not extents[0].offset and offset + n_bytes <= extents[0].length:
@@ -343,7 +343,7 @@ class OpenBody:
     def inline(self, offset: int, length: int) -> Data:
         """Return what `view` would, for a body that `is_inline`."""
         assert self.is_inline
-        return _read_inline(self._chunks, offset, max(0, min(length, self.size - offset)))
+        return read_inline(self._chunks, offset, max(0, min(length, self.size - offset)))
 
     async def readinto(self, offset: int, out: memoryview) -> int:
         """Read into `out` from `offset` and return the number of bytes. Raises as `read`."""
