@@ -334,10 +334,11 @@ def _guarded_connect_ex(self: socket.socket, address: Any) -> int:
 
 @pytest.fixture(scope="session", autouse=True)
 def _no_cluster_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
-    """Hide the clusters that `nokv up` and the environment name."""
+    """Hide the clusters that `nokv up` and the environment name, and the user's disk cache."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data-home")))
-        patch.delenv("NOKV_CLUSTER", raising=False)
+        for name in ("NOKV_CLUSTER", "NOKV_CACHE_DIR", "NOKV_CACHE_SIZE"):
+            patch.delenv(name, raising=False)
         yield
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, Self
@@ -21,6 +22,9 @@ from nokv.errors import ConfigError
 
 PREPARE = "mount -t tmpfs tests /mnt; mkdir /mnt/nokv; echo ready; exec cat"
 """Other users cannot enter the temporary directories of pytest."""
+
+WITH_CACHES: Final = bool(os.environ.get("NOKV_TEST_CACHES"))
+"""Whether all mounts and commands of a namespace use a disk cache."""
 
 NOKV = (sys.executable, "-m", "nokv")
 
@@ -116,6 +120,10 @@ class Namespace:
         self.spaces = f"/proc/{self._keeper.pid}/ns"
         own = (f"--mount={self.spaces}/mnt", f"--pid={self.spaces}/pid_for_children")
         self._enter = ("nsenter", *own)
+        if WITH_CACHES:
+            cache = tempfile.mkdtemp(dir=folder)
+            self.shell(f"mkdir /mnt/cache; mount --bind {cache} /mnt/cache; chmod 1777 /mnt/cache")
+            self._environment |= {"NOKV_CACHE_DIR": "/mnt/cache", "NOKV_CACHE_SIZE": "256MiB"}
 
     def __enter__(self) -> Self:
         return self

@@ -34,6 +34,19 @@ class Durations(Struct):
     """One count per item of `Stats.bounds_s`, not cumulative, and one for longer durations."""
 
 
+class CacheStats(Struct):
+    """The disk cache. The sizes are those of all processes, the reads those of this mount."""
+
+    folder: str
+    used_bytes: int
+    limit_bytes: int
+    hits: int
+    hit_bytes: int
+    misses: int
+    error: str
+    """Why the last write failed; empty if it succeeded."""
+
+
 class Stats(Struct):
     """The state of a mount, and what it did since its start."""
 
@@ -66,6 +79,7 @@ class Stats(Struct):
     """The error of the last request to the object store; empty if it succeeded."""
     damaged_reads: int = 0
     """Reads that failed because an object is missing or does not match its checksums."""
+    cache: CacheStats | None = None
 
 
 class Metrics:
@@ -102,6 +116,11 @@ class Metrics:
         """Return all figures. Does not ask the cluster."""
         core = operations.requests.core
         waiting = [begun_s for opcode, begun_s in self._begun.values() if opcode != Opcode.SETLKW]
+        cache = None
+        if (disk := core.storage.disk) is not None:
+            sizes = disk.folder.usage.used_bytes, disk.folder.usage.limit_bytes
+            reads = disk.hits, disk.hit_bytes, disk.misses
+            cache = CacheStats(str(disk.folder.path), *sizes, *reads, disk.error)
         return Stats(
             process=os.getpid(),
             started_s=self._started_s,
@@ -125,6 +144,7 @@ class Metrics:
             store_failures=core.storage.outcomes.failures,
             store_error=core.storage.outcomes.error,
             damaged_reads=core.storage.outcomes.damaged,
+            cache=cache,
         )
 
     def page(self, operations: Operations) -> Answer:
@@ -139,12 +159,16 @@ class Metrics:
         )
         errors = now.errors.items()
         out.counters("nokv_mount_errors_total", "Failed requests.", "errno", errors)
+        cache = now.cache or CacheStats("", 0, 0, 0, 0, 0, "")
         for name, text, total in (
             ("read_bytes", "Bytes sent to the kernel.", now.read_bytes),
             ("written_bytes", "Bytes received from the kernel.", now.written_bytes),
             ("store_requests", "Requests to the object store.", now.store_attempts),
             ("store_failures", "Failed requests to the object store.", now.store_failures),
             ("damaged_reads", "Reads of missing or corrupt objects.", now.damaged_reads),
+            ("cache_hits", "Reads that the disk cache answered.", cache.hits),
+            ("cache_hit_bytes", "Bytes of those reads.", cache.hit_bytes),
+            ("cache_misses", "Reads that the disk cache could not answer.", cache.misses),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (
@@ -154,6 +178,8 @@ class Metrics:
             ("oldest_request_seconds", "Age of the oldest such request.", now.waiting_s),
             ("lock_waits", "Requests that wait for a lock.", now.waiting_locks),
             ("session_seconds", "How long the session lasts without an answer.", now.session_s),
+            ("cache_bytes", "Size of the disk cache, for all processes.", cache.used_bytes),
+            ("cache_limit_bytes", "Its limit; 0 without a cache.", cache.limit_bytes),
         ):
             out.gauge(f"nokv_mount_{name}", text, value)
         connected = ((address, int(live)) for address, live in now.nodes.items())

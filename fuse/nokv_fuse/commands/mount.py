@@ -18,7 +18,14 @@ from pathlib import Path
 from typing import Final
 
 from nokv.cli import output
-from nokv.cli.arguments import SnapshotName, add_flag, filled, seconds, size_bytes
+from nokv.cli.arguments import (
+    SnapshotName,
+    add_cache_options,
+    add_flag,
+    filled,
+    seconds,
+    size_bytes,
+)
 from nokv.cli.connection import connect_to, find_cluster, show_waiting
 from nokv.cli.paths import new_path
 from nokv.errors import ConfigError, UsageError, quoted
@@ -82,6 +89,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         help="connect to the kernel directly (default), or through pyfuse3 and libfuse, to find out"
         " which part has a fault",
     )
+    add_cache_options(parser)
     add_flag(parser, "--daemon", "return when the mount is ready, and continue in the background")
     parser.add_argument(
         "--environment",
@@ -181,7 +189,7 @@ def _mount(options: argparse.Namespace) -> int:
     options.cluster = options.addresses or options.cluster
     # Each request names its own caller. This one publishes what programs have written.
     wait_s = options.wait or FOREVER_S
-    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES}
+    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
     source = options.source or f"nokv:{find_cluster(options)[0]}{options.subdir.rstrip('/')}"
     started = _start_daemon(options.log, directory) if options.daemon else _in_foreground

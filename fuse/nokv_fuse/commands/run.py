@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv._signals import heeded
 from nokv.cli import output, relative
-from nokv.cli.arguments import SnapshotName, add_flag, filled, set_command
+from nokv.cli.arguments import SnapshotName, add_cache_options, add_flag, filled, set_command
 from nokv.cli.complaints import complain, each
 from nokv.cli.connection import (
     connect_to,
@@ -97,6 +97,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         " the mount that you are in)",
     )
     add_flag(parser, "--accept-if-ok", "accept the copy if the command exits with 0")
+    add_cache_options(parser)
     parser.add_argument(
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",
@@ -324,7 +325,7 @@ def _place(on: str, here: relative.Place | None) -> Place:
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
     limits = {"umask": own_umask()}
-    serving = {"store_deadline_s": WAIT_S, "cache_bytes": SMALL_OBJECTS_BYTES}
+    serving = {"store_deadline_s": WAIT_S, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
     async with (
         connect_to(options, options.timeout, limits=limits) as fs,
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,

@@ -155,6 +155,7 @@ def _activity(before: Stats, now: Stats, passed_s: float) -> tuple[str, ...]:
 
 
 def _report(before: Stats, now: Stats, passed_s: float) -> None:
+    from nokv.cli.cache import hits_text
     from nokv.cli.status import table
 
     connected = sum(now.nodes.values())
@@ -167,6 +168,11 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         store += (
             f"; DAMAGED objects in {output.plural(now.damaged_reads, 'read')}: nokv fsck --deep"
         )
+    cached = "off"
+    if (cache := now.cache) is not None:
+        cached = f"{output.size(cache.used_bytes)} of {output.size(cache.limit_bytes)}, "
+        cached += hits_text(cache.hits, cache.hit_bytes, cache.misses)
+        cached += f"; {output.shown(cache.error)}" if cache.error else ""
     waiting = output.plural(now.waiting, "waiting request")
     if now.waiting:
         waiting += f" for up to {now.waiting_s:.1f} s"
@@ -177,6 +183,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("memory", output.size(now.memory_bytes)),
         ("cluster", cluster),
         ("object store", store),
+        ("disk cache", cached),
         ("programs", f"{output.plural(now.open_files, 'open file')}, {waiting}"),
         ("waits for locks", str(now.waiting_locks)),
         ("read", output.size(now.read_bytes)),

@@ -22,7 +22,6 @@ from nokv.client.inner import AnyPath, Connecting, Core, Options, components, ex
 from nokv.errors import ConfigError
 from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, device_of, find_mount, unmount
-from nokv.types.reads import VolumeReply
 from nokv.wire.rpc import Status, StatusReply
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
 from nokv_fuse.bindings.direct import Binding
@@ -100,7 +99,7 @@ async def run(
     reuse_blocks()
     with aborted_if_killed(directory):
         async with connecting as fs:
-            _keep_visible(fs.core.volume, directory)
+            _keep_visible(fs.core, directory)
             read_only = how.read_only or bool(how.snapshot)
             if not read_only:
                 await _need_format(fs.core)
@@ -261,8 +260,12 @@ async def _need_format(core: Core) -> None:
     raise ConfigError(message, hint=hint)
 
 
-def _keep_visible(volume: VolumeReply, directory: str) -> None:
-    """Raise ConfigError if the volume stores its objects below the directory."""
+def _keep_visible(core: Core, directory: str) -> None:
+    """Raise ConfigError if the volume's objects or the disk cache lie below the directory."""
+    volume, disk = core.volume, core.storage.disk
+    if disk is not None and disk.folder.path.resolve().is_relative_to(directory):
+        message = f"the disk cache is in {disk.folder.path}, which the mount would hide"
+        raise ConfigError(message, hint="name a cache directory outside of the mount")
     if volume.kind == "local" and Path(volume.bucket).resolve().is_relative_to(directory):
         message = f"the volume's objects are in {volume.bucket}, which the mount would hide"
         raise ConfigError(message, hint="mount another directory")

@@ -41,6 +41,23 @@ def add_cluster(parser: argparse.ArgumentParser, default: str | None = argparse.
     )
 
 
+def add_cache_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of the disk cache; `connect_to` uses them."""
+    parser.add_argument(
+        "--cache-dir",
+        metavar="DIR",
+        help="a local directory that keeps the contents of files, shared with other processes"
+        " (default: NOKV_CACHE_DIR, or no cache)",
+    )
+    parser.add_argument(
+        "--cache-size",
+        type=size_bytes,
+        metavar="SIZE",
+        help="limit of that cache (default: NOKV_CACHE_SIZE, or the last one given for it, at first"
+        " 10GiB)",
+    )
+
+
 def add_flag(parser: argparse._ActionsContainer, flags: str, text: str) -> None:
     """Add an option without a value. `flags` are its spellings, such as `-p --parents`."""
     parser.add_argument(*flags.split(), action="store_true", help=text)

@@ -326,7 +326,14 @@ def connect_to(
     cluster, cluster_id = find_cluster(options)
     root = getattr(options, "root", "/")
     return connect(
-        cluster, config=config, caller=caller, cluster_id=cluster_id, token=token, root=root
+        cluster,
+        config=config,
+        caller=caller,
+        cluster_id=cluster_id,
+        token=token,
+        root=root,
+        cache_dir=getattr(options, "cache_dir", None),
+        cache_size=getattr(options, "cache_size", None),
     )
 
 

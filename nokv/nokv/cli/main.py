@@ -101,6 +101,8 @@ COMMANDS: Final = {
         "run a command in a private copy of a directory, then accept it or not",
     ),
     "stats": Command("nokv_fuse.commands.stats", "show what a mount does, and how fast"),
+    "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
+    "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
     "grep": Command("nokv.cli.agent.search", "search the contents of files"),
     "find": Command("nokv.cli.agent.questions", "find files or directories by fields in files"),
     "aggregate": Command("nokv.cli.agent.questions", "count files and measure fields, by groups"),

@@ -46,6 +46,12 @@ Offset: TypeAlias = int
 Encoding: TypeAlias = str
 """The name of a text encoding that Python knows."""
 
+CacheDir: TypeAlias = str | os.PathLike[str]
+"""A local directory, or an empty text for none."""
+
+Size: TypeAlias = int | str
+"""A number of bytes, or a text such as `100GiB`."""
+
 
 class Rule(NamedTuple):
     """The values allowed for one annotation."""
@@ -172,6 +178,7 @@ _MODES: Final = ("create", "replace", "merge")
 
 RULES: Final[Mapping[str, Rule]] = {
     "AnyPath": Rule(_path, _PATH, _NAMES),
+    "CacheDir": Rule(lambda value: value == "" or _local(value), "the path of a local directory"),
     "Caller": Rule(_caller, "a nokv.types.values.Caller of whole numbers, with groups in a tuple"),
     "ClientConfig": Rule(lambda value: hasattr(value, "session_ttl_s"), "a nokv.ClientConfig"),
     "Device": Rule(_whole(0, 2**64 - 1), "a device number of 64 bits"),
@@ -202,6 +209,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "Sequence[str]": Rule(
         lambda value: _several(value) and all(map(_text, value)), "a list of str"
     ),
+    "Size": Rule(lambda value: _count(value) or _text(value), "bytes, or a text such as 100GiB"),
     "SourceLike": Rule(
         _body,
         "bytes, a contiguous memoryview, a pathlib.Path, a binary file object or an async iterator",

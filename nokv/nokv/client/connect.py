@@ -7,7 +7,7 @@ import random
 from collections.abc import Generator, Sequence
 from functools import partial
 
-from nokv.client.arguments import checked
+from nokv.client.arguments import CacheDir, Size, checked
 from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
 from nokv.client.cluster.routing import Router, parse_cluster
@@ -16,6 +16,7 @@ from nokv.client.paths import AnyPath, Components, components
 from nokv.client.unawaited import Unawaited
 from nokv.default_cluster import find_running
 from nokv.errors import NotSupported
+from nokv.objects.disk import CacheSettings, find_cache
 from nokv.objects.port import ObjectStore
 from nokv.types.values import Caller
 from nokv.wire.tls import TlsFiles, connect_context, files_from_environment
@@ -41,6 +42,7 @@ class Connecting(Unawaited):
         fault_point: FaultPoint | None,
         rng: random.Random | None,
         root: Components,
+        cache: CacheSettings,
     ) -> None:
         self._addresses = addresses
         self._config = config
@@ -52,6 +54,7 @@ class Connecting(Unawaited):
         self._fault_point = fault_point
         self._rng = rng
         self._root = root
+        self._cache = cache
         self._client: AsyncClient | None = None
 
     async def _connect(self) -> AsyncClient:
@@ -71,6 +74,7 @@ class Connecting(Unawaited):
             self._config,
             self._caller,
             store=self._store,
+            disk=self._cache,
             fault_point=self._fault_point,
             rng=self._rng,
         )
@@ -113,6 +117,8 @@ def connect(
     fault_point: FaultPoint | None = None,
     rng: random.Random | None = None,
     root: AnyPath = "/",
+    cache_dir: CacheDir | None = None,
+    cache_size: Size | None = None,
 ) -> Connecting:
     """Connect to a cluster: `async with nokv.connect("127.0.0.1:7101,...") as fs:`.
 
@@ -131,10 +137,14 @@ def connect(
         root: refuse every path outside this directory, and every link that leads out of it, with
             OutsideRoot. Paths remain those of the whole namespace. Lists of snapshots, trash
             entries and events are not restricted.
+        cache_dir: keep the contents that are read in this local directory, which processes and
+            mounts share. None: the one in NOKV_CACHE_DIR, if set. Empty: no cache.
+        cache_size: its limit, such as "100GiB". None: the one in NOKV_CACHE_SIZE, or else the last
+            one given for the directory, at first 10 GiB.
 
     Raises:
-        ConfigError: immediately if no cluster is named or an address is wrong; when connecting if a
-            TLS file is wrong.
+        ConfigError: immediately if no cluster is named, or an address or the cache's size is
+            wrong; when connecting if a TLS file is wrong.
         InvalidArgument: immediately if another argument is wrong.
         Unavailable: immediately if the cluster of `nokv up` is stopped; when connecting if no node
             answers in time.
@@ -146,7 +156,10 @@ def connect(
     config = ClientConfig() if config is None else config
     who = caller or own_caller()
     top = tuple(name for name in components(root) if name != b".")
-    return Connecting(addresses, config, who, cluster_id, tls, token, store, fault_point, rng, top)
+    cache = find_cache(cache_dir, cache_size)
+    return Connecting(
+        addresses, config, who, cluster_id, tls, token, store, fault_point, rng, top, cache
+    )
 
 
 def find_cluster(

@@ -12,6 +12,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from nokv.client.arguments import Encoding, checked, checked_methods
@@ -26,7 +27,7 @@ from nokv.client.cluster.calls import (
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry, entry_of, file_type, has_magic, matcher
-from nokv.client.files import bodies, download, many
+from nokv.client.files import bodies, download, many, warming
 from nokv.client.files.file_objects import (
     AsyncReader,
     AsyncTextReader,
@@ -619,6 +620,45 @@ class ReadHandle:
         rules, paths = Rules(recursive, update=update), texts(sources)
         with reporting(on_outcome) as report:
             await GetTree(self, rules, report).run(paths, os.fspath(local), on_start, progress)
+
+    async def warm(
+        self,
+        paths: Paths,
+        *,
+        on_start: OnStart | None = None,
+        progress: Progress | None = None,
+        onerror: OnError | None = None,
+    ) -> None:
+        """Fetch files, and all below directories, into the [disk cache](caches.md).
+
+        The cache evicts its oldest contents for them. Symbolic links in the directories are not
+        followed.
+
+        Args:
+            paths: a file or directory, or several.
+            on_start: called with the number of files and the bytes that they need in the cache.
+            progress: called with the number of bytes of each piece that is in the cache.
+            onerror: as in `walk`, also for each file below that the caller may not read.
+
+        Raises:
+            ConfigError: the client has no disk cache, or cannot use its folder.
+            NoSpace: the files do not fit the cache.
+        """
+        files = self._files_of(texts(paths), onerror)
+        skip = partial(report_skipped, onerror=onerror)
+        await warming.warm(self._core, files, self._locate, skip, on_start, progress)
+
+    async def _files_of(
+        self, paths: list[str], onerror: OnError | None
+    ) -> AsyncIterator[list[str]]:
+        """Yield the regular files at and below paths, a directory at a time."""
+        for path in paths:
+            if file_type(await self.stat(path)) == FileType.DIRECTORY:
+                async for _, _, others in self.walk(path, onerror=onerror):
+                    yield [entry.path for entry in others if entry.is_file()]
+            else:
+                await self.read(path, 0, 0)  # raises if it is no file that the caller may read
+                yield [path]
 
     @overload
     def open(self, path: AnyPath, mode: Literal["rb"] = "rb") -> Opening[AsyncReader]: ...

@@ -50,6 +50,7 @@ from nokv.client.trash import TrashCan
 from nokv.client.views import Snapshots, Workspaces
 from nokv.client.watch import WINDOW_BYTES
 from nokv.errors import InvalidArgument, Remedy, Stale, Unavailable
+from nokv.objects.disk import find_cache
 from nokv.objects.threads import Threads
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
@@ -513,6 +514,7 @@ class SyncReadHandle(Facade[R]):
     get_file = _sync(ReadHandle.get_file)
     get_files = _at_once(_sync_iterator(ReadHandle.get_files))
     get_tree = _sync(ReadHandle.get_tree)
+    warm = _sync(ReadHandle.warm)
 
     def watch(
         self,
@@ -800,6 +802,9 @@ def connect_sync(
     """
     addresses, cluster_id = find_cluster(cluster, cluster_id)
     how |= {"config": config, "caller": caller, "cluster_id": cluster_id}
+    connect(addresses, **how)  # checks the arguments
+    # A child may have another environment or working directory when it connects again.
+    how["cache_dir"], how["cache_size"] = find_cache(how.get("cache_dir"), how.get("cache_size"))
     owner = Owner(functools.partial(connect, addresses, **how))
     owner.client()
     return Client(owner, _itself)

@@ -75,6 +75,7 @@ from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.transaction import NokvTransaction
 from nokv.fsspec.writer import Writer
+from nokv.objects.disk import find_cache
 from nokv.objects.read import READ_BYTES_MAX
 from nokv.types.values import Attr, FileType
 
@@ -158,6 +159,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             NOKV_TLS_CERT and NOKV_TLS_KEY, if set.
         deadline_s: how long to wait for each answer of the cluster.
         root: refuse paths outside this directory, and links that lead out of it.
+        cache_dir, cache_size: the cache on the local disk, as for `nokv.connect`. None: those in
+            NOKV_CACHE_DIR and NOKV_CACHE_SIZE, if set.
         asynchronous, loop: accepted for fsspec; they change nothing.
         batch_size: how many files fsspec handles at a time.
         others: those in FOREIGN_OPTIONS are ignored.
@@ -183,6 +186,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         tls: Sequence[str] | None = None,
         deadline_s: float = 30.0,
         root: str = "/",
+        cache_dir: str | os.PathLike[str] | None = None,
+        cache_size: int | str | None = None,
         asynchronous: bool = False,
         loop: object = None,
         batch_size: int | None = None,
@@ -207,16 +212,23 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         addresses, cluster_id = find_cluster(cluster, cluster_id)
         config = ClientConfig(deadline_s=deadline_s)
         files = None if tls is None else TlsFiles(*tls)
+        cache = find_cache(cache_dir, cache_size)
 
         async def connecting() -> Writer:
             client = await connect(
-                addresses, config=config, cluster_id=cluster_id, tls=files, root=root
+                addresses,
+                config=config,
+                cluster_id=cluster_id,
+                tls=files,
+                root=root,
+                cache_dir=cache.directory,
+                cache_size=cache.size_bytes,
             )
             return Writer(client.core, Options(deadline_s))
 
         self._connecting = connecting
         self._own = Connection(connecting)
-        self._way = addresses, cluster_id, files, deadline_s, root, asynchronous
+        self._way = addresses, cluster_id, files, deadline_s, root, cache, asynchronous
 
     @functools.cached_property
     def _shared(self) -> Connection | None:

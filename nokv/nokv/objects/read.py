@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from copy import copy as copy_of
 from functools import partial
 from typing import NamedTuple
@@ -21,6 +21,7 @@ from nokv.errors import ObjectCorrupt, ResultTooLarge
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
+from nokv.objects.disk import Check, DiskCache
 from nokv.objects.layout import (
     DIGEST_BYTES,
     ObjectName,
@@ -241,6 +242,7 @@ class Reader:
         ahead: limits the bytes that streams have fetched and not yet returned. They don't count
             towards the budget, so parallel streams cannot deadlock.
         cache: verified sub-blocks, used and filled by all reads.
+        disk: the cache on the local disk, between `cache` and the store.
     """
 
     def __init__(
@@ -253,6 +255,7 @@ class Reader:
         budget: ByteBudget | None = None,
         ahead: ReadAhead | None = None,
         cache: BlockCache | None = None,
+        disk: DiskCache | None = None,
     ) -> None:
         self._store = store
         self._volume = check_volume_id(volume)
@@ -262,6 +265,9 @@ class Reader:
         assert self.budget.limit_bytes >= OBJECT_BYTES_MAX
         self.ahead = ahead or ReadAhead(self.budget.limit_bytes)
         self.cache = cache
+        self.disk = disk
+        self._packs: dict[str, asyncio.Event] = {}
+        """The packs that are being fetched whole. Each event is set at the end."""
 
     def name(self, found: StoredObject) -> str:
         """Return an object's name in the store."""
@@ -396,30 +402,77 @@ class Reader:
             if [len(data) for data in cached] == [body.length for body in bodies]:
                 return cached
         start, end = min(body.offset for body in bodies), max(body.end for body in bodies)
-        by_sums = end - start > SUM_BYTES  # which costs a sixth of the processor time of SHA-256
-        if by_sums:
+        check: Check = partial(_verify_bodies, name, bodies, start)
+        if end - start > SUM_BYTES:  # xxh3 costs a sixth of the processor time of SHA-256
             fetch = Fetch(packed, start // SUM_BYTES, -(-end // SUM_BYTES))
-            data, start = await self._get(name, fetch), fetch.offset
-        else:
-            data = await self._get_range(name, packed, start, end - start)
-        found = []
-        for body in bodies:
-            one = bytes(data[body.offset - start : body.end - start])
-            if not by_sums and hashlib.sha256(one).digest() != body.sha256:
-                raise ObjectCorrupt(
-                    f"get {name}: the {body.length} bytes at {body.offset} do not match"
-                    f" SHA-256 {body.sha256.hex()}"
-                )
-            found.append(one)
+            start, end, check = fetch.offset, fetch.offset + fetch.length, _check_of(name, fetch)
+        data = await self._load(name, packed, start, end - start, check, is_pack=True)
+        found = [bytes(memoryview(data)[one.offset - start : one.end - start]) for one in bodies]
         if cache is not None:
             for body, one in zip(bodies, found, strict=True):
                 cache.put(name, ~body.offset, one)
         return found
 
-    async def _get(self, name: str, fetch: Fetch) -> Data:
-        data = await self._get_range(name, fetch.object, fetch.offset, fetch.length)
-        verify(name, data, fetch.first, fetch.object.sums)
+    async def warm(self, fetch: Fetch, before_s: float) -> None:
+        """Put a fetch into the disk cache, which may evict what was last used before `before_s`.
+
+        Raises:
+            NoSpace, ConfigError: the cache cannot keep it.
+            The errors of `read`.
+        """
+        disk, name = self.disk, self.name(fetch.object)
+        assert disk is not None
+        check = _check_of(name, fetch)
+        if not await disk.has(name, fetch.offset, fetch.length, check):
+            data = await self._get_range(name, fetch.object, fetch.offset, fetch.length)
+            check(data)
+            write = partial(disk.folder.write, name, fetch.object.length, fetch.offset, data)
+            if not await disk.in_turn(partial(write, before_s)):
+                raise disk.folder.no_room()
+
+    def _get(self, name: str, fetch: Fetch) -> Awaitable[Data]:
+        return self._load(name, fetch.object, fetch.offset, fetch.length, _check_of(name, fetch))
+
+    async def _load(
+        self,
+        name: str,
+        found: StoredObject,
+        offset: int,
+        length: int,
+        check: Check,
+        *,
+        is_pack: bool = False,
+    ) -> Data:
+        """Return verified bytes of an object, from the disk cache or else from the store."""
+        disk = self.disk
+        if disk is not None:
+            data = None if name in self._packs else await disk.get(name, offset, length, check)
+            if data is None and name in self._packs:
+                await self._packs[name].wait()
+                data = await disk.get(name, offset, length, check)
+            elif data is None and is_pack and disk.wants_whole(name, found.length):
+                with suppress(ObjectCorrupt):  # the damage may be in another file
+                    whole = memoryview(await self._load_pack(disk, name, found))
+                    check(part := whole[offset : offset + length])
+                    return part
+            if data is not None:
+                return data
+        data = await self._get_range(name, found, offset, length)
+        check(data)
+        if disk is not None:
+            disk.put(name, found.length, offset, data)
         return data
+
+    async def _load_pack(self, disk: DiskCache, name: str, found: StoredObject) -> Data:
+        """Fetch a whole pack for the disk cache. Other reads of it wait meanwhile."""
+        self._packs[name] = asyncio.Event()
+        try:
+            data = await self._get_range(name, found, 0, found.length)
+            verify(name, data, 0, found.sums)
+            disk.put(name, found.length, 0, data)
+            return data
+        finally:
+            self._packs.pop(name).set()
 
     async def _get_range(self, name: str, found: StoredObject, offset: int, length: int) -> Data:
         """Return bytes that are not verified yet."""
@@ -434,3 +487,18 @@ class Reader:
         if len(data) != length:
             raise ObjectCorrupt(f"get {name}: {len(data)} bytes instead of {length}")
         return data
+
+
+def _check_of(name: str, fetch: Fetch) -> Check:
+    return partial(verify, name, first_sum=fetch.first, sums=fetch.object.sums)
+
+
+def _verify_bodies(name: str, bodies: Sequence[PackedBody], start: int, data: Data) -> None:
+    """Compare packed bodies with their SHA-256. `data` begins at `start` in their object."""
+    view = memoryview(data)
+    for body in bodies:
+        if hashlib.sha256(view[body.offset - start : body.end - start]).digest() != body.sha256:
+            raise ObjectCorrupt(
+                f"get {name}: the {body.length} bytes at {body.offset} do not match"
+                f" SHA-256 {body.sha256.hex()}"
+            )

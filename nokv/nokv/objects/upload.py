@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from nokv.errors import FileTooLarge, ObjectStoreError, UploadFailed
 from nokv.objects.budget import ByteBudget
+from nokv.objects.disk import DiskCache
 from nokv.objects.layout import ObjectName, check_volume_id, format_name, sums_of
 from nokv.objects.port import DELETE_NAMES_MAX, Data, ObjectStore
 from nokv.objects.source import SmallFiles, Source, SourceLike, open_source
@@ -77,6 +78,7 @@ class Uploader:
         parallel: maximum number of puts in flight.
         budget: limits the bytes in flight. Reads must have another budget (see `ByteBudget`).
         settle_s: see SETTLE_S_DEFAULT.
+        disk: the cache that gets a copy of each stored object.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class Uploader:
         budget: ByteBudget | None = None,
         settle_s: float = SETTLE_S_DEFAULT,
         threads: int = 4,
+        disk: DiskCache | None = None,
     ) -> None:
         self.store = store
         self.once = once or store
@@ -101,6 +104,7 @@ class Uploader:
         assert self.budget.limit_bytes >= BLOCK_BYTES
         self.slots = asyncio.Semaphore(parallel)
         self.settle_s = settle_s
+        self.disk = disk
         self.threads = Threads(threads, thread_name_prefix="nokv-upload")
         self._cleanups: set[asyncio.Task[Any]] = set()
         self._users = 0
@@ -278,6 +282,8 @@ class UploadAttempt:
     ) -> None:
         try:
             await self._uploader.store.put(name, data)
+            if self._uploader.disk is not None:  # a copy, because the source may reuse its buffer
+                self._uploader.disk.put(name, len(data), 0, bytes(data))
         finally:
             self._uploader.slots.release()
             try:

@@ -157,6 +157,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(AsyncClient, "get_files", {"files": [("/f", local / "b")]})
     yield Call(AsyncClient, "put_tree", {"sources": local, "path": free})
     yield Call(AsyncClient, "get_tree", {"sources": "/d", "local": local / "tree"})
+    yield Call(AsyncClient, "warm", {"paths": "/d"})
     yield Call(AsyncClient, "copy_tree", {"sources": "/d", "target": free})
     yield Call(Snapshots, "create", {"path": "/d", "name": f"s{len(cluster.commands)}"})
     yield Call(Snapshots, "get", {"name": "of-w"})
@@ -327,7 +328,10 @@ def test_hostile_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     asyncio.run(test())
 
 
-def test_the_arguments_of_the_sweep_are_good(tmp_path: Path) -> None:
+def test_the_arguments_of_the_sweep_are_good(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NOKV_CACHE_DIR", str(tmp_path_factory.mktemp("cache")))
     """What is refused above is refused for the hostile argument, and no method is left out."""
 
     async def test() -> None:

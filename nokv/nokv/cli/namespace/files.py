@@ -94,7 +94,7 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         for top in options.sources:
             note_links_out(top, [one for one in links if one.startswith(f"{top.rstrip('/')}/")])
 
-    with _Bar("put", note) as bar:
+    with Bar("put", note) as bar:
         await fs.put_tree(
             options.sources,
             options.target,
@@ -110,19 +110,21 @@ async def _put(fs: AsyncClient, options: argparse.Namespace) -> int:
         return failures.finish()
 
 
-class _Bar(contextlib.ExitStack):
+class Bar(contextlib.ExitStack):
     """A progress bar that appears when the files are counted, after some notes."""
 
-    def __init__(self, verb: str, note: Callable[[], None]) -> None:
+    def __init__(self, verb: str, note: Callable[[], None] = lambda: None) -> None:
         super().__init__()
         self._verb, self._note = verb, note
 
     def start(self, files: int, n_bytes: int) -> None:
+        """Show the bar."""
         self._note()
         title = f"{self._verb} {output.plural(files, 'file')}"
         self._advance = self.enter_context(output.progress(title, n_bytes))
 
     def advance(self, n_bytes: int) -> None:
+        """Add bytes that are done."""
         self._advance(n_bytes)
 
 
@@ -161,7 +163,7 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
             text = f"kept {output.plural(len(newer), 'newer local file')}, such as {newer[0]}"
             output.note(text, "omit --update to replace them with those of the snapshot")
 
-    with _Bar("get", note) as bar:
+    with Bar("get", note) as bar:
         await fs.get_tree(
             options.paths,
             options.local,

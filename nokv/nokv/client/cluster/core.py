@@ -30,6 +30,7 @@ from nokv.errors import (
     SessionExpired,
     Unavailable,
 )
+from nokv.objects.disk import CacheSettings
 from nokv.objects.port import OBJECT_BYTES_MAX, ObjectStore
 from nokv.objects.read import Reader
 from nokv.objects.retry import RetryingStore
@@ -89,7 +90,9 @@ class ClientConfig:
     read_bytes: int = 128 * MIB
     """Memory limit for all reads together."""
     cache_bytes: int = 64 * MIB
-    """Size of the cache of verified blocks; 0: none."""
+    """Size of the cache of verified blocks in memory; 0: none."""
+    cache_writes: bool = False
+    """Whether the disk cache also keeps what this client writes, as for a mount."""
     parallel: int = 16
     """Maximum concurrent object operations of each kind."""
     umask: int = 0
@@ -133,6 +136,7 @@ class Core:
         config: deadlines and limits.
         caller: the user and groups whose permissions apply.
         store: the object store; None: open the volume's own.
+        disk: the disk cache; None: none.
         fault_point: see `FaultPoint`.
         rng: random numbers for the delays between retries.
         clock_ns: the clock that measures the life of sessions and of ways to other shards.
@@ -146,6 +150,7 @@ class Core:
         caller: Caller,
         *,
         store: ObjectStore | None = None,
+        disk: CacheSettings | None = None,
         fault_point: FaultPoint | None = None,
         rng: random.Random | None = None,
         clock_ns: Callable[[], int] = boot_ns,
@@ -166,6 +171,7 @@ class Core:
             config.read_bytes,
             config.upload_bytes,
             config.cache_bytes,
+            disk,
         )
         self.session_now: Session | None = None
         """The last opened session, which may have ended; None before the first one."""
@@ -496,6 +502,7 @@ class Core:
                 budget=storage.read_budget,
                 ahead=storage.ahead,
                 cache=storage.cache,
+                disk=storage.disk,
             )
         return self._reader
 
@@ -528,6 +535,7 @@ class Core:
                 session=session.id,
                 parallel=self.config.parallel,
                 budget=self.storage.upload_budget,
+                disk=self.storage.disk if self.config.cache_writes else None,
             )
         return self._uploader
 

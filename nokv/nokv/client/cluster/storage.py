@@ -9,6 +9,7 @@ from nokv.client.cluster.routing import PATIENCE_S, waiting_log
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
+from nokv.objects.disk import CacheSettings, DiskCache
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
 from nokv.objects.retry import Outcomes, RetryPolicy
@@ -32,6 +33,7 @@ class Storage:
         read_bytes: int,
         upload_bytes: int,
         cache_bytes: int,
+        disk: CacheSettings | None = None,
     ) -> None:
         self.outcomes: Final = Outcomes()
         self.retries: Final = RetryPolicy(deadline_s=deadline_s)
@@ -39,6 +41,7 @@ class Storage:
         self.read_budget: Final = ByteBudget(read_bytes)
         self.upload_budget: Final = ByteBudget(upload_bytes)
         self.cache: Final = BlockCache(cache_bytes) if cache_bytes else None
+        self.disk: Final = DiskCache(disk) if disk and disk.directory else None
         self._given = given
         self._store: ObjectStore | None = None
         self._opening = asyncio.Lock()
@@ -53,6 +56,8 @@ class Storage:
         if self._store is None:
             async with self._opening:
                 if self._store is None:
+                    if self.disk is not None:
+                        await self.disk.open()
                     store = self._given or open_store(volume, self.retries, self.outcomes)
                     waiting = asyncio.get_running_loop().call_later(
                         PATIENCE_S, waiting_log.info, "waiting for the object store"
@@ -70,6 +75,8 @@ class Storage:
         return self._store
 
     async def close(self) -> None:
-        """Close the store, unless the caller gave it."""
+        """Close the disk cache, and the store unless the caller gave it."""
+        if self.disk is not None:
+            await self.disk.close()
         if self._store is not None and self._given is None:
             await self._store.close()

@@ -21,4 +21,5 @@ def connect_to(config: NodeConfig, identity: NodeFile) -> Connecting:
         cluster_id=cluster.cluster,
         tls=tls,
         token=cluster.worker_token,
+        cache_dir="",
     )
