@@ -10,6 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 import fsspec
 import pytest
@@ -367,6 +368,22 @@ def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, 
         assert not await fs.exists("/result")
 
     run(work)
+
+
+def test_warm_reaches_a_placed_directory(cluster: LocalCluster, tmp_path: Path) -> None:
+    async def work() -> None:
+        async with connect(cluster.addresses, cache_dir=tmp_path) as fs:
+            paths = ["/data/warm", "/data/v/warm"]
+            for path in paths:
+                await fs.write_bytes(path, BIG)
+            await fs.warm(paths)
+            attempts = fs.core.storage.outcomes.attempts
+            assert [await fs.read(path) for path in paths] == [BIG] * 2
+            assert fs.core.storage.outcomes.attempts == attempts
+            for path in paths:
+                await fs.unlink(path)
+
+    asyncio.run(work())
 
 
 def test_fsspec_copies_a_directory_with_a_placed_one(run: Run, cluster) -> None:

@@ -241,7 +241,7 @@ def test_a_damaged_object_is_an_error(
         (stored,) = [path for path in (bucket / "blocks").rglob("*") if path.is_file()]
         stored.write_bytes(b"x" + stored.read_bytes()[1:])
         namespace.unmount()
-        namespace.mount()
+        namespace.mount("--cache-dir", "")
         done = namespace.run("cat", f"{namespace.directory}/f")
         assert ("Input/output error" in done.stderr, done.stdout) == (True, "")
         assert namespace.shell("cat $M/g; stat -c %s $M/f") == "fine\n100000\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
@@ -71,7 +72,10 @@ def _folder(options: argparse.Namespace) -> CacheFolder:
 
 def _status(options: argparse.Namespace) -> int:
     folder = _folder(options)
-    usage = folder.measure()
+    is_there = os.path.lexists(folder.path) or options.cache_size is not None
+    usage = folder.measure() if is_there else folder.usage
+    if not is_there:
+        output.note(f"nothing has used a cache in {folder.path.parent} yet")
     if options.json:
         names = ("used_bytes", "limit_bytes", "hits", "hit_bytes", "misses")
         counts = {name: getattr(usage, name) for name in names}
@@ -80,14 +84,15 @@ def _status(options: argparse.Namespace) -> int:
     print(f"folder  {output.shown(str(folder.path))}")
     print(f"size    {output.size(usage.used_bytes)} of {output.size(usage.limit_bytes)}")
     print(f"reads   {hits_text(usage.hits, usage.hit_bytes, usage.misses)}")
-    if folder.room_bytes < usage.limit_bytes - usage.used_bytes:
+    if is_there and folder.room_bytes < usage.limit_bytes - usage.used_bytes:
         room = output.size(max(0, folder.room_bytes))
         output.note(f"the disk has room for only {room} more, because a tenth of it remains free")
     return 0
 
 
 def _clear(options: argparse.Namespace) -> int:
-    print(f"freed {output.size(_folder(options).clear())}")
+    folder = _folder(options)
+    print(f"freed {output.size(folder.clear() if os.path.lexists(folder.path) else 0)}")
     return 0
 
 

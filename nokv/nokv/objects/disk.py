@@ -31,13 +31,15 @@ SIZE_ENV: Final = "NOKV_CACHE_SIZE"
 
 SLOW_S: Final = 0.2
 """After this time, a read of the disk counts as a miss."""
+QUEUE_S: Final = 0.5
+"""How long a write waits for a place in the queue."""
 CLOSE_S: Final = 2.0
 """How long `close` waits for the writes."""
 COUNT_S: Final = 1.0
 """How often the counts of reads are added to those in the folder."""
 AT_ONCE_BYTES: Final = 1 << 20
 """Larger reads use a thread, even if the kernel has them in memory."""
-QUEUE_BYTES: Final = 64 << 20
+QUEUE_BYTES: Final = 32 << 20
 """Limit of the bytes that wait to be written."""
 READERS: Final = 8
 PACKS_MAX: Final = 16_384
@@ -151,6 +153,8 @@ class DiskCache:
         self._queued: dict[str, list[tuple[int, Data]]] = {}
         """The offsets and bytes that wait to be written, by object."""
         self._queued_bytes = 0
+        self._written = asyncio.Event()
+        self._is_behind = False
         self._missed: OrderedDict[str, int] = OrderedDict()
         """The objects that had a miss, and how often each has come whole since."""
         self._warned = False
@@ -212,8 +216,20 @@ class DiskCache:
             self._remember(name)
         return None
 
-    def put(self, name: str, object_bytes: int, offset: int, data: Data) -> None:
-        """Begin to store verified bytes of an object, unless the disk is behind."""
+    async def put(self, name: str, object_bytes: int, offset: int, data: Data) -> None:
+        """Begin to store verified bytes of an object, unless the disk is behind.
+
+        A short wait for the queue keeps a burst from the store. After one in vain, no write waits
+        until the queue is empty.
+        """
+        if not (self._can_queue(len(data)) or self._late or self._is_behind):
+            try:
+                async with asyncio.timeout(QUEUE_S):
+                    while not self._can_queue(len(data)):
+                        self._written.clear()
+                        await self._written.wait()
+            except TimeoutError:
+                self._is_behind = bool(self._queued)
         if not self._can_queue(len(data)):
             return
         if len(data) == object_bytes and name in self._missed:
@@ -227,6 +243,8 @@ class DiskCache:
             del self._queued[name][0]  # one thread writes, so they end in order
             if not self._queued[name]:
                 del self._queued[name]
+            self._is_behind &= bool(self._queued)
+            self._written.set()
 
         write = partial(self.folder.write, name, object_bytes, offset, data)
         self._change(write).add_done_callback(written)

@@ -460,7 +460,7 @@ class Reader:
         data = await self._get_range(name, found, offset, length)
         check(data)
         if disk is not None:
-            disk.put(name, found.length, offset, data)
+            await disk.put(name, found.length, offset, data)
         return data
 
     async def _load_pack(self, disk: DiskCache, name: str, found: StoredObject) -> Data:
@@ -469,7 +469,7 @@ class Reader:
         try:
             data = await self._get_range(name, found, 0, found.length)
             verify(name, data, 0, found.sums)
-            disk.put(name, found.length, 0, data)
+            await disk.put(name, found.length, 0, data)
             return data
         finally:
             self._packs.pop(name).set()

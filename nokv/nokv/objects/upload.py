@@ -283,7 +283,7 @@ class UploadAttempt:
         try:
             await self._uploader.store.put(name, data)
             if self._uploader.disk is not None:  # a copy, because the source may reuse its buffer
-                self._uploader.disk.put(name, len(data), 0, bytes(data))
+                await self._uploader.disk.put(name, len(data), 0, bytes(data))
         finally:
             self._uploader.slots.release()
             try:

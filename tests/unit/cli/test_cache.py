@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,6 +19,9 @@ def test_warm_status_and_clear(
     monkeypatch.setattr(disk, "SLOW_S", 30)
     monkeypatch.setattr(disk_folder, "FREE_SHARE", 10_000)
     (tmp_path / "f").write_text("0123456789abcdef" * 1024)
+    for action in ("status", "clear"):
+        assert nokv("cache", action, "--cache-dir", tmp_path / "c").code == 0
+    assert not (tmp_path / "c").exists()
     assert nokv("put", tmp_path / "f", "/f").code == 0
     assert nokv("warm", "/f", "--cache-dir", tmp_path / "c", "--cache-size", "1G").code == 0
     monkeypatch.setenv("NOKV_CACHE_DIR", str(tmp_path / "c"))
@@ -34,8 +38,8 @@ def test_warm_status_and_clear(
 def test_a_cache_that_cannot_be_used_is_an_error(
     command: tuple[str, str], nokv: Callable[..., Done], reported: list[NokvError], tmp_path: Path
 ) -> None:
-    (tmp_path / "file").touch()
+    (tmp_path / f"nokv-{os.geteuid()}").touch()
     assert nokv(*command).code == 2
-    done = nokv(*command, "--cache-dir", tmp_path / "file")
-    assert (done.code, str(tmp_path / "file") in done.err) == (2, True)
+    done = nokv(*command, "--cache-dir", tmp_path)
+    assert (done.code, str(tmp_path) in done.err) == (2, True)
     assert [type(error) for error in reported] == [ConfigError] * 2

@@ -240,6 +240,7 @@ async def a_disk_that_refuses_writes_costs_only_speed(w: World) -> None:
         w.patch.setattr(os, "pwrite", refuse)
         await w.read_packed(reader, pack, range(1))
         assert await w.read_packed(reader, pack, range(1, 4)) == 3
+        assert reader.budget.peak_bytes < 8 * UNIT
         assert "No space" in cache_of(reader).error
         w.patch.setattr(os, "pwrite", real)
         assert [await w.read(reader, range(1)), await w.read(reader, range(1))] == [1, 0]
@@ -356,8 +357,23 @@ async def writes_are_dropped_while_they_hang(w: World) -> None:
     every = await w.add(4)
     async with w.client() as reader:
         with w.hanging("write"):
-            assert [await w.read(reader, every, settle=False) for _ in range(2)] == [4, 2]
+            assert await w.read(reader, range(2), settle=False) == 2
+            w.patch.setattr(disk, "QUEUE_S", 0.05)
+            async with asyncio.timeout(1):
+                await cache_of(reader).put(reader.name(w.objects[2][0]), UNIT, 0, w.objects[2][1])
+                w.patch.setattr(disk, "QUEUE_S", 30)
+                assert await w.read(reader, every, settle=False) == 2
     assert w.units() == 2
+
+
+@case
+async def a_burst_waits_for_the_queue(w: World) -> None:
+    w.patch.setattr(disk, "QUEUE_BYTES", UNIT)
+    await w.add(4)
+    async with w.client() as reader:
+        for found, data in w.objects:
+            await cache_of(reader).put(reader.name(found), UNIT, 0, data)
+    assert w.units() == 4
 
 
 @case
@@ -401,8 +417,8 @@ async def clearing_spares_other_files(w: World) -> None:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr(disk, "SLOW_S", 30)  # a busy machine is no slow disk
-    monkeypatch.setattr(disk, "CLOSE_S", 30)
+    for name in ("SLOW_S", "QUEUE_S", "CLOSE_S"):
+        monkeypatch.setattr(disk, name, 30)  # a busy machine is no slow disk
     found = World(tmp_path / "cache", monkeypatch)
     found.free_units(1 << 20)
     return found
@@ -451,6 +467,8 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "slow reads": (DiskCache, "_get", "timeout=SLOW_S", "timeout=None"),
     "no reads behind a late one": (DiskCache, "_get", "if self._late:", "if False:"),
     "bounded queue": (DiskCache, "_can_queue", "<= QUEUE_BYTES", ">= 0"),
+    "short wait for the queue": (DiskCache, "put", "timeout(QUEUE_S)", "timeout(0)"),
+    "one wait in vain": (DiskCache, "put", " or self._is_behind", ""),
     "reads of the queue": (DiskCache, "_get", "self._queued.get(name, ())", "()"),
 }
 """For each rule: a function, a text in it, and the text without the rule."""
