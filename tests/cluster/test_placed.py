@@ -370,7 +370,12 @@ def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, 
     run(work)
 
 
-def test_warm_reaches_a_placed_directory(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_warm_reaches_a_placed_directory(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.objects.disk.SLOW_S", 30)  # a busy machine is no slow disk
+    monkeypatch.setattr("nokv.objects.disk_folder.FREE_SHARE", 10_000)
+
     async def work() -> None:
         async with connect(cluster.addresses, cache_dir=tmp_path) as fs:
             paths = ["/data/warm", "/data/v/warm"]

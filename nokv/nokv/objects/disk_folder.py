@@ -8,7 +8,6 @@ Every method may block, except `read_at_once`.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import os
@@ -18,7 +17,7 @@ import struct
 import sys
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
@@ -47,11 +46,8 @@ _ENTRY: Final = re.compile(r"[0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}")
 _FLAGS: Final = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK | getattr(os, "O_NOATIME", 0)
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 
-_OPENAT2: Final = ctypes.c_long(437)
+_OPENAT2: Final = 437
 _RESOLVE_CACHED: Final = 0x20
-_HOW: Final = struct.pack("3Q", os.O_RDONLY | _FLAGS, 0, _RESOLVE_CACHED)
-_HOW_BYTES: Final = ctypes.c_size_t(len(_HOW))
-_syscall: Final = ctypes.PyDLL(None).syscall if sys.platform == "linux" else None
 
 
 @dataclass(slots=True)
@@ -86,16 +82,16 @@ class CacheFolder:
         self._fd: Final = os.open(os.devnull, os.O_RDONLY)
         weakref.finalize(self, os.close, self._fd)
         self._is_trusted = False
-        self._can_try = False
-        """Whether this filesystem has answered a read that must not wait."""
+        self._open_cached: Callable[[int, bytes], int] | None = None
+        """Set once this filesystem has answered a read that must not wait."""
 
     # ------------------------------------------------------------ reading
 
     def read_at_once(self, name: str, offset: int, length: int) -> Data | None:
         """Return unverified bytes if the kernel has them in memory. Never wait for the disk."""
-        if _syscall is None or not (self._can_try and self._is_trusted):
+        if self._open_cached is None or not self._is_trusted:
             return None
-        fd = _syscall(_OPENAT2, self._fd, _entry(name).encode(), _HOW, _HOW_BYTES)
+        fd = self._open_cached(self._fd, _entry(name).encode())
         if fd < 0:
             return None
         try:
@@ -120,9 +116,10 @@ class CacheFolder:
             with suppress(OSError):
                 if touch or _is_touch_due(fd):
                     _touch(fd)
-            if _NOWAIT and not self._can_try:
-                with suppress(OSError):
-                    self._can_try = os.preadv(fd, [bytearray(1)], offset, _NOWAIT) == 1
+            if sys.platform == "linux" and _NOWAIT and self._open_cached is None:
+                with suppress(OSError, ImportError):
+                    if os.preadv(fd, [bytearray(1)], offset, _NOWAIT):
+                        self._open_cached = _cached_opener()
             return data
         return None
 
@@ -307,6 +304,19 @@ class CacheFolder:
 def on_disk(n_bytes: int) -> int:
     """Return the space that this many bytes take."""
     return n_bytes + -n_bytes % PAGE_BYTES
+
+
+def _cached_opener() -> Callable[[int, bytes], int]:
+    """Return a function that opens a name in a folder, or returns -1 instead of waiting."""
+    import ctypes
+
+    how = struct.pack("3Q", os.O_RDONLY | _FLAGS, 0, _RESOLVE_CACHED)
+    call, number, size = (
+        ctypes.PyDLL(None).syscall,
+        ctypes.c_long(_OPENAT2),
+        ctypes.c_size_t(len(how)),
+    )
+    return lambda folder, entry: call(number, folder, entry, how, size)
 
 
 def _entry(name: str) -> str:
