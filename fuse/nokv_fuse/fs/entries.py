@@ -24,9 +24,10 @@ class Entries:
     cache: Cache
     table: OpenFiles
     snapshot: int
-    """The id of the snapshot that is shown; 0: the present state."""
+    """The id of the snapshot that goes into st_ino, or 0."""
     owner: tuple[int, int] | None
     """The uid and gid to show for everything, because a user namespace has no others."""
+    is_frozen: bool = False
 
     def named(self, attr: Attr, parent: int, name: bytes, hole_bytes: int | None = None) -> Entry:
         """Return the entry of a name, which counts as a lookup."""
@@ -91,7 +92,7 @@ class Entries:
 
     def forget_surplus(self) -> None:
         """Make the kernel forget old files if it knows too many."""
-        if old := self.nodes.surplus(with_directories=bool(self.snapshot)):
+        if old := self.nodes.surplus(with_directories=self.is_frozen):
             closed = [one for one in old if one.id not in self.table.files]
             self.table.shared.kernel.forget_files(closed)
 

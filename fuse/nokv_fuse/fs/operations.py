@@ -87,7 +87,7 @@ class Operations:
         self.table = table = OpenFiles(shared, cache)
         self.locking = locking = Locking(requests, self.memory)
         tree = Tree(requests, nodes, cache, top, cover)
-        entries = Entries(nodes, cache, table, tree.snapshot, owner)
+        entries = Entries(nodes, cache, table, 0 if is_frozen else tree.snapshot, owner, is_frozen)
         permissions = Permissions(requests, nodes, cache, table)
         self.forget, self.interrupt, self.close = nodes.forget, locking.interrupt, table.close
 
