@@ -4,6 +4,7 @@
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
+    python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from bench import commands, dlio, features, goals, mount, nodes, original, programs
+from bench import commands, dlio, features, goals, mount, nodes, original, programs, warm
 from bench.builds import NOKV, ROOT, Build
 from bench.harness import Bench
 from bench.peers import Line
@@ -41,6 +42,7 @@ class Group(NamedTuple):
 GROUPS: Final = {
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
+    "warm": Group(warm.run, 1.0),
     **{name: Group(partial(original.metadata, name), 0.6) for name in original.METADATA},
     **{name: Group(partial(original.bodies, name), 1.0) for name in original.BODIES},
     "dlio": Group(dlio.run, 1.0, 1),

@@ -11,6 +11,7 @@ from bench.commands import ETCD
 from bench.juicefs import JUICEFS
 from bench.peers import Line
 from bench.report import number, print_table
+from bench.warm import LOCAL
 
 AGAINST: Final = "--against"
 
@@ -32,6 +33,24 @@ GOALS: Final = (
     Goal("plain mount, empty files, time", JUICEFS, "programs", {"create": 2}),
     Goal(
         "plain mount, tar x / git clone, time", JUICEFS, "programs", {"tar": 1.2, "git-clone": 1.5}
+    ),
+    Goal(
+        "live mount, epoch / 256 MiB again, time",
+        JUICEFS,
+        "warm",
+        {"epoch": 0.8, "large-read": 0.8},
+    ),
+    Goal(
+        "live mount, grep -r / git status / import numpy again, time",
+        *(JUICEFS, "warm", {"grep": 1.0, "git-status": 1.0, "import": 1.0}),
+    ),
+    Goal(
+        "snapshot mount, epoch / 256 MiB again, time",
+        *(JUICEFS, "warm", {"snapshot-epoch": 0.6, "snapshot-large-read": 0.8}),
+    ),
+    Goal(
+        "snapshot mount, grep -r / git status / import numpy again, time",
+        *(LOCAL, "warm", {"snapshot-grep": 2, "snapshot-git-status": 2, "snapshot-import": 1.2}),
     ),
 )
 

@@ -74,10 +74,15 @@ class Places(NamedTuple):
     """A directory on each, by column."""
     stores: list[Path]
     """The local directories from which the mounts read: MinIO's data and JuiceFS's cache."""
+    cluster: Path
+    """The folder of this checkout's nodes."""
 
 
-def places(bench: Bench, stack: ExitStack) -> Places | None:
-    """Mount each build and JuiceFS over one MinIO; None if this machine cannot mount."""
+def places(bench: Bench, stack: ExitStack, *options: str) -> Places | None:
+    """Mount each build and JuiceFS over one MinIO; None if this machine cannot mount.
+
+    The options are for the mount of this checkout.
+    """
     try:
         mounts.check()
     except ConfigError as error:
@@ -87,7 +92,8 @@ def places(bench: Bench, stack: ExitStack) -> Places | None:
     for number, build in enumerate(bench.builds):
         cluster = stack.enter_context(build.cluster(path / f"nokv-{number}", 3, server.endpoint))
         top = path / f"mount-{number}"
-        tops[build.name] = stack.enter_context(build.mounted(cluster.addresses, top))
+        own = () if number else options
+        tops[build.name] = stack.enter_context(build.mounted(cluster.addresses, top, *own))
     if program := os.environ.get("JUICEFS"):
         bench.facts["juicefs"] = juicefs.version(program)
         mount = juicefs.mounted(program, path / "juicefs", server)
@@ -95,7 +101,7 @@ def places(bench: Bench, stack: ExitStack) -> Places | None:
     else:
         print("JuiceFS: NOT MEASURED: set JUICEFS to its program")
     tops[bench.facts["filesystem"]] = bench.scratch(stack)
-    return Places(tops, [server.directory, path / "juicefs" / "cache"])
+    return Places(tops, [server.directory, path / "juicefs" / "cache"], path / "nokv-0")
 
 
 def drop_pages(directories: Sequence[Path]) -> None:
