@@ -24,6 +24,7 @@ SNAPSHOT: Final = "snapshot"
 LOCAL: Final = "local disk"
 SAMPLES: Final = 1500
 """For `--seconds 1`, as the sizes of `programs`."""
+IDLE_S: Final = 2.0
 DROPPED: Final = {"epoch", "large-read"}
 """The loads that begin without cached pages, also of the disk caches."""
 
@@ -61,12 +62,16 @@ async def run(bench: Bench) -> list[Line]:
         build.nokv("snapshot", "create", "/", "--name", "warm", "--cluster", cluster.addresses)
         mount = build.mounted(cluster.addresses, path / SNAPSHOT, "--snapshot=warm", caching)
         found.tops[SNAPSHOT] = stack.enter_context(mount)
+        before = _reads(cluster)
+        await asyncio.sleep(IDLE_S)
+        idle = (_reads(cluster) - before) / IDLE_S
         lines = [line for row in rows for line in await _measure(bench, found, cluster, *row)]
     times = [line for line in lines if line.unit == "s"]
     peers.show("warm", TITLE, bench.facts, times)
     for line in lines:
         if line not in times:
             print(line.label, *(f"| {one} {max(line.values[one]):.0f}" for one in line.values))
+    print(f"Without any load, the nodes answer {idle:.1f} reads a second for their own work.")
     return times + [_of_snapshot(line, bench.facts["filesystem"]) for line in times]
 
 

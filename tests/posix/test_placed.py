@@ -41,3 +41,8 @@ def test_programs_work_in_a_placed_directory(tmp_path: Path) -> None:
             namespace.mount()
             assert namespace.shell("ls $M/w") == "a\nnumbers\n"
             namespace.unmount()
+            namespace.nokv("snapshot", "create", "/w", "--name", "placed")
+            namespace.mount("--snapshot", "placed")
+            namespace.shell("seq 100000 | cmp - $M/a/b/numbers")
+            assert '"open"' not in namespace.nokv("stats", str(namespace.directory), "--json")
+            namespace.unmount()

@@ -94,8 +94,7 @@ def test_a_second_pass_costs_nothing(space: Namespace, cluster: Cluster, binding
     script = "cd $M; find . -type f | sort | xargs cat | sha256sum; test ! -e d/absent"
     assert space.shell(script) == expected.splitlines(keepends=True)[0]
     assert requests(space)["read"] > before["read"]
-    kinds = {type(one.read).__name__ for one in cluster.nodes[0].reads[reads:]}
-    assert kinds <= {"GetUsage"}
+    assert cluster.reads == reads
     space.unmount()
 
 
@@ -108,7 +107,7 @@ def test_calls_without_a_handle(space: Namespace, binding: str) -> None:
         "None None",
         "True None",
     ], done.stderr
-    changes = "! echo new > $M/d/1; ! echo new >> $M/d/1; ! truncate -s 0 $M/d/1"
+    changes = "! true > $M/d/1 || echo cut; ! echo new >> $M/d/1 || echo written"
     assert space.shell(f"mount -i -o remount,rw $M; {changes}; wc -c < $M/d/1") == "10\n"
     space.unmount()
 

@@ -14,7 +14,7 @@ from typing import Final
 from nokv.client.inner import on_shard, read_inline, read_mapped
 from nokv.errors import ObjectMissing, ObjectStoreUnavailable, Stale
 from nokv.objects.port import Data
-from nokv.types.limits import CHUNK_BYTES, SUM_BYTES
+from nokv.types.limits import CHUNK_BYTES, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import Attr
 from nokv_fuse.cluster import Requests
@@ -85,6 +85,8 @@ class PastFiles:
 
     def read_at_once(self, node: Node, attr: Attr, offset: int, size: int) -> Data | None:
         """Return what `read` would if all bytes are in the map, else None."""
+        if attr.size > INLINE_BYTES_CAP:
+            return None
         body = PastBody(self._requests, self._past, node, attr)
         return body.inline(offset, size) if body.is_inline else None
 

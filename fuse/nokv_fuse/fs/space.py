@@ -29,13 +29,17 @@ class Room:
     nodes: Nodes
     table: OpenFiles
     tree: Tree
+    _of_snapshot: Space | None = None
+    """It never changes. grep(1) and find(1) ask for it each time that they run."""
 
     async def statfs(self, who: Who, node: int) -> Space:
         """Return the room in a directory, which the quotas above it limit."""
         del who
         if self.tree.snapshot:
-            usage = await self.requests.read(GetUsage(self.nodes.root.at), UsageReply)
-            return _space(usage.bytes, usage.bytes, usage.entries, usage.entries)
+            if self._of_snapshot is None:
+                usage = await self.requests.read(GetUsage(self.nodes.root.at), UsageReply)
+                self._of_snapshot = _space(usage.bytes, usage.bytes, usage.entries, usage.entries)
+            return self._of_snapshot
         room = await self._room(node)
         store_blocks = await self.requests.store_room_bytes() // BLOCK_BYTES
         return room._replace(available=min(room.free, store_blocks))

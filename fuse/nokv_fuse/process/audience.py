@@ -14,8 +14,8 @@ from typing import Final
 from nokv import mounts
 from nokv.client import AsyncClient
 from nokv.client.inner import components
-from nokv.errors import NokvError, Stale
-from nokv.types.limits import GROUPS_MAX
+from nokv.errors import NokvError, Stale, TooManyLinks
+from nokv.types.limits import DEPTH_MAX, GROUPS_MAX
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller
 from nokv.types.views import SnapshotReply
 from nokv_fuse.cluster import Requests
@@ -54,6 +54,8 @@ async def _ancestors(live: Requests, snapshot: SnapshotReply) -> list[Attr]:
     with suppress(Stale):
         found = [(await live.attributes(At(snapshot.view, snapshot.inode))).attr]
         while (at := At(found[-1].view, found[-1].inode)) != At():
+            if len(found) > DEPTH_MAX:
+                raise TooManyLinks
             found.append((await live.attributes(At(at.view, at.inode, (b"..",)))).attr)
         return found
     path = components(snapshot.path)

@@ -6,9 +6,11 @@ import asyncio
 import errno
 import os
 import random
+import struct
 import tracemalloc
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from unittest import mock
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
@@ -16,10 +18,17 @@ from tests.unit.fuse.test_counts import Kernel
 from tests.unit.fuse.test_operations import ROOT, USER
 
 from nokv.client import AsyncClient
-from nokv.errors import NotFound, PermissionDenied, SnapshotGone
+from nokv.errors import (
+    NotFound,
+    ObjectMissing,
+    ObjectStoreUnavailable,
+    PermissionDenied,
+    SnapshotGone,
+)
+from nokv.state.reads import body_map
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DirEntry
-from nokv.types.values import At, Attr
+from nokv.types.values import ACCESS_LIST, At, Attr
 from nokv_fuse.files import past as files
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.fs.operations import Operations
@@ -102,6 +111,38 @@ def test_a_directory_is_read_after_a_miss_for_each_16_entries_if_it_fits(
         else:
             assert await read(5, 4, 3) == {"Lookup": 3}
 
+    run(test)
+
+
+def test_a_directory_that_would_displace_others_is_not_read() -> None:
+    kept = KeptDirectories(MIB)
+    for entries, times in ((320, 1), (3200, 0)):
+        assert sum(kept.missed(At(0, entries), entries, may_read=True) for _ in range(999)) == times
+
+
+def test_lookups_in_order_read_pages_if_the_directory_does_not_fit() -> None:
+    async def test(cluster: Cluster, client: AsyncClient) -> None:
+        names = [b"%03d" % number for number in range(200)]
+        await client.bulk_create("/a/d", names)
+        fs = await mounted(client, 100_000)
+        directory = await find(fs, b"d")
+        await spent(cluster, fs)
+        for name in names:
+            await fs.lookup(ROOT, directory, name)
+        assert (await spent(cluster, fs)).total() < 15
+
+    run(test)
+
+
+def test_holes_that_a_listing_has_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(_: Cluster, client: AsyncClient) -> None:
+        for name in "fg":
+            await client.write_bytes(f"/a/{name}", os.urandom(MIB))
+        fs = await mounted(client)
+        assert [one.name for one in await fs.readdir(1, 0, plus=True) if one.entry] == [b"d", b"f"]
+        assert (await fs.lookup(ROOT, 1, b"g")).stored_bytes == MIB
+
+    monkeypatch.setattr(body_map, "COUNTED_MAX", 1)
     run(test)
 
 
@@ -226,6 +267,46 @@ def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:
     assert kept.limit_bytes / 2 < most_bytes <= kept.limit_bytes
 
 
+def test_an_access_list_is_read_once() -> None:
+    async def test(cluster: Cluster, client: AsyncClient) -> None:
+        entries = (1, 7, 0), (2, 5, 1234), (4, 0, 0), (16, 5, 0), (32, 0, 0)
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *one) for one in entries)
+        live = Operations(client)
+        await live.setxattr(ROOT, await find(live, b"a", b"d"), ACCESS_LIST, acl, 0)
+        fs = await mounted(client)
+        node = await find(fs, b"d")
+        await spent(cluster, fs)
+        assert len({await fs.getxattr(USER, node, ACCESS_LIST) for _ in range(2)}) == 1
+        assert await spent(cluster, fs) == {"GetXattr": 1}
+        await client.snapshots.create("/a/d", "listed")
+        await client.chmod("/a/d", 0o755)
+        assert not await audience.is_open_to_all(client, await client.snapshots.get("listed"), 5.0)
+
+    run(test)
+
+
+@pytest.mark.allow_logs("is damaged")
+def test_a_read_waits_for_the_store_and_finds_out_why_an_object_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(_: Cluster, client: AsyncClient) -> None:
+        data = os.urandom(5000)
+        await client.write_bytes("/a/f", data)
+        fs = await mounted(client)
+        node = await find(fs, b"f")
+        answers = [ObjectStoreUnavailable(), data, ObjectMissing(), ObjectMissing()]
+        monkeypatch.setattr(files, "read_mapped", mock.AsyncMock(side_effect=answers))
+        assert await fs.read(node, 0, 8192) == data
+        with pytest.raises(OSError, match=rf"Errno {errno.EIO}\b"):
+            await fs.read(node, 0, 8192)
+        await client.snapshots.delete("s")
+        with pytest.raises(SnapshotGone):
+            await fs.read(node, 0, 8192)
+        assert client.core.storage.outcomes.damaged == 1
+
+    run(test)
+
+
 def test_the_kernel_forgets_directories_too(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(_: Cluster, client: AsyncClient) -> None:
         forgotten: list[nodes.Node] = []
@@ -255,7 +336,10 @@ def test_a_snapshot_is_open_to_all_only_if_nobody_can_be_refused() -> None:
             return await audience.is_open_to_all(client, snapshot, 5.0)
 
         assert [await is_open(mode) for mode in (0o711, 0o750, 0o705)] == [True, False, False]
-        await client.rmdir("/a/d")
+        await client.chmod("/a", 0o755)
+        await client.rollback("/a/d", "s")
+        assert [await is_open(mode) for mode in (0o755, 0o705)] == [True, False]
+        await client.remove_tree("/a/d")
         assert not await is_open(0o755)
 
     run(test)
