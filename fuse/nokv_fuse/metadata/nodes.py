@@ -97,6 +97,8 @@ class Node(Struct, eq=False, gc=False):
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
     """The groups in its access list, as the kernel last got it."""
+    children: int = 0
+    """The entries of a directory when the kernel last got its name."""
     marks: list[tuple[int, bytes]] | None = None
     """The position of each page of a directory in a snapshot, and the name before it. So a listing
     continues without a handle, also if its pages have left the memory."""
@@ -249,7 +251,7 @@ class Nodes:
             self._next = number + 1
             node = self._inodes[key] = self._nodes[number] = Node(number, attr.view, attr.inode)
         node.lookups += 1
-        node.gid = attr.gid
+        node.gid, node.children = attr.gid, attr.children
         node.is_directory = attr.mode >> 12 == DIRECTORY
         return node
 

@@ -104,7 +104,7 @@ class Past:
         name after the snapshot has ended.
         """
         at, reply = directory.at, None
-        if not self._kept.has_room(self._size(directory) + 1):
+        if not self._kept.has_room(directory.children):
             reply = await self._lookups.scan(who, ROOT, directory, at, name)
         if reply is None:
             map_bytes = MAP_BYTES if self._has_maps else 0
@@ -133,9 +133,10 @@ class Past:
             return found
         if node.name and (directory := self._nodes.known(node.name[0])):
             return await self.look_up(who, directory, node.name[1])
-        found = _entry(b"", await self.read(GetAttr(node.at), AttrReply))
+        reply = await self.read(GetAttr(node.at), AttrReply)
+        found = _entry(b"", reply)
         if node is self._nodes.root:
-            self._root = found
+            self._root, node.children = found, reply.attr.children
         return found
 
     def value(self, node: Node, name: bytes = b"") -> bytes | None:
@@ -199,15 +200,9 @@ class Past:
     def _has_maps(self) -> bool:
         return self._requests.core.router.format >= MAPS_FORMAT
 
-    def _size(self, directory: Node) -> int:
-        """Return the number of entries in a directory; 0: unknown."""
-        found = self.inode(directory)
-        return found.attr.children if found and found.attr else 0
-
     def _missed(self, directory: Node) -> None:
-        size = self._size(directory)
-        may_read = size > 0 and len(self._loads) < LOADS_MAX
-        if self._kept.missed(directory.at, size, may_read=may_read):
+        may_read = len(self._loads) < LOADS_MAX
+        if self._kept.missed(directory.at, directory.children, may_read=may_read):
             task = asyncio.get_running_loop().create_task(self._load(directory))
             self._loads.add(task)
             task.add_done_callback(self._loads.discard)
