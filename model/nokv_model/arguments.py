@@ -16,6 +16,7 @@ from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
+from nokv.types.delegations import Delegate
 from nokv.types.limits import (
     BLOCK_BYTES,
     BULK_NAMES_MAX,
@@ -122,6 +123,14 @@ def check_arguments(op: c.Op | c.InnerOp) -> None:
         case c.OpenSession():
             _require(len(op.nonce) == NONCE_BYTES, "a nonce of another length")
             _require(SESSION_TTL_NS_MIN <= op.ttl_ns <= SESSION_TTL_NS_MAX, "a ttl out of range")
+        case _:
+            _check_numbers(op)
+
+
+def _check_numbers(op: c.Op | c.InnerOp) -> None:
+    match op:
+        case Delegate():
+            _require(0 < op.holder <= UINT63_MAX, "a holder out of range")
         case c.LeaseUploads():
             _require(1 <= op.count <= UPLOADS_LEASED_MAX, "too many uploads, or none")
         case c.Reap() | c.TrimEvents() | v.ExpireSnapshots() | v.Flatten() | t.ExpireTrash():

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from nokv.errors import InvalidArgument, NokvError, TooLarge, WindowFull
+from nokv.errors import Delegated, InvalidArgument, NokvError, TooLarge, WindowFull
 from nokv.types import commands as c
+from nokv.types import delegations as d
 from nokv.types import locks as k
 from nokv.types import shards as s
 from nokv.types import trash as t
@@ -22,6 +23,7 @@ from nokv_model import (
     attributes,
     control,
     copying,
+    delegating,
     locking,
     ops,
     placing,
@@ -36,6 +38,7 @@ from nokv_model.control import check_predicates
 from nokv_model.sessions import Results, admit
 from nokv_model.state import State
 from nokv_model.step import Step
+from nokv_model.tree import Key
 
 HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Mkdir: ops.mkdir,
@@ -93,6 +96,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     s.Displace: placing.displace,
     s.MakeTree: placing.make_tree,
     s.EndTree: placing.end_tree,
+    d.Delegate: delegating.delegate,
+    d.EndRecalls: delegating.end_recalls,
     c.InitVolume: control.init_volume,
     c.SessionMarks: control.session_marks,
     c.Reap: control.reap,
@@ -104,7 +109,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.ReserveNames: control.reserve_names,
 }
 
-UNSTORED = (WindowFull,)
+UNSTORED = (WindowFull, Delegated)
 """Errors that are not stored as results: the client may reuse the sequence number."""
 
 
@@ -117,6 +122,10 @@ class Model:
         self.version = 0
         self.wall_ns = 0
         self.cluster_ns = 0
+        self.also_recalled: dict[int, set[Key]] = {}
+        """Version of a command that an implementation held back -> what it recalled.
+
+        It may do that whenever a command writes their records, even without a visible change."""
 
     def apply(self, wall_ns: int, cluster_ns: int, commands: list[c.Command]) -> list[Result]:
         """Apply one entry; return the result of each command, in order."""
@@ -158,10 +167,16 @@ class Model:
             command.seq,
             first,
         )
+        recalled: set[Key] = set()
         try:
             value = self._execute(step, command)
+            recalled = delegating.changed(before, self.state)
+            if recalled or self.version in self.also_recalled:
+                recalled |= self.also_recalled.get(self.version, set())
+                raise Delegated
         except NokvError as error:
             self.state = before
+            delegating.recall(before, recalled, self.version)
             result = Result(self.version, error.code)
             stored = not isinstance(error, UNSTORED)
         else:

@@ -23,6 +23,7 @@ from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.delegations import GetDelegation
 from nokv.types.limits import CHUNK_BYTES, PAGE_MAX, RANGES_PAGE_MAX, SUM_BYTES
 from nokv.types.values import (
     ROOT_INODE,
@@ -35,7 +36,7 @@ from nokv.types.values import (
     StoredExtent,
     StoredObject,
 )
-from nokv_model import access, acls, locking, placing, trash
+from nokv_model import access, acls, delegating, locking, placing, trash
 from nokv_model.access import R, Resolver, X, check_name
 from nokv_model.arguments import check_xattr_name
 from nokv_model.attributes import list_names
@@ -85,6 +86,9 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
         case k.TestLock():
             access.check_at(read.at)
             return locking.test_lock(state, caller, read)
+        case GetDelegation():
+            access.check_at(read.at)
+            return delegating.get_delegation(state, caller, read)
         case k.WaitLocks():
             return locking.wait_locks(state, read)
     at = read.parent if isinstance(read, r.Lookup) else read.at  # type: ignore[union-attr]

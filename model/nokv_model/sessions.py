@@ -13,6 +13,7 @@ from nokv.errors import (
     WindowFull,
 )
 from nokv.types.commands import INTERNAL_OPS, Command, ExpireSession, OpenSession
+from nokv.types.delegations import Delegate
 from nokv.types.limits import LEASES_MAX, RANGES_PAGE_MAX, RESULT_WINDOW, UPLOAD_WINDOW
 from nokv.types.reads import SessionReply
 from nokv.types.results import Result
@@ -26,6 +27,7 @@ _SESSIONLESS: tuple[type, ...] = (
     LeaveShard,
     Displace,
     MakeTree,
+    Delegate,
     *INTERNAL_OPS,
 )
 

@@ -92,6 +92,16 @@ class Discarded:
     cluster_ns: int
 
 
+@dataclass(frozen=True)
+class Delegation:
+    """A directory that its holders keep in memory."""
+
+    holders: frozenset[int] | None
+    """None: everybody."""
+    recalled: int = 0
+    """The version of the command that recalled it."""
+
+
 @dataclass
 class State:
     """Everything that a failed command restores."""
@@ -137,6 +147,9 @@ class State:
     newest_tree: int = 0
     """The highest number of an entry for which this shard, another than 0, made a tree."""
 
+    delegations: dict[Key, Delegation] = field(default_factory=dict)
+    """Oldest first."""
+
     def copy(self) -> State:
         """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
         return replace(
@@ -154,6 +167,7 @@ class State:
             locks=copy_of(self.locks),
             trash=dict(self.trash),
             shards=dict(self.shards),
+            delegations=dict(self.delegations),
         )
 
     # ------------------------------------------------------------------ views

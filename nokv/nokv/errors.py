@@ -504,6 +504,13 @@ class Forbidden(NokvError, PermissionError):
     refused = True
 
 
+class Delegated(NokvError):
+    """A directory is cached by mounts, or is about to change. Only nodes and mounts get this."""
+
+    code, errno_value = 72, errno.EBUSY
+    refused = True
+
+
 class ChangeRefused(NokvError):
     """This change of members or leader is not possible now; nothing was changed."""
 

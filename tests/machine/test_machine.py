@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from tests.machine.bugs import BUGS
 from tests.machine.careful import CarefulMachine
+from tests.machine.delegating import delegating
 from tests.machine.limits import small_limits
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.running import PLANTED, SEARCHED, focused, run, search
@@ -20,6 +21,7 @@ EXAMPLES = 50
 """Of each seed."""
 LMDB_EXAMPLES = 20
 VIEW_EXAMPLES = 5
+DELEGATING_EXAMPLES = 3
 COVERED = 0.95
 
 
@@ -51,6 +53,13 @@ def test_views(seed: int) -> None:
     """Careful examples: copies of copies, which are all flattened in the end."""
     run(focused("flatten"), _examples(seed, VIEW_EXAMPLES))
     run(CarefulMachine, _examples(seed, VIEW_EXAMPLES))
+
+
+@pytest.mark.seeds(1)
+@pytest.mark.parametrize("area", ["all", "names", "bodies", "replace", "flatten", "runs"])
+def test_delegations(seed: int, area: str) -> None:
+    """Nothing changes a delegated directory, and both sides agree on the delegations."""
+    run(delegating(focused(area)), _examples(seed, DELEGATING_EXAMPLES))
 
 
 class OnLmdb(NamespaceMachine):

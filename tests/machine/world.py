@@ -30,6 +30,7 @@ from nokv.state.store.port import KV
 from nokv.state.store.records import Position, body_of, decode_chunk, is_whiteout
 from nokv.types import commands as c
 from nokv.types import reads as r
+from nokv.types.delegations import DelegationReply
 from nokv.types.limits import PAGE_MAX
 from nokv.types.results import AtomicDone, Reaped, Result
 from nokv.types.shards import PlacedReply
@@ -136,6 +137,12 @@ class World:
         answers = list(self.machine.apply(position, self.wall_ns, self.cluster_ns, payloads))
         self.log.append(Applied(position, self.wall_ns, self.cluster_ns, payloads, answers))
         self.settled = self.settled and not self.machine.pending_work()
+        delegations = self.machine.delegations
+        self.model.also_recalled = {
+            version: {key for key, row in delegations.rows.items() if row.recalled == version}
+            for version in delegations.blocked
+            if version > self.model.version
+        }
         expected = self.model.apply(self.wall_ns, self.cluster_ns, commands)
         got = [result_codec.decode(answer) for answer in answers]
         assert len(got) == len(expected)
@@ -280,6 +287,8 @@ class World:
                     if (obj.session, obj.upload, obj.chunk, obj.block, obj.piece) in named
                 }
                 return self.plain_attr(reply.attr), effective(shown), objects, reply.next_chunk
+            case DelegationReply():
+                return self.plain_attr(reply.attr), reply.is_held
             case r.EventsReply() if reply.root is not None:
                 linked = self.model.state.linked
                 root, *inodes = (

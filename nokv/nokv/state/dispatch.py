@@ -14,6 +14,7 @@ from nokv.state.ops import (
     clear_range,
     copy,
     create,
+    delegate,
     internal,
     move_to_trash,
     place,
@@ -47,6 +48,7 @@ from nokv.types.commands import (
     Symlink,
     Unlink,
 )
+from nokv.types.delegations import Delegate
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
 from nokv.types.views import CloneFirst
@@ -61,6 +63,7 @@ SESSIONLESS: tuple[type, ...] = (
     LeaveShard,
     MakeTree,
     Displace,
+    Delegate,
     *INTERNAL_OPS,
 )
 """Operations that may run without a session."""
@@ -93,6 +96,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,
     **place.HANDLERS,
+    **delegate.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -112,6 +116,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **snapshot_clone.CHECKS,
     **rollback.CHECKS,
     **place.CHECKS,
+    **delegate.CHECKS,
 }
 
 

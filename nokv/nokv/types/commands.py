@@ -10,6 +10,7 @@ from enum import IntEnum, IntFlag
 from typing import Annotated, ClassVar
 
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.formats import since
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.shards import (
@@ -613,6 +614,8 @@ Op = (
     | ExpireSnapshots
     | Flatten
     | ExpireTrash
+    | Delegate
+    | EndRecalls
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -630,6 +633,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     Flatten,
     ExpireTrash,
     EndShard,
+    EndRecalls,
 )
 """Accepted only from the node itself and its worker."""
 
@@ -674,6 +678,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     CancelLock,
     Displace,
     EndTree,
+    EndRecalls,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
 from nokv.types.formats import since
 from nokv.types.gc import (
@@ -253,6 +254,7 @@ Read = (
     | ListWaitingSessions
     | Route
     | ListPlaced
+    | GetDelegation
 )
 
 
@@ -581,4 +583,5 @@ ReadValue = (
     | Routed
     | PlacedReply
     | Compared
+    | DelegationReply
 )

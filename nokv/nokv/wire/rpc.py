@@ -222,6 +222,20 @@ class RunGc(Strict, frozen=True, tag=19):
     run: bool
 
 
+class PollRecalls(Strict, frozen=True, tag=21):
+    """Renew the lease of a holder of delegations, at the leader. Reply: RecallsReply."""
+
+    holder: int
+    number: int
+    """Increases with each poll of the holder."""
+    cursor: int
+    """`RecallsReply.version` of the last answer, whose directories the holder has dropped."""
+    waits: bool = False
+    """Whether the answer may wait a moment for a recall."""
+    is_last: bool = False
+    """End the lease instead: the holder has stopped using its memory."""
+
+
 RequestBody = (
     Hello
     | Propose
@@ -243,6 +257,7 @@ RequestBody = (
     | ReportGc
     | ReportStore
     | RunGc
+    | PollRecalls
 )
 
 
@@ -506,6 +521,14 @@ class DigestReply(Lenient, frozen=True, tag=7):
     digest: bytes
 
 
+class RecallsReply(Lenient, frozen=True, tag=21):
+    """The recalls after the cursor of a poll."""
+
+    version: int
+    directories: tuple[tuple[int, int], ...] | None
+    """(view, inode) of each that the holder has to drop; None: all."""
+
+
 ResponseBody = (
     HelloReply
     | ResultsReply
@@ -521,6 +544,7 @@ ResponseBody = (
     | WatchFrame
     | GcOrders
     | GcStatus
+    | RecallsReply
     | ErrorReply
 )
 

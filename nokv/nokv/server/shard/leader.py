@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from nokv.errors import Delegated
 from nokv.server.config import SessionsConfig
 from nokv.server.shard.sessions import SessionAges
 from nokv.state.machine import StateMachine
@@ -29,6 +30,7 @@ from nokv.types.commands import (
     SessionMarks,
     TrimEvents,
 )
+from nokv.types.delegations import EndRecalls
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.results import Reaped, Result
@@ -378,6 +380,10 @@ class LeaderDuties:
         if below:
             self._propose("trim", TrimEvents(below, limit))
 
+    def end_recalls(self, op: EndRecalls, then: Callable[[], None]) -> None:
+        """Propose the end of recalls unless one is in flight, and call `then` after it."""
+        self._propose("recalls", op, lambda _: then())
+
     # ------------------------------------------------------------ checkpoints
 
     def checkpoint(self, told: Callable[[int | None], None]) -> None:
@@ -407,7 +413,9 @@ class LeaderDuties:
             if not isinstance(outcome, Committed):
                 return
             result = result_codec.decode(outcome.result)
-            if result.code:
+            if result.code == Delegated.code:  # a later tick proposes it again
+                self._reserved &= duty != "reserve"
+            elif result.code:
                 log.warning("%s failed: %s", duty, failure_of(result))
             elif then is not None:
                 then(result)

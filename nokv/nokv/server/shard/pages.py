@@ -182,6 +182,8 @@ class NodeView:
             "watches_open",
             "watches_lagging",
             "bucket_failing",
+            "delegations",
+            "delegation_holders",
         )
         for name, value in shard.service.counters().items():
             text = f"Service: {name.replace('_', ' ')}."

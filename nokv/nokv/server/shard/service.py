@@ -6,10 +6,12 @@ import asyncio
 import hmac
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from nokv.errors import (
     BadRequest,
+    Delegated,
     Forbidden,
     ForeignVolume,
     Internal,
@@ -36,6 +38,7 @@ from nokv.server.shard.leader import LeaderDuties
 from nokv.server.shard.lock_waits import LockWaits
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Change, Membership, for_operators
+from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.sessions import SessionAges
 from nokv.server.shard.watches import Watches
 from nokv.server.shard.way_changes import WayChanges
@@ -47,12 +50,13 @@ from nokv.types.commands import (
     ExpireSession,
     RaiseFormat,
 )
+from nokv.types.delegations import Delegate
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.shards import node_of, shard_of
 from nokv.types.values import Marks
-from nokv.wire.codec import decode_command, encode_command
+from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import (
     PROTOCOL,
     CloseBackup,
@@ -63,6 +67,7 @@ from nokv.wire.rpc import (
     NodeAddress,
     OpenBackup,
     OpenWatch,
+    PollRecalls,
     Pong,
     Propose,
     Query,
@@ -160,6 +165,8 @@ class _Batch:
 
         def done(outcome: Outcome) -> None:
             if isinstance(outcome, Committed):
+                if self._service.recalls.has_held_back and self._hold(position, command, outcome):
+                    return
                 if self._service.is_sharded:
                     wait_s = self._service.way_changes.wait_s(command.session, command.seq)
                     if wait_s:
@@ -169,6 +176,20 @@ class _Batch:
                 self.refuse(position, proposal_error(outcome))
 
         return done
+
+    def _hold(self, position: int, command: Command, outcome: Committed) -> bool:
+        """Return whether a command waits for recalls. If so, propose it again after their end."""
+        result = result_codec.decode(outcome.result)
+        if result.code == Delegated.code:
+            self._service.recalls.hold(result.version, partial(self._again, position, command))
+        return result.code == Delegated.code
+
+    def _again(self, position: int, command: Command) -> None:
+        """Propose a command that was held back, unless its client has stopped waiting."""
+        if self._call.open:
+            self._service.propose(encode_command(command), self.done_at(position, command))
+        else:
+            self.refuse(position, Unavailable("the command waited for mounts that cache its files"))
 
     def is_settled(self, position: int) -> bool:
         """Return whether the command's outcome is known."""
@@ -235,6 +256,8 @@ class Service:
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.freshness = Freshness(now_s)
+        self.propose: Final = group.propose
+        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -244,7 +267,7 @@ class Service:
         """Returns the node that leads, as far as this node knows."""
         self.not_ready: Callable[[], str] = lambda: ""
         """Returns why clients should not use this node; empty if they may."""
-        self._reads: list[tuple[Call, Query | Renew | OpenWatch]] = []
+        self._reads: list[tuple[Call, Query | Renew | OpenWatch | PollRecalls]] = []
         """Reads that arrived since the last ReadIndex and will share the next one."""
         self._checkpoint_calls: list[Call] = []
         """Requests at the leader that wait for the checkpoint in flight."""
@@ -311,6 +334,12 @@ class Service:
             self._propose(call, body)
         elif isinstance(body, Renew):
             self._renew(call, body)
+        elif isinstance(body, PollRecalls):
+            self._check_serving()
+            if self._duties.active:
+                self._reads.append((call, body))
+            else:
+                call.fail(NotLeader("this node does not lead"), self.leader_address())
         elif isinstance(body, OpenWatch):
             self._check_serving()
             self._watches.check(body)
@@ -430,6 +459,8 @@ class Service:
     def _check(self, command: Command, call: Call) -> None:
         """Raise an error if the command must not be replicated."""
         op = command.op
+        if type(op) is Delegate:
+            self.recalls.check(op)
         in_force = self._machine.counters.format
         if in_force < STATE_FORMAT and (needed := needed_format(command)) > in_force:
             if not self._duties.active:
@@ -492,7 +523,7 @@ class Service:
 
     def _confirmed(
         self,
-        reads: list[tuple[Call, Query | Renew | OpenWatch]],
+        reads: list[tuple[Call, Query | Renew | OpenWatch | PollRecalls]],
         asked_s: float,
         outcome: ReadOutcome,
     ) -> None:
@@ -511,6 +542,8 @@ class Service:
                 self._serve(call, request)
             elif isinstance(request, OpenWatch):
                 self._open_watch(call, request)
+            elif isinstance(request, PollRecalls):
+                self.recalls.poll(call, request)
             else:
                 self._renewed(call, request.marks)
 
@@ -631,6 +664,11 @@ class Service:
             "watches_lagging": self._watches.lagging,
             "watches": self._watches.opened_total,
             "watch_events": self._watches.events_total,
+            "delegations": len(self._machine.delegations.rows),
+            "delegation_holders": self.recalls.holders,
+            "delegation_polls": self.recalls.polls_total,
+            "recalls": self.recalls.recalls_total,
+            "commands_held": self.recalls.held_total,
         }
 
     def count_commands(self) -> None:

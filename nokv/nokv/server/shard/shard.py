@@ -349,6 +349,7 @@ class Shard:
         self.stopping = True
         log.info("node stops")
         self.service.lock_waits.fail_all(NotReady("this node is stopping"))
+        self.service.recalls.step_down()
         if self.role == Role.LEADER:
             await self.membership.hand_over(HAND_OVER_S)
         self.watches.close()
@@ -384,6 +385,7 @@ class Shard:
         log.info("role changes: %s", reason, extra={"fields": fields})
         if self.duties.active:
             self.duties.step_down()
+        self.service.recalls.step_down()
         self.service.lock_waits.fail_all(NotLeader("the leader is changing"))
         if role == Role.LEADER:
             self._loop.call_soon(self._ask_for_office, term)
@@ -393,6 +395,7 @@ class Shard:
             if isinstance(outcome, int) and self.role == Role.LEADER and not self.duties.active:
                 log.debug("leader starts its duties", extra={"fields": {"term": term}})
                 self.duties.take_office()
+                self.service.recalls.take_office()
 
         if self.role == Role.LEADER and not self.stopping:
             self.group.read_index(confirmed)
@@ -444,8 +447,9 @@ class Shard:
         log.info("a state image is installed", extra={"fields": fields})
 
     def applied(self) -> None:
-        """Wake the watches after each entry."""
+        """Wake the watches, and the holders of recalled directories, after each entry."""
         self.watches.applied()
+        self.service.recalls.applied()
 
     # ------------------------------------------------------------ timers
 
@@ -466,6 +470,7 @@ class Shard:
             self.watches.tick(self._loop.time(), self.service.not_ready())
         if self.port.between_entries:
             self.duties.tick()
+            self.service.recalls.tick()
         machine = self.port.machine
         # Bodies in their grace period, sessions and tombstones expire by cluster time.
         graced = machine.counters.drops > 0 or machine.counters.sessions > 0

@@ -28,6 +28,7 @@ from nokv.state.context import (
     need_inode,
 )
 from nokv.state.ops import set_acl, set_lock
+from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota
 from nokv.state.reads import (
@@ -61,6 +62,7 @@ from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.visiting import visit
 from nokv.types.copies import GetQuota
+from nokv.types.delegations import GetDelegation
 from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
 from nokv.types.reads import (
     Access,
@@ -365,6 +367,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     ReadEventsBelow: events.read_events,
     GetVolume: _get_volume,
     BodyMaps: _body_maps,
+    GetDelegation: get_delegation,
     **admin.HANDLERS,
     **list_trash.HANDLERS,
     **compare.HANDLERS,

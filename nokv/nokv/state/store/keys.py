@@ -49,6 +49,7 @@ SHARD_PREFIX = b"shard/"
 PLACED_PREFIX = b"placed/"
 FLAGGED_PREFIX = b"flagged/"
 FLAG_SCAN = b"flag-scan"
+DELEGATION_PREFIX = b"delegation/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -243,6 +244,17 @@ def shard(number: int) -> bytes:
 def placed(view: int) -> bytes:
     """Return the META key that lists a view that leads to another shard."""
     return PLACED_PREFIX + pack(view)
+
+
+def delegation(view: int, directory: int) -> bytes:
+    """Return the META key of a directory's delegation."""
+    return DELEGATION_PREFIX + pack2(view, directory)
+
+
+def delegation_parts(key: bytes) -> tuple[int, int]:
+    """Return (view, directory) of such a key."""
+    view, directory = U64X2.unpack_from(key, len(DELEGATION_PREFIX))
+    return view, directory
 
 
 def flagged(directory: int, ino: int, view: int) -> bytes:

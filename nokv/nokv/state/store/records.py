@@ -270,6 +270,18 @@ class Pin(Strict, frozen=True):
     lease."""
 
 
+class Delegation(Strict, frozen=True):
+    """A directory that its holders keep in memory. Key (view, inode). From state format 14 on."""
+
+    born: int
+    holders: tuple[int, ...]
+    """Empty: everybody."""
+    way: tuple[bytes, ...]
+    """The DENTRY keys of the names that lead to it from the root."""
+    recalled: int = 0
+    """The version of the command that recalled it, or 0."""
+
+
 class Nested(Strict, frozen=True):
     """A view that is part of a snapshot, and the graft that led to it at that version."""
 
@@ -528,6 +540,7 @@ decode_inode = msgspec.msgpack.Decoder(Inode).decode
 decode_dentry = msgspec.msgpack.Decoder(Dentry).decode
 decode_usage = msgspec.msgpack.Decoder(Usage).decode
 decode_view = msgspec.msgpack.Decoder(View).decode
+decode_delegation = msgspec.msgpack.Decoder(Delegation).decode
 decode_pin = msgspec.msgpack.Decoder(Pin).decode
 decode_session = msgspec.msgpack.Decoder(Session).decode
 decode_kept = msgspec.msgpack.Decoder(Kept).decode

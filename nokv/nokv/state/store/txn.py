@@ -23,6 +23,7 @@ import msgspec
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import BACKUP_PIN
 from nokv.state.store.branches import LIVE, PRESENT, VERSIONED, Levels, Row, inherited, scan_at
+from nokv.state.store.delegations import Delegations
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
 from nokv.state.store.records import (
@@ -184,6 +185,7 @@ class Txn:
         self.counters = counters
         self.version = counters.version
         """Version of the running command, which is the birth of all its versioned writes."""
+        self.delegations = Delegations(kv, counters.version)
         self._load(kv)
 
     def _load(self, kv: KV) -> None:
@@ -291,6 +293,18 @@ class Txn:
         if key in layer:
             return layer[key]
         return self._kv.get(family, key)
+
+    def written(self, family: Family) -> Mapping[bytes, bytes | None]:
+        """Return the rows that were written or deleted since the last merge."""
+        return self._own[family]
+
+    def before(self, family: Family, key: bytes) -> bytes | None:
+        """Return what `get` would without the writes since the last merge."""
+        own, self._own[family] = self._own[family], {}
+        try:
+            return self.get(family, key)
+        finally:
+            self._own[family] = own
 
     def scan(
         self, family: Family, start: bytes, end: bytes, *, reverse: bool = False

@@ -1,0 +1,210 @@
+"""The leader's part of read delegations: leases, polls, and the commands that wait for a recall.
+
+A holder uses its memory only while it has a lease. Each poll renews that, and its answer names all
+recalls since the last one. So a recall may end once each holder has acknowledged it or lacks a
+lease.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from nokv.errors import Delegated, NotLeader, NotReady, Overloaded
+from nokv.server.shard.lock_waits import Caller
+from nokv.state.machine import StateMachine
+from nokv.state.store.delegations import Recall
+from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
+from nokv.wire.rpc import PollRecalls, RecallsReply
+
+GRANTED_S: Final = LEASE_S * 1.01
+"""How long the leader counts a lease. Clocks of two machines may differ by a hundredth in speed."""
+
+PARKED_S: Final = 0.5
+"""How long a poll waits for a recall. Two polls and two ticks must fit into a lease."""
+
+HOLDERS_MAX: Final = 65_536
+"""Holders with a lease."""
+
+TOLD_MAX: Final = 4096
+"""Directories in one answer. A holder that has missed more drops all its memory."""
+
+ENDED_MAX: Final = 4096
+"""Recalls in one `EndRecalls`."""
+
+
+@dataclass(slots=True)
+class _Lease:
+    number: int
+    """Of the last poll."""
+    cursor: int
+    until_s: float
+    parked: Caller | None = None
+
+
+class Recalls:
+    """Ends recalls while this node leads. Call everything but `hold` and `check` between entries.
+
+    Args:
+        machine: has the delegations.
+        end: proposes the command unless one is in flight, and calls the function after it.
+        now_s: the monotonic clock.
+    """
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        end: Callable[[EndRecalls, Callable[[], None]], None],
+        now_s: Callable[[], float],
+    ) -> None:
+        self._machine = machine
+        self._end = end
+        self._now_s = now_s
+        self._blind_until_s: float | None = None
+        """When all leases of earlier leaders are over. None: this node does not lead."""
+        self._leases: dict[int, _Lease] = {}
+        self._open: dict[int, tuple[float, set[int]]] = {}
+        """Version of a recall -> when it ends at the latest, and the holders that it waits for."""
+        self._held: list[tuple[frozenset[int], Callable[[], None]]] = []
+        """The recalls that each command waits for, and the function that proposes it again."""
+        self._quiet: OrderedDict[Place, float] = OrderedDict()
+        """Recalled directories, and until when they are not delegated again."""
+        self.polls_total = 0
+        self.recalls_total = 0
+        self.held_total = 0
+
+    @property
+    def holders(self) -> int:
+        """The number of leases."""
+        return len(self._leases)
+
+    @property
+    def has_held_back(self) -> bool:
+        """Whether the state machine has ever held back a command."""
+        return bool(self._machine.delegations.blocked)
+
+    def take_office(self) -> None:
+        """Start leading, without knowledge of the leases that earlier leaders gave."""
+        self._blind_until_s = self._now_s() + GRANTED_S
+
+    def step_down(self) -> None:
+        """Fail all polls, and let the held commands find out that this node does not lead."""
+        self._blind_until_s = None
+        leases, self._leases, held, self._held = self._leases, {}, self._held, []
+        self._open.clear()
+        for lease in leases.values():
+            if lease.parked is not None:
+                lease.parked.fail(NotLeader("the leader is changing"))
+        for _, again in held:
+            again()
+
+    # ------------------------------------------------------------ commands
+
+    def check(self, op: Delegate) -> None:
+        """Raise Delegated if a grant would make a writer wait again."""
+        if self._held or (op.view, op.inode) in self._quiet:
+            raise Delegated("others are changing directories, so this one is not delegated now")
+
+    def hold(self, version: int, again: Callable[[], None]) -> None:
+        """Call `again` when the recalls have ended that held back the command of this version."""
+        self.held_total += 1
+        self._wait(self._machine.delegations.blocked.get(version, frozenset()), again)
+
+    def _wait(self, versions: frozenset[int], again: Callable[[], None]) -> None:
+        if any(version in self._machine.delegations.recalls for version in versions):
+            self._held.append((versions, again))
+        else:
+            again()
+
+    # ------------------------------------------------------------ polls
+
+    def poll(self, call: Caller, poll: PollRecalls) -> None:
+        """Renew or end a lease. Call it after a ReadIndex that began after the poll arrived."""
+        self.polls_total += 1
+        old = self._leases.get(poll.holder)
+        if self._blind_until_s is None:
+            call.fail(NotLeader("this node does not lead"))
+        elif old is not None and poll.number < old.number:
+            call.fail(NotReady("a later poll of this holder arrived first"))
+        elif old is None and len(self._leases) >= HOLDERS_MAX:
+            call.fail(Overloaded(f"{HOLDERS_MAX} clients hold delegations"))
+        else:
+            if old is not None:
+                self._answer(poll.holder, old)
+            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, call)
+            self._leases[poll.holder] = lease
+            if not poll.waits or self._news(poll.holder, lease) != ():
+                self._answer(poll.holder, lease)
+            if poll.is_last:
+                del self._leases[poll.holder]
+            self._end_finished()
+
+    def _news(self, holder: int, lease: _Lease) -> tuple[Place, ...] | None:
+        """Return the directories that a holder has to drop; None: all."""
+        if lease.cursor > self._machine.version:
+            return None
+        places = self._machine.delegations.recalled_after(lease.cursor, holder)
+        return None if places is None or len(places) > TOLD_MAX else tuple(places)
+
+    def _answer(self, holder: int, lease: _Lease) -> None:
+        call, lease.parked = lease.parked, None
+        if call is not None:
+            call.answer(RecallsReply(self._machine.version, self._news(holder, lease)))
+
+    # ------------------------------------------------------------ recalls
+
+    def applied(self) -> None:
+        """Tell holders of new recalls, and propose the commands whose recalls have ended."""
+        recalls = self._machine.delegations.recalls
+        if self._blind_until_s is not None and recalls.keys() != self._open.keys():
+            self._open = {v: self._open.get(v) or self._begin(one) for v, one in recalls.items()}
+            held, self._held = self._held, []
+            for versions, again in held:
+                self._wait(versions, again)
+            self._end_finished()
+
+    def _begin(self, recall: Recall) -> tuple[float, set[int]]:
+        now_s, leases = self._now_s(), self._leases
+        self.recalls_total += 1
+        holders = set(leases) if recall.holders is None else leases.keys() & recall.holders
+        for holder in holders:
+            self._answer(holder, leases[holder])
+        for place in recall.places:
+            self._quiet[place] = now_s + QUIET_S
+            self._quiet.move_to_end(place)
+        return now_s + GRANTED_S, holders
+
+    def _end_finished(self) -> None:
+        now_s = self._now_s()
+        if not self._open or self._blind_until_s is None or now_s < self._blind_until_s:
+            return
+        finished = []
+        for version, (until_s, holders) in self._open.items():
+            while holders:  # one that has dropped the directories never gets them back
+                holder = holders.pop()
+                lease = self._leases.get(holder)
+                if lease is not None and lease.cursor < version and now_s < lease.until_s:
+                    holders.add(holder)
+                    break
+            if not holders or now_s >= until_s:
+                finished.append(version)
+        if finished:
+            self._end(EndRecalls(tuple(finished[:ENDED_MAX])), self._end_finished)
+
+    def tick(self) -> None:
+        """Answer the polls that have waited long enough, and forget what has expired."""
+        now_s = self._now_s()
+        for holder, lease in list(self._leases.items()):
+            if now_s >= lease.until_s - GRANTED_S + PARKED_S:
+                self._answer(holder, lease)
+            if now_s >= lease.until_s:
+                del self._leases[holder]
+        quiet = self._quiet
+        while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values())) <= now_s):
+            quiet.popitem(last=False)
+        if self._blind_until_s is None:  # results may still arrive after the end of an office
+            self.step_down()
+        self.applied()
+        self._end_finished()

@@ -1,0 +1,67 @@
+"""Read delegations: commands, reads and their limits (docs/namespace.md: Delegations).
+
+While a directory is delegated, nothing changes it, so its holders answer from memory. A command
+that would change it waits until the holders have dropped that memory.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from nokv.types.formats import DELEGATIONS_FORMAT
+from nokv.types.values import At, Attr, Lenient, Strict
+
+Place = tuple[int, int]
+"""(view, inode) of a directory."""
+
+HOLDERS_MAX: Final = 8
+"""Holders that a delegation names. With one more, it counts for everybody."""
+
+DELEGATIONS_MAX: Final = 32_768
+"""Delegated directories of a shard. At the limit, a request recalls the oldest ones."""
+
+EVICTED: Final = 256
+"""How many that are."""
+
+WAY_MAX: Final = 64
+"""Names on the way to a delegated directory."""
+
+LEASE_S: Final = 1.75
+"""How long a holder may use its memory after it sent a poll that the leader then answered."""
+
+QUIET_S: Final = 5.0
+"""How long a recalled directory is not delegated again."""
+
+
+class Delegate(Strict, frozen=True, tag=91):
+    """Delegate a directory to a holder, if that is possible now. Result: Done."""
+
+    SINCE: ClassVar[int] = DELEGATIONS_FORMAT
+
+    view: int
+    inode: int
+    holder: int
+    """A random number that the holder has chosen."""
+
+
+class EndRecalls(Strict, frozen=True, tag=92):
+    """Delete the delegations that were recalled at these versions; internal. Result: Done."""
+
+    SINCE: ClassVar[int] = DELEGATIONS_FORMAT
+
+    versions: tuple[int, ...]
+
+
+class GetDelegation(Strict, frozen=True, tag=65):
+    """Return whether a directory is delegated to a holder. Reply: DelegationReply."""
+
+    at: At
+    holder: int
+
+
+class DelegationReply(Lenient, frozen=True, tag=41):
+    """A directory, and its delegation."""
+
+    attr: Attr
+    is_held: bool
+    """The holder has it, it is not recalled, and it covers each name on the path of the address."""
