@@ -1,4 +1,4 @@
-"""Reading the same files again: a live mount and a snapshot mount, both with a disk cache."""
+"""Reading the same files again: a live mount and a snapshot mount, with their caches."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from nokv.local.cluster import probe
 from nokv.local.folder import ClusterFolder
 from nokv.mounts import STATS_XATTR
 
-TITLE: Final = "Reading again, with a disk cache: the live mount (NoKV) and a mounted snapshot"
+TITLE: Final = "Reading again, with the caches: the live mount (NoKV) and a mounted snapshot"
 SNAPSHOT: Final = "snapshot"
 LOCAL: Final = "local disk"
 SAMPLES: Final = 1500
@@ -45,7 +45,7 @@ async def run(bench: Bench) -> list[Line]:
     with ExitStack() as stack:
         path = bench.scratch(stack)
         caching = f"--cache-dir={path / 'cache'}"
-        if not (found := programs.places(bench, stack, caching)):
+        if not (found := programs.places(bench, stack, caching, "--cache-metadata")):
             return []
         found.stores.append(path / "cache")
         loads.prepare(bench.scratch(stack), files)

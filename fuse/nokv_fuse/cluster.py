@@ -81,6 +81,11 @@ class Requests:
             self._asking = self.options._replace(caller=caller)
         return self._asking
 
+    def holds(self, at: At) -> bool:
+        """Return whether a directory is certainly where it was when it was delegated."""
+        del at
+        return False
+
     async def read(self, request: Read, kind: type[T], caller: Caller = ROOT) -> T:
         """Read the present state, or that of the snapshot."""
         if self.options.at_version and hasattr(request, "at_version"):

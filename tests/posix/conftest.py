@@ -24,7 +24,7 @@ PREPARE = "mount -t tmpfs tests /mnt; mkdir /mnt/nokv; echo ready; exec cat"
 """Other users cannot enter the temporary directories of pytest."""
 
 WITH_CACHES: Final = bool(os.environ.get("NOKV_TEST_CACHES"))
-"""Whether all mounts and commands of a namespace use a disk cache."""
+"""Whether all mounts and commands of a namespace use the disk cache and that of metadata."""
 
 NOKV = (sys.executable, "-m", "nokv")
 
@@ -124,6 +124,7 @@ class Namespace:
             cache = tempfile.mkdtemp(dir=folder)
             self.shell(f"mkdir /mnt/cache; mount --bind {cache} /mnt/cache; chmod 1777 /mnt/cache")
             self._environment |= {"NOKV_CACHE_DIR": "/mnt/cache", "NOKV_CACHE_SIZE": "256MiB"}
+            self._environment["NOKV_CACHE_METADATA"] = "1"
 
     def __enter__(self) -> Self:
         return self

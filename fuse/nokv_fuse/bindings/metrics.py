@@ -17,6 +17,7 @@ from nokv.monitoring.exposition import LATENCY_BOUNDS_S, Exposition, Histogram
 from nokv.monitoring.http import PROMETHEUS, Answer
 from nokv.objects.port import Data
 from nokv_fuse.kernel.protocol import Header, Opcode
+from nokv_fuse.metadata.delegated import DelegatedRequests
 
 if TYPE_CHECKING:
     from nokv_fuse.fs.operations import Operations
@@ -80,6 +81,10 @@ class Stats(Struct):
     damaged_reads: int = 0
     """Reads that failed because an object is missing or does not match its checksums."""
     cache: CacheStats | None = None
+    delegations: int | None = None
+    """Directories that are kept in memory; None without `--cache-metadata`."""
+    metadata_hits: int = 0
+    """Reads that this memory answered."""
 
 
 class Metrics:
@@ -121,6 +126,9 @@ class Metrics:
             sizes = disk.folder.usage.used_bytes, disk.folder.usage.limit_bytes
             reads = disk.hits, disk.hit_bytes, disk.misses
             cache = CacheStats(str(disk.folder.path), *sizes, *reads, disk.error)
+        requests, delegations, hits = operations.requests, None, 0
+        if isinstance(requests, DelegatedRequests):
+            delegations, hits = len(requests.delegations), requests.hits
         return Stats(
             process=os.getpid(),
             started_s=self._started_s,
@@ -145,6 +153,8 @@ class Metrics:
             store_error=core.storage.outcomes.error,
             damaged_reads=core.storage.outcomes.damaged,
             cache=cache,
+            delegations=delegations,
+            metadata_hits=hits,
         )
 
     def page(self, operations: Operations) -> Answer:
@@ -169,6 +179,7 @@ class Metrics:
             ("cache_hits", "Reads that the disk cache answered.", cache.hits),
             ("cache_hit_bytes", "Bytes of those reads.", cache.hit_bytes),
             ("cache_misses", "Reads that the disk cache could not answer.", cache.misses),
+            ("metadata_hits", "Reads that delegated directories answered.", now.metadata_hits),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (
@@ -180,6 +191,7 @@ class Metrics:
             ("session_seconds", "How long the session lasts without an answer.", now.session_s),
             ("cache_bytes", "Size of the disk cache, for all processes.", cache.used_bytes),
             ("cache_limit_bytes", "Its limit; 0 without a cache.", cache.limit_bytes),
+            ("delegations", "Directories that are kept in memory.", now.delegations or 0),
         ):
             out.gauge(f"nokv_mount_{name}", text, value)
         connected = ((address, int(live)) for address, live in now.nodes.items())

@@ -37,6 +37,8 @@ HELD_S: Final = 2.0
 
 WAIT_S: Final = 300.0
 MEMORY_BYTES: Final = 256 << 20
+CACHE_METADATA_ENV: Final = "NOKV_CACHE_METADATA"
+
 MEMORY_BYTES_MIN: Final = 16 << 20
 SMALL_OBJECTS_BYTES: Final = 4 << 20
 """Cache for small objects. A database that several machines change consists of many, and each
@@ -90,6 +92,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         " which part has a fault",
     )
     add_cache_options(parser)
+    add_metadata_cache(parser)
     add_flag(parser, "--daemon", "return when the mount is ready, and continue in the background")
     parser.add_argument(
         "--environment",
@@ -151,6 +154,24 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         f" an error; 0: for ever (default: {WAIT_S:g})",
     )
     parser.set_defaults(run=_mount)
+
+
+def add_metadata_cache(parser: argparse.ArgumentParser) -> None:
+    """Add the option that turns delegations on."""
+    add_flag(
+        parser, "--cache-metadata",
+        "keep names, attributes and maps of files in memory until another machine changes them;"
+        f" needs clocks that run at the same speed (default: on if {CACHE_METADATA_ENV}=1)",
+    )  # fmt: skip
+
+
+def caches_metadata(options: argparse.Namespace) -> bool:
+    """Return whether the option or its variable turns delegations on."""
+    value = os.environ.get(CACHE_METADATA_ENV, "").strip().lower()
+    if value not in {"", "0", "false", "no", "off", "1", "true", "yes", "on"}:
+        message = f"{CACHE_METADATA_ENV}={value} is neither on nor off"
+        raise ConfigError(message, hint="write 1 or 0")
+    return bool(options.cache_metadata) or value in {"1", "true", "yes", "on"}
 
 
 def _mount(options: argparse.Namespace) -> int:
@@ -216,6 +237,7 @@ def _mount(options: argparse.Namespace) -> int:
         noexec=options.noexec,
         metrics=options.metrics,
         binding=options.binding,
+        cache_metadata=caches_metadata(options) and not options.uncached,
     )
     uvloop.run(run(connecting, source, directory, ready, how))
     return 0

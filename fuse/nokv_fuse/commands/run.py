@@ -40,7 +40,12 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.values import At, Caller
-from nokv_fuse.commands.mount import SMALL_OBJECTS_BYTES, WAIT_S
+from nokv_fuse.commands.mount import (
+    SMALL_OBJECTS_BYTES,
+    WAIT_S,
+    add_metadata_cache,
+    caches_metadata,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -98,6 +103,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )
     add_flag(parser, "--accept-if-ok", "accept the copy if the command exits with 0")
     add_cache_options(parser)
+    add_metadata_cache(parser)
     parser.add_argument(
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",
@@ -249,6 +255,7 @@ def _begin(options: argparse.Namespace) -> int:
         raise ConfigError(message, hint="pip install 'nokv[mount]'") from None
     from nokv_fuse.process.private import Program
 
+    options.cache_metadata = caches_metadata(options)
     here: relative.Place | None = options.here
     copies_here = not options.original and not options.shell
     if copies_here:
@@ -339,7 +346,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             below = _below(place, options.original)
             run = await fs.runs.start(options.original, options.name, at=options.at)
         async with fs.lock(run.copy, shared=True):
-            code = await _serve(program, fs, mount, run, place, below)
+            code = await _serve(program, fs, mount, run, place, below, options)
         count = await _show(fs.runs.diff(run.name))
         accepted = options.accept_if_ok and not code
         if not count and await fs.runs.is_changed(run.name):
@@ -381,6 +388,7 @@ async def _serve(
     run: Run,
     place: Place,
     below: tuple[bytes, ...],
+    options: argparse.Namespace,
 ) -> int:
     """Show the copy in the place of the original until the program ends. Return its exit code."""
     from nokv.client.inner import Options, components
@@ -407,7 +415,7 @@ async def _serve(
     answering = asyncio.create_task(
         answer(
             *(mount, device, top, lambda: program.start(there)),
-            Settings(WAIT_S),
+            Settings(WAIT_S, cache_metadata=options.cache_metadata),
             cover=cover,
             owner=(uid, os.getegid()) if uid else None,
         )

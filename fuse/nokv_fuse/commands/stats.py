@@ -173,6 +173,9 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         cached = f"{output.size(cache.used_bytes)} of {output.size(cache.limit_bytes)}, "
         cached += hits_text(cache.hits, cache.hit_bytes, cache.misses)
         cached += f"; {output.shown(cache.error)}" if cache.error else ""
+    metadata = "off"
+    if now.delegations is not None:
+        metadata = f"{now.delegations:,} directories, {output.plural(now.metadata_hits, 'hit')}"
     waiting = output.plural(now.waiting, "waiting request")
     if now.waiting:
         waiting += f" for up to {now.waiting_s:.1f} s"
@@ -184,6 +187,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("cluster", cluster),
         ("object store", store),
         ("disk cache", cached),
+        ("metadata cache", metadata),
         ("programs", f"{output.plural(now.open_files, 'open file')}, {waiting}"),
         ("waits for locks", str(now.waiting_locks)),
         ("read", output.size(now.read_bytes)),

@@ -12,6 +12,7 @@ from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.quotas import Quotas
 from nokv_fuse.files.table import OpenFiles
 from nokv_fuse.fs.attributes import Attributes
+from nokv_fuse.fs.changes import RemoteChanges
 from nokv_fuse.fs.closing import Closing
 from nokv_fuse.fs.directories import Directories
 from nokv_fuse.fs.entries import Entries
@@ -28,6 +29,8 @@ from nokv_fuse.fs.tree import Tree
 from nokv_fuse.fs.xattrs import Xattrs
 from nokv_fuse.kernel.notices import Notices
 from nokv_fuse.metadata.cache import Cache
+from nokv_fuse.metadata.delegated import DelegatedRequests
+from nokv_fuse.metadata.directories import KeptDirectories
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Nodes
 from nokv_fuse.values import FOREVER_S
@@ -56,6 +59,7 @@ class Operations:
         owner: show everything as owned by this uid and gid, because a user namespace has no others.
         kernel: receives the notifications; None: nothing does.
         is_frozen: keep a snapshot in memory. The kernel alone then checks the permissions.
+        delegates: keep directories of the present in memory, under delegations.
     """
 
     frozen: Frozen | None = None
@@ -74,13 +78,14 @@ class Operations:
         owner: tuple[int, int] | None = None,
         kernel: Notices | None = None,
         is_frozen: bool = False,
+        delegates: bool = False,
     ) -> None:
         if top.snapshot is not None:
             valid_s = absent_s = FOREVER_S
         self.absent_s: Final = absent_s
         self.memory: Final = memory or Memory(MEMORY_BYTES)
-        self.requests = requests = Requests(fs.core, options_of(top.snapshot, wait_s))
         self.nodes = nodes = Nodes(top.at, number)
+        self.requests = requests = self._connect(fs, top, wait_s, delegates=delegates)
         cache = Cache(valid_s, absent_s)
         self.lookups = lookups = Lookups(requests, nodes, cache)
         shared = Shared(requests, self.memory, nodes, kernel or Notices())
@@ -127,19 +132,40 @@ class Operations:
         self.create_unnamed = opening.create_unnamed
 
         room = Room(requests, nodes, table, tree)
-        self.statfs = room.statfs
-
         io = Io(requests, table, locking, tree, replacements, room, Quotas(requests, self.memory))
         self.read, self.read_at_once = io.read, io.read_at_once
         self.write, self.write_at_once = io.write, io.write_at_once
         self.fallocate, self.lseek = io.fallocate, io.lseek
-        self.copy_file_range = io.copy_file_range
+        self.copy_file_range, self.statfs = io.copy_file_range, room.statfs
 
         locks = FileLocks(nodes, cache, lookups, table, locking, tree)
         self.lock, self.unlock, self.test_lock = locks.lock, locks.unlock, locks.test_lock
 
+        self._follow_changes(cache)
         if is_frozen:
             self._freeze(Frozen(shared, lookups, entries, permissions, xattrs))
+
+    def _connect(self, fs: AsyncClient, top: Top, wait_s: float, *, delegates: bool) -> Requests:
+        options = options_of(top.snapshot, wait_s)
+        if not delegates or top.snapshot is not None:
+            return Requests(fs.core, options)
+        self.memory.metadata = KeptDirectories(self.memory.limit_bytes // 2)
+        return DelegatedRequests(fs.core, options, self.nodes, self.memory.metadata)
+
+    def _follow_changes(self, cache: Cache) -> None:
+        requests = self.requests
+        if not isinstance(requests, DelegatedRequests):
+            return
+        changes = RemoteChanges(self.table, cache)
+
+        async def close() -> None:
+            try:
+                await self.table.close()
+            finally:
+                await requests.close()
+                changes.close()
+
+        requests.lost, self.close = changes.watch, close
 
     def _freeze(self, frozen: Frozen) -> None:
         assert self.requests.options.at_version

@@ -8,10 +8,10 @@ from nokv.client import AsyncClient
 from nokv.client.inner import AnyPath, Components, Options, components, join, shown_path
 from nokv.errors import NotADirectory
 from nokv.types.formats import FIRST_STATE_FORMAT
-from nokv.types.reads import AttrReply
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import SnapshotReply
-from nokv_fuse.cluster import Requests
+from nokv_fuse.cluster import ELSEWHERE, Requests
 from nokv_fuse.values import HIDDEN
 
 
@@ -73,8 +73,11 @@ async def has_replaced(requests: Requests, found: AttrReply | None) -> bool:
     """
     if found is None or found.attr.mode >> 12 != FileType.DIRECTORY:
         return False
-    own = await requests.find(At(found.attr.view, found.attr.inode))  # it may be on another shard
-    return own is None or not own.is_original or requests.core.router.format == FIRST_STATE_FORMAT
+    try:  # it may be on another shard
+        own = await requests.read(GetAttr(At(found.attr.view, found.attr.inode)), AttrReply)
+    except ELSEWHERE:
+        return True
+    return not own.is_original or requests.core.router.format == FIRST_STATE_FORMAT
 
 
 async def was_replaced(requests: Requests, top: Top) -> bool:

@@ -44,7 +44,7 @@ class Tree:
 
         A clone in the trash can still be read and written, but has no parent.
         """
-        if self.top.path:
+        if self.top.path and not self._requests.holds(self._nodes.root.at):
             await self._requests.attributes(replace(self._nodes.root.at, path=(b"..",)))
             self.checked_s = time.monotonic()
 

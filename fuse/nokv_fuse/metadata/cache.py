@@ -136,6 +136,12 @@ class Cache:
         """Forget the attributes of an inode."""
         node.kept = None
 
+    def outdated(self, node: Node) -> None:
+        """Forget the attributes of an inode that was changed, also those that are under way."""
+        node.changes += 1
+        if node.kept is not None and node.kept[0].nlink:  # a removed directory has no others
+            node.kept = None
+
     def refresh(self, nodes: Iterable[Node], now_ns: int) -> list[Node]:
         """Forget all attributes. Return the inodes whose attributes the kernel may still use."""
         since_ns = now_ns - 2 * self._valid_ns

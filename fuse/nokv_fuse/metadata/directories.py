@@ -20,6 +20,9 @@ from nokv.types.values import At, Attr, StoredChunk
 ITEM_BYTES: Final = 200
 """What Python needs for a name or a chunk record, beside its bytes."""
 
+ORDER_BYTES: Final = 50
+"""The same for a name in the list of all names."""
+
 DIRECTORY_BYTES: Final = 1000
 """The same for a directory."""
 
@@ -60,6 +63,8 @@ class _Directory(Struct, gc=False):
     """By the position of the first name."""
     contents: dict[tuple[int, int, int | bytes], bytes] = {}
     """By view and inode of an entry, and then the index of a chunk or the name of a value."""
+    order: list[bytes] | None = None
+    """All names, once each of them is in `names`."""
     n_bytes: int = 0
     misses: int = 0
     is_requested: bool = False
@@ -99,6 +104,10 @@ class KeptDirectories:
         self.n_bytes += n_bytes
         return directories[at]
 
+    def drop(self, at: At) -> None:
+        """Forget everything about a directory."""
+        self.n_bytes -= self._directories.pop(at, _UNKNOWN).n_bytes
+
     # ------------------------------------------------------------ names
 
     def entry(self, at: At, name: bytes) -> DirEntry | None:
@@ -115,6 +124,16 @@ class KeptDirectories:
         data = b"" if entry is None else _encode(entry)
         if self._use(at).names.get(name) != data:
             self._grow(at, ITEM_BYTES + len(name) + len(data)).names[name] = data
+
+    def order(self, at: At) -> list[bytes] | None:
+        """Return all names of a directory, if `entry` knows each."""
+        return self._use(at).order
+
+    def keep_order(self, at: At, names: list[bytes]) -> None:
+        """Note that these are all names, unless some have left the memory already."""
+        directory = self._grow(at, sum([ORDER_BYTES + len(name) for name in names]))
+        if all(map(directory.names.get, names)):
+            directory.order = names
 
     def page(self, at: At, position: int) -> Page | None:
         """Return the page that begins at a position of the listing."""
@@ -136,6 +155,16 @@ class KeptDirectories:
         """Return a part of the map of a file in a directory."""
         data = self._use(at).contents.get((attr.view, attr.inode, index))
         return None if data is None else _decode_chunk(data)
+
+    def whole_map(self, at: At, attr: Attr) -> dict[int, StoredChunk] | None:
+        """Return all chunks of a file, if each is known."""
+        known, chunks = self._use(at).contents, {}
+        for index in range(-(-attr.size // CHUNK_BYTES)):
+            if (data := known.get((attr.view, attr.inode, index))) is None:
+                return None
+            if (chunk := _decode_chunk(data)).extents:
+                chunks[index] = chunk
+        return chunks
 
     def keep_map(
         self, at: At, attr: Attr, chunks: Iterable[ChunkAt], first: int = 0, end: int = 0

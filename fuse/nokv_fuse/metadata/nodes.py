@@ -224,8 +224,10 @@ class Nodes:
         """Return the node that the kernel was last given for a name."""
         return self._named.get((parent, name))
 
-    def of(self, attr: Attr) -> Node | None:
+    def of(self, attr: Attr | At) -> Node | None:
         """Return the node of an inode, if the kernel knows it."""
+        if attr.inode == self.root.inode and attr.view == self.root.view:
+            return self.root
         return self._inodes.get(_key(attr.view, attr.inode))
 
     def is_outdated(self, attr: Attr) -> bool:

@@ -77,6 +77,8 @@ class Settings(NamedTuple):
     """A loopback address to serve metrics at."""
     binding: str = DIRECT
     """What connects to the kernel, `direct` or `pyfuse3`."""
+    cache_metadata: bool = False
+    """Keep directories in memory, which the cluster recalls before it changes them."""
 
 
 async def run(
@@ -151,6 +153,7 @@ async def answer(
             owner=owner,
             kernel=device.notices,
             is_frozen=is_frozen,
+            delegates=how.cache_metadata,
         )
         past = None
         if top.snapshot is None:

@@ -23,6 +23,7 @@ handle:
 # Reads and commands.
 from nokv.client.cluster.calls import ask, change, on_shard, query, query_version
 from nokv.client.cluster.calls import count_volume, with_placed
+from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
@@ -41,6 +42,7 @@ from nokv.client.views import plain_path
 # Reading contents.
 from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
 from nokv.client.files.bodies import read_inline, read_mapped
+from nokv.client.files.bodies import BodyView, open_known
 from nokv.client.files.file_objects import check_fits_memory
 from nokv.client.files.many import File, Group, group, plan, read_group
 
@@ -57,6 +59,7 @@ from nokv.client.fs import DIRECTORY_MODE, FIELDS, NOW
 from nokv.client.reads import BELOW_FORMAT, PAGE, ReadHandle, report_skipped
 from nokv.client.runs import Run
 from nokv.client.views import Snapshots
+from nokv.client.watch import Watch
 
 # Without `await`.
 from nokv.client.sync import Client, Connection, run_with

@@ -19,7 +19,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.routing import READ_ATTEMPT_S, backoff_s
-from nokv.client.paths import AnyPath, at, components, decode_name, join, without_dots
+from nokv.client.paths import AnyPath, at, decode_name, join, without_dots
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -149,7 +149,7 @@ class Watch:
         self,
         core: Core,
         options: Options,
-        path: AnyPath,
+        path: AnyPath | At,
         *,
         recursive: bool = True,
         since: int | None = None,
@@ -173,8 +173,8 @@ class Watch:
         """The oldest cursor that worked at the last frame."""
         self._core = core
         self._options = options
-        self._root: At = at(path)
-        self._prefix = decode_name(join(without_dots(components(path)))).rstrip("/")
+        self._root: At = path if isinstance(path, At) else at(path)
+        self._prefix = decode_name(join(without_dots(self._root.path))).rstrip("/")
         self._recursive = recursive
         self._kinds = kinds_of(types)
         self._window_bytes = window_bytes

@@ -17,6 +17,7 @@ import msgspec
 from nokv.types import (
     commands,
     copies,
+    delegations,
     diffs,
     gc,
     locks,
@@ -31,7 +32,7 @@ from nokv.types import (
 from nokv.wire import rpc
 
 MODULES = (
-    *(values, views, diffs, gc, locks, trash, copies, shards, watch),
+    *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations),
     *(commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

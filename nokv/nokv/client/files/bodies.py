@@ -22,7 +22,7 @@ from nokv.errors import BodyGone, InvalidArgument, NokvError, ObjectMissing, Rem
 from nokv.objects.port import Data
 from nokv.objects.read import READ_BYTES_MAX, Chunks, find_packed, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
-from nokv.types.reads import PRESENT, AttrReply, BodyMap, BodyMapReply, GetAttr, Lookup
+from nokv.types.reads import PRESENT, AttrReply, BodyMap, BodyMapReply, ChunkAt, GetAttr, Lookup
 from nokv.types.values import At, Attr, StoredChunk
 from nokv.wire.codec import expect
 from nokv.wire.rpc import Consistency
@@ -233,6 +233,11 @@ class OpenBody:
         return self.attr.size
 
     @property
+    def chunks(self) -> list[ChunkAt] | None:
+        """The whole map; None if it is not in memory."""
+        return [ChunkAt(*one) for one in self._chunks.items()] if self._whole else None
+
+    @property
     def stored_bytes(self) -> int:
         """The size without holes, or with them if the whole map is not in memory."""
         if not self._whole:
@@ -401,6 +406,21 @@ async def open_body(core: Core, options: Options, at: At) -> OpenBody:
     except BaseException:
         session.floors.end(hold)
         raise
+    return body
+
+
+def open_known(core: Core, options: Options, view: BodyView) -> OpenBody | None:
+    """Open a file whose whole map has not changed from `view.version` until now.
+
+    The body counts as read at the newest known version, so it does not hold back the collector.
+    Return None without a session, because nothing would retain its objects.
+    """
+    session = core.session_now
+    if session is None or not session.valid:
+        return None
+    body = OpenBody(core, options, session, session.floors.begin(session.now_ns()))
+    is_taken = body.take(view._replace(version=max(view.version, session.floors.seen)))
+    assert is_taken, "the floor is above the newest known version"
     return body
 
 

@@ -142,13 +142,17 @@ def test_a_faster_voter_is_found_again():
     assert receivers(script, Probe) == [3]
 
 
-def test_reads_without_a_pause_postpone_no_heartbeat():
+def test_reads_without_a_pause_postpone_no_heartbeat_and_no_tick():
     script = led()
+    script.groups[1].set_waiting(True)
+    script.settle(rounds=3)
+    before = script.groups[1].status().applied_index
     for _ in range(200):
-        script.wait(CONFIG.heartbeat_ns // 10)
+        script.wait(CONFIG.heartbeat_ns)
         script.read(1)
         exchange(script, 2, 3)
         script.step(3)
     assert [group.status().leader for group in script.groups.values()] == [1, 1, 1]
     assert len(script.reads) == 200
+    assert script.groups[1].status().applied_index > before
     assert not any(isinstance(outcome, NotLeader) for outcome in script.reads)

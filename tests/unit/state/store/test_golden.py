@@ -21,6 +21,7 @@ from nokv.state.store.records import (
     Acls,
     Backup,
     Counters,
+    Delegation,
     Dentry,
     Drop,
     EventRecord,
@@ -72,6 +73,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     "usage": Usage(3, 2**40),
     "view": View(1, 2, 3, 4, (0, 1, b"n"), 5, 6),
     "pin": Pin(2**32 + 1),
+    "delegation": Delegation(3, (4, 5), (keys.dentry(0, 1, b"a"),), 6),
     "session": Session(
         b"\x03" * 16, 30, 1, 2, 3, 4, 5, 6, (Lease(0, 1, 2, 3),), ((0, 9),), 7, 8, 9, 10
     ),

@@ -1,0 +1,160 @@
+"""Which directories the cluster has delegated to this mount, and when their memory may be used.
+
+Nothing changes a delegated directory, not even this mount, until the mount has dropped it or has
+lost its lease. These are step functions: callers pass the time of a clock that runs during suspend.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.types.delegations import LEASE_S, QUIET_S, DelegationReply
+from nokv.types.values import At, Attr
+from nokv.wire.rpc import PollRecalls, RecallsReply
+
+LEASE_NS: Final = int(LEASE_S * 1e9)
+QUIET_NS: Final = int(QUIET_S * 1e9)
+
+IDLE_NS: Final = 10_000_000_000
+"""After this time without a use, the mount stops polling, and so delays no writer."""
+
+MISSES_MIN: Final = 2
+"""Reads about a directory after which the mount asks for it."""
+
+NOTED_MAX: Final = 4096
+"""Directories whose misses are counted, and those that the mount does not ask for."""
+
+
+class Grant(Struct, eq=False):
+    """One delegation, from before the request until its recall."""
+
+    at: At
+    path: At
+    """The address whose names it covers."""
+    attr: Attr | None = None
+    """None until the cluster has confirmed it."""
+    since: int = 0
+    """The version at which it did. All that is kept is true from then on."""
+    missed: int = 0
+    """A measure of the reads that its whole listing would have saved."""
+    is_loading: bool = False
+
+
+class Delegations:
+    """The delegations of one holder.
+
+    Args:
+        holder: its random number.
+        limit: of delegations. The oldest one makes room.
+        drop: removes what is kept of a directory.
+    """
+
+    def __init__(self, holder: int, limit: int, drop: Callable[[At], None]) -> None:
+        self.holder: Final = holder
+        self.cursor = 0
+        """All recalls up to this version were dropped."""
+        self._limit = limit
+        self._drop = drop
+        self._grants: dict[At, Grant] = {}
+        self._by_path: dict[tuple[int, int, tuple[bytes, ...]], Grant] = {}
+        self._misses: dict[At, tuple[int, int]] = {}
+        """Of directories without a grant: the number of reads, and their sum for `Grant.missed`."""
+        self._quiet: dict[At, int] = {}
+        """Directories that are being changed, and until when the mount does not ask for them."""
+        self._lease_until_ns = 0
+        self._used_ns = 0
+        self._polls = 0
+
+    def __len__(self) -> int:
+        """Return the number of delegations."""
+        return len(self._grants)
+
+    # ------------------------------------------------------------ using memory
+
+    def granted(self, at: At) -> Grant | None:
+        """Return the delegation of the directory at a handle or a whole path.
+
+        Take it before a read is sent, and keep the reply only if `is_current`.
+        """
+        grant = self._by_path.get((at.view, at.inode, at.path)) if at.path else self._grants.get(at)
+        return None if grant is None or grant.attr is None else grant
+
+    def is_current(self, grant: Grant) -> bool:
+        """Return whether no recall has ended a delegation."""
+        return self._grants.get(grant.at) is grant
+
+    def has_lease(self, now_ns: int) -> bool:
+        """Note a use, and return whether memory may answer now."""
+        self._used_ns = now_ns
+        return now_ns < self._lease_until_ns
+
+    # ------------------------------------------------------------ asking
+
+    def missed(self, at: At, weight: int, now_ns: int) -> bool:
+        """Count a read about a directory without a grant. Return whether to ask for one."""
+        if self.is_quiet(at, now_ns) or (at in self._grants and self._grants[at].attr is None):
+            return False
+        reads, total = self._misses.pop(at, (0, 0))
+        if len(self._misses) >= NOTED_MAX:
+            self._misses.clear()
+        self._misses[at] = reads + 1, total + weight
+        return reads + 1 >= MISSES_MIN
+
+    def is_quiet(self, at: At, now_ns: int) -> bool:
+        """Return whether a directory was changed or refused a moment ago."""
+        return now_ns < self._quiet.get(at, 0)
+
+    def leave_alone(self, at: At, now_ns: int) -> None:
+        """Do not ask for a directory for a while, because it is being changed."""
+        if len(self._quiet) >= NOTED_MAX and at not in self._quiet:
+            self._quiet.clear()
+        self._quiet[at] = now_ns + QUIET_NS
+
+    def begin(self, at: At, path: At) -> Grant:
+        """Note a directory before the cluster is asked, so that a recall can cross the reply."""
+        self.end(at)
+        if len(self._grants) >= self._limit:
+            self.end(next(iter(self._grants)))
+        grant = self._grants[at] = Grant(at, path, missed=self._misses.pop(at, (0, 0))[1])
+        return grant
+
+    def confirm(self, grant: Grant, reply: DelegationReply, version: int) -> bool:
+        """Take over the answer about a delegation. Return whether the mount has it."""
+        attr, path = reply.attr, grant.path
+        if not (reply.is_held and self.is_current(grant) and At(attr.view, attr.inode) == grant.at):
+            return False
+        grant.attr, grant.since = attr, version
+        self._by_path[path.view, path.inode, path.path] = grant
+        return True
+
+    def end(self, at: At) -> bool:
+        """Drop a delegation with its memory. Return whether there was one."""
+        grant = self._grants.pop(at, None)
+        if grant is not None:
+            key = grant.path.view, grant.path.inode, grant.path.path
+            if self._by_path.get(key) is grant:
+                del self._by_path[key]
+            self._drop(at)
+        return grant is not None
+
+    # ------------------------------------------------------------ polls
+
+    def poll(self, now_ns: int, *, is_last: bool = False) -> PollRecalls:
+        """Return the next poll. If the mount is idle, that is the last one, and the lease ends."""
+        self._polls += 1
+        if is_last or now_ns > self._used_ns + IDLE_NS:
+            self._lease_until_ns = 0
+            return PollRecalls(self.holder, self._polls, self.cursor, is_last=True)
+        waits = self._lease_until_ns - now_ns > LEASE_NS // 2
+        return PollRecalls(self.holder, self._polls, self.cursor, waits)
+
+    def polled(self, reply: RecallsReply, sent_ns: int) -> list[At]:
+        """Drop what was recalled, and renew the lease. Return the dropped directories."""
+        named = reply.directories
+        recalled = list(self._grants) if named is None else [At(*place) for place in named]
+        dropped = [at for at in recalled if self.end(at)]
+        self.cursor, self._lease_until_ns = reply.version, sent_ns + LEASE_NS
+        return dropped
