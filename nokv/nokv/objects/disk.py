@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,6 +32,11 @@ SIZE_ENV: Final = "NOKV_CACHE_SIZE"
 
 SLOW_S: Final = 0.2
 """After this time, a read of the disk counts as a miss."""
+SOON_S: Final = 0.001
+"""How long a read looks for its bytes before a thread waits for them. An SSD delivers them in less
+processor time than a thread costs."""
+SKIPPED: Final = 8
+"""Reads that use a thread at once after the disk was slower than that."""
 QUEUE_S: Final = 0.5
 """How long a write waits for a place in the queue."""
 CLOSE_S: Final = 2.0
@@ -155,6 +161,7 @@ class DiskCache:
         self._queued_bytes = 0
         self._written = asyncio.Event()
         self._is_behind = False
+        self._skipped = 0
         self._missed: OrderedDict[str, int] = OrderedDict()
         """The objects that had a miss, and how often each has come whole since."""
         self._warned = False
@@ -199,6 +206,8 @@ class DiskCache:
                 return part
         if length <= AT_ONCE_BYTES:
             data = self.folder.read_at_once(name, offset, length)
+            if data == b"":
+                data = await self._get_soon(name, offset, length)
             if _is_right(data, length, check):
                 return data
         if self._late:
@@ -214,6 +223,19 @@ class DiskCache:
             return data
         if data is not None:  # another process may have had the first miss
             self._remember(name)
+        return None
+
+    async def _get_soon(self, name: str, offset: int, length: int) -> Data | None:
+        """Look again in each turn of the loop, for a moment. After one in vain, skip some reads."""
+        if self._skipped:
+            self._skipped -= 1
+            return None
+        end_s = time.monotonic() + SOON_S
+        while time.monotonic() < end_s:
+            await asyncio.sleep(0)
+            if (data := self.folder.read_at_once(name, offset, length)) != b"":
+                return data
+        self._skipped = SKIPPED
         return None
 
     async def put(self, name: str, object_bytes: int, offset: int, data: Data) -> None:

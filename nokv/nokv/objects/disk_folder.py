@@ -88,7 +88,10 @@ class CacheFolder:
     # ------------------------------------------------------------ reading
 
     def read_at_once(self, name: str, offset: int, length: int) -> Data | None:
-        """Return unverified bytes if the kernel has them in memory. Never wait for the disk."""
+        """Return unverified bytes if the kernel has them in memory. Never wait for the disk.
+
+        Return no bytes, instead of None, if the kernel has probably begun to read them.
+        """
         if self._open_cached is None or not self._is_trusted:
             return None
         fd = self._open_cached(self._fd, _entry(name).encode())
@@ -98,7 +101,9 @@ class CacheFolder:
             if _is_touch_due(fd):
                 return None
             data = bytearray(length)
-            return data if os.preadv(fd, [data], offset, _NOWAIT) == length else None
+            return data if os.preadv(fd, [data], offset, _NOWAIT) == length else b""
+        except BlockingIOError:
+            return b""
         except OSError:
             return None
         finally:
