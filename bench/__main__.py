@@ -24,7 +24,18 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from bench import commands, dlio, features, goals, mount, nodes, original, programs, warm
+from bench import (
+    commands,
+    delegations,
+    dlio,
+    features,
+    goals,
+    mount,
+    nodes,
+    original,
+    programs,
+    warm,
+)
 from bench.builds import NOKV, ROOT, Build
 from bench.harness import Bench
 from bench.peers import Line
@@ -45,6 +56,7 @@ GROUPS: Final = {
     "warm": Group(warm.run, 1.0),
     **{name: Group(partial(original.metadata, name), 0.6) for name in original.METADATA},
     **{name: Group(partial(original.bodies, name), 1.0) for name in original.BODIES},
+    "delegations": Group(delegations.run),
     "dlio": Group(dlio.run, 1.0, 1),
     "trees": Group(features.published_trees),
     "fsspec": Group(features.through_fsspec),
