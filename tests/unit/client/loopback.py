@@ -21,12 +21,13 @@ from tests.unit.objects.faults import FaultyStore
 
 from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.client.connect import Connecting
-from nokv.errors import NokvError, NotLeader, NotReady, SessionExpired, UnknownSession
+from nokv.errors import Delegated, NokvError, NotLeader, NotReady, SessionExpired, UnknownSession
 from nokv.objects.local import LocalStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.volume import claim_volume
 from nokv.server.config import RpcConfig
 from nokv.server.net.rpc import Call, RpcServer, error_reply
+from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.watches import Watches
 from nokv.state.machine import StateMachine
 from nokv.state.store.memory import MemoryKV
@@ -40,6 +41,7 @@ from nokv.types.commands import (
     Reap,
     SessionMarks,
 )
+from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
 from nokv.types.results import Result
@@ -54,6 +56,7 @@ from nokv.wire.rpc import (
     NodeAddress,
     OpenWatch,
     Outcome,
+    PollRecalls,
     Propose,
     Query,
     QueryReply,
@@ -71,6 +74,7 @@ CLUSTER = "test-cluster"
 ROOT = Caller()
 ENDS_S = 20.0
 """Clients have closed by then: their connections, and the requests on them, have ended here too."""
+TICK_S = 0.1
 
 
 class Fault(enum.Enum):
@@ -145,6 +149,8 @@ class Node:
             cluster.renew(call, body.marks)
         elif isinstance(body, Propose):
             cluster.propose(call, body)
+        elif isinstance(body, PollRecalls):
+            cluster.poll(call, body)
         elif isinstance(body, TransferLeadership) and cluster.on_transfer is not None:
             call.answer(MemberChanged(cluster.on_transfer(body.node)))
         else:
@@ -182,6 +188,9 @@ class Cluster:
         self.arrived = asyncio.Event()
         """Set whenever a Propose was applied."""
         self.cluster_ns = 1
+        self.recalls = Recalls(self.machine, self._end_recalls, time.monotonic)
+        self._ticks: asyncio.TimerHandle | None = None
+        self._is_ending_recalls = False
         self._index = 0
         self._held: list[tuple[Call, ResultsReply]] = []
 
@@ -196,11 +205,14 @@ class Cluster:
         for node in self.nodes:
             await node.start()
         self.leader = self.nodes[0]
+        self.recalls.take_office()
 
     async def stop(self) -> None:
         for node in self.nodes:
             node.silent = False
             await node.stop(ENDS_S)
+        if self._ticks is not None:
+            self._ticks.cancel()
 
     @property
     def addresses(self) -> str:
@@ -256,13 +268,27 @@ class Cluster:
         if fault is Fault.REFUSE:
             call.fail(NotReady("refused by the test"))
             return
-        outcomes: list[Outcome] = []
-        for data, command in zip(body.commands, commands, strict=True):
-            error = self.refuse(command)
+        self._run(call, list(zip(body.commands, commands, strict=True)), [], fault)
+
+    def _run(
+        self,
+        call: Call,
+        commands: list[tuple[bytes, Command]],
+        outcomes: list[Outcome],
+        fault: Fault | None,
+    ) -> None:
+        """Apply the commands that have no outcome yet, and answer."""
+        for data, command in commands[len(outcomes) :]:
+            error = self.refuse(command) or self._refuse_delegation(command.op)
             if error is not None:
                 outcomes.append(Outcome(b"", error_reply(error)))
-            else:
-                outcomes.append(Outcome(self.machine.first_answer(self.apply([data])[0])))
+                continue
+            (result,) = self.apply([data])
+            self.recalls.applied()
+            if (found := result_codec.decode(result)).code == Delegated.code:
+                self.recalls.hold(found.version, lambda: self._run(call, commands, outcomes, fault))
+                return
+            outcomes.append(Outcome(self.machine.first_answer(result)))
         self.arrived.set()
         reply = ResultsReply(tuple(outcomes))
         if fault is Fault.CUT_AFTER:
@@ -293,6 +319,34 @@ class Cluster:
             return
         call.answer(RenewReply(known.ttl_ns, session.number, self.machine.version))
         self.internal(SessionMarks((marks,)))
+
+    def poll(self, call: Call, body: PollRecalls) -> None:
+        self.recalls.poll(call, body)
+        if self._ticks is None:
+            self._tick()
+
+    def _tick(self) -> None:
+        self._ticks = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self.recalls.tick()
+
+    def _refuse_delegation(self, op: Op) -> NokvError | None:
+        try:
+            if isinstance(op, Delegate):
+                self.recalls.check(op)
+        except Delegated as error:
+            return error
+        return None
+
+    def _end_recalls(self, op: EndRecalls, then: Callable[[], None]) -> None:
+        def end() -> None:
+            self._is_ending_recalls = False
+            self.internal(op)
+            self.recalls.applied()
+            then()
+
+        if not self._is_ending_recalls:
+            self._is_ending_recalls = True
+            asyncio.get_running_loop().call_soon(end)
 
     def status(self, node: Node) -> StatusReply:
         leader = self.leader
