@@ -20,8 +20,9 @@ from nokv.errors import ConfigError
 from nokv_campaign import main, runs
 from nokv_campaign.campaign import judge
 from nokv_campaign.nemeses import NEMESES, plan, plan_all
-from nokv_campaign.record import PROCESSES
+from nokv_campaign.record import PROCESSES, Recorder
 from nokv_campaign.runs import Fault, Options, Outcome, Run
+from nokv_campaign.workloads.opens import COUNTERS
 from nokv_campaign.workloads.workload import Finding
 
 EVIL = "</script><script>alert('&')</script>"
@@ -82,6 +83,17 @@ def test_no_answers_are_no_progress(tmp_path: Path) -> None:
     run = recorded(tmp_path, [])
     assert judge(run).outcome == Outcome.NO_PROGRESS
     assert main.main(["--dir", str(tmp_path), "show"]) == 3
+
+
+@pytest.mark.parametrize(("hits", "outcome"), [(5, Outcome.NO_PROGRESS), (50, Outcome.HELD)])
+def test_opens_must_come_from_memory(tmp_path: Path, hits: int, outcome: Outcome) -> None:
+    run = runs.create(tmp_path, Options("opens", (), 60.0, 7))
+    recorder = Recorder(run.history)
+    for kind in ("invoke", "ok"):
+        recorder.add(PROCESSES + 1, kind, "write", (hits, 100), key=f"{COUNTERS}1")
+    recorder.close()
+    run.save("recovery.json", ())
+    assert judge(run).outcome == outcome
 
 
 def test_a_run_holds_only_if_the_cluster_recovered(tmp_path: Path) -> None:

@@ -41,6 +41,7 @@ pytestmark = pytest.mark.cluster
 STEPS = 10
 MORE = 40
 ON_MOUNTS = 150
+CHANGES = 40
 
 
 def work(name: str, addresses: str, path: Path, steps: int) -> list[Finding]:
@@ -134,8 +135,16 @@ from nokv_fuse.files.contents import Contents
 
 Contents.append = lambda self, data, now_ns: self.write(self.size, data, now_ns)
 """,
+    "opens": """
+from msgspec.structs import replace
+from nokv_fuse.metadata.delegations import Delegations
+
+polled = Delegations.polled
+Delegations.polled = lambda self, reply, ns: polled(self, replace(reply, directories=()), ns)
+""",
 }
-"""An unlock publishes nothing; a mount appends where it believes the end to be."""
+"""An unlock publishes nothing; a mount appends where it believes the end to be; it acknowledges a
+recall and keeps its memory."""
 
 
 def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
@@ -143,14 +152,25 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
     run = runs.create(folder, Options(name, (), 1.0, 7))
     recorder = Recorder(run.history)
 
+    caches = WORKLOADS[name].caches_metadata
+
+    def has_enough() -> bool:
+        lines = [one for one in run.history.read_text().splitlines() if '"ok"' in one]
+        if not caches:
+            return len(lines) >= ON_MOUNTS
+        changes = sum('"write"' in one and '"note"' not in one for one in lines)
+        return changes >= CHANGES and not WORKLOADS[name].is_void(run.history)
+
     async def wait(_: Client) -> None:
-        while run.history.read_text().count('"ok"') < ON_MOUNTS:  # noqa: ASYNC110  of processes
+        while not has_enough():  # noqa: ASYNC110  of processes
             await asyncio.sleep(0.05)
 
     with ExitStack() as stack:
         stack.callback(recorder.close)
         mounts = [
-            stack.enter_context(mounted(run.cluster / f"mount-{number}", address))
+            stack.enter_context(
+                mounted(run.cluster / f"mount-{number}", address, caches_metadata=caches)
+            )
             for number in (1, 2)
         ]
         clients = Clients(run, address, recorder, mounts)
@@ -181,6 +201,8 @@ def test_a_workload_on_mounts_holds_and_finds_its_bug(
 ) -> None:
     assert work_on_mounts(name, address, tmp_path / "held") == []
     with nokv.connect_sync(address) as fs:
+        for snapshot in fs.snapshots.list():
+            fs.snapshots.delete(snapshot.name)
         fs.remove_tree(f"/{name}")
     (tmp_path / "sitecustomize.py").write_text(IN_MOUNT[name])
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

@@ -69,10 +69,14 @@ def run_campaign(run: Run) -> Verdict:
 
 def harm_cluster(run: Run, nodes: Cluster) -> None:
     """Harm a cluster while clients use it, and save what happened in the folder of the run."""
+    workload = WORKLOADS[run.options.workload]
+    folders = [run.cluster / f"mount-{number + 1}" for number in range(workload.mounts)]
     with ExitStack() as stack:
         nodes.mounts = [
-            stack.enter_context(mounted(run.cluster / f"mount-{number}", nodes.addresses))
-            for number in range(1, WORKLOADS[run.options.workload].mounts + 1)
+            stack.enter_context(
+                mounted(folder, nodes.addresses, caches_metadata=workload.caches_metadata)
+            )
+            for folder in folders
         ]
         recorder = Recorder(run.history)
         stack.callback(recorder.close)
@@ -103,7 +107,7 @@ def judge(run: Run) -> Verdict:
         raise ConfigError(f"{run.history} is damaged: {error}") from None
     if findings or recovery:
         outcome = Outcome.VIOLATION
-    elif not _was_answered(run.history):
+    elif not _was_answered(run.history) or WORKLOADS[run.options.workload].is_void(run.history):
         outcome = Outcome.NO_PROGRESS
     elif not run.is_complete:
         outcome = Outcome.UNKNOWN

@@ -122,6 +122,7 @@ def _run(given: argparse.Namespace) -> int:
     for name in [name for name in os.environ if name.startswith("NOKV_")]:
         del os.environ[name]  # They are meant for another cluster.
     seed = random.randrange(1 << 32) if given.seed is None else given.seed
+    shards = (1,) if WORKLOADS[given.workload].caches_metadata else (1, 2)
     # Refuse a time that is too short for the faults before anything starts.
     plan_all(nemesis, given.nodes, given.time, random.Random(seed))
     if given.hosts == "containers":
@@ -136,7 +137,7 @@ def _run(given: argparse.Namespace) -> int:
         given.nodes,
         given.hosts,
         given.image,
-        given.shards or random.Random(seed).choice((1, 2)),
+        given.shards or random.Random(seed).choice(shards),
     )
     run = runs.create(given.dir, options)
     print(f"{run.name}\nagain: {options.command}", flush=True)

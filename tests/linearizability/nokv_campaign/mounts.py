@@ -39,11 +39,12 @@ def check_mounts() -> None:
 class Mount:
     """A directory that shows the cluster's namespace to the programs started with `enter`."""
 
-    def __init__(self, folder: Path, cluster: str) -> None:
+    def __init__(self, folder: Path, cluster: str, *, caches_metadata: bool = False) -> None:
         self.directory: Final = folder / "mount"
         self.directory.mkdir(parents=True)
         self._log = folder / "log"
         self._cluster = cluster
+        self._options = ["--wait", str(WAIT_S)] + ["--cache-metadata"] * caches_metadata
         self._process: subprocess.Popen[bytes] | None = None
         self._keeper = subprocess.Popen(
             [*TIED, "unshare", "--mount", "sh", "-c", "echo ready; exec cat"],
@@ -70,7 +71,7 @@ class Mount:
         while time.monotonic() < end_s:
             with self._log.open("ab") as log:
                 self._process = subprocess.Popen(
-                    [*self.enter, *TIED, *command, "--wait", str(WAIT_S)],
+                    [*self.enter, *TIED, *command, *self._options],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     stderr=log,
@@ -120,9 +121,9 @@ class Mount:
 
 
 @contextmanager
-def mounted(folder: Path, cluster: str) -> Iterator[Mount]:
+def mounted(folder: Path, cluster: str, *, caches_metadata: bool = False) -> Iterator[Mount]:
     """Mount a cluster, and end everything on the mount after the block."""
-    mount = Mount(folder, cluster)
+    mount = Mount(folder, cluster, caches_metadata=caches_metadata)
     try:
         mount.start()
         yield mount

@@ -8,6 +8,7 @@ from nokv_campaign.workloads.appends import Appends
 from nokv_campaign.workloads.bank import Bank
 from nokv_campaign.workloads.collector import Collector
 from nokv_campaign.workloads.locks import Locks
+from nokv_campaign.workloads.opens import Opens
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.snapshots import Snapshots
@@ -21,4 +22,5 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "collector": Collector,
     "locks": Locks,
     "appends": Appends,
+    "opens": Opens,
 }

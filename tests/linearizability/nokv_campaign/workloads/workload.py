@@ -44,6 +44,8 @@ class Workload(ABC):
     """The directory with all that it uses. It may exist already, on another shard."""
     mounts: ClassVar[int] = 0
     """How many mounts a campaign starts for it. Most clients then have `client.mount`."""
+    caches_metadata: ClassVar[bool] = False
+    """Whether its mounts have `--cache-metadata`, which has no effect on further shards."""
 
     @abstractmethod
     async def begin(self, client: Client) -> None:
@@ -56,6 +58,12 @@ class Workload(ABC):
     @abstractmethod
     async def finish(self, client: Client) -> None:
         """Read everything, after the faults have ended and all clients have stopped."""
+
+    @classmethod
+    def is_void(cls, history: Path) -> bool:
+        """Return whether a run has hardly used what the workload is meant to test."""
+        del history
+        return False
 
 
 def check(history: Path, promise: str) -> list[Finding]:
