@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -55,6 +56,15 @@ def test_a_line_of_fstab(fstab: Namespace, address: str) -> None:
 def test_a_line_with_the_short_type(fstab: Namespace) -> None:
     script = "sed s/fuse.nokv/nokv/ /mnt/fstab > /mnt/short; mount -T /mnt/short $M"
     assert fstab.shell(f"{script}; findmnt -no FSTYPE $M; umount $M") == "fuse.nokv\n"
+
+
+@pytest.mark.mount
+def test_the_option_of_the_metadata_cache(fstab: Namespace) -> None:
+    for options, is_on in (("rw", False), ("cache-metadata", True)):
+        fstab.shell(f"unset NOKV_CACHE_METADATA; mount $M -o {options}")
+        stats = json.loads(fstab.nokv("stats", str(fstab.directory), "--json"))
+        assert (stats.get("delegations") is not None) == is_on
+        fstab.shell("umount $M")
 
 
 @pytest.mark.mount

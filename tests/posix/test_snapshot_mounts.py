@@ -166,18 +166,23 @@ def test_a_snapshot_that_ends(space: Namespace, address: str) -> None:
 @pytest.mark.mount
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("each", [10, 1000])
-def test_a_walk_of_a_million_files(space: Namespace, address: str, binding: str, each: int) -> None:
+@pytest.mark.parametrize("kind", ["snapshot", "live"])
+def test_a_walk_of_a_million_files(
+    space: Namespace, address: str, binding: str, each: int, kind: str
+) -> None:
     if binding != "direct":
         pytest.skip("pyfuse3 cannot make the kernel forget directories")
+    name = f"walk-{kind}-{each}"
     with nokv.connect_sync(address) as fs:
-        fs.mkdir(f"/walk-{each}/0", parents=True)
+        fs.mkdir(f"/{name}/0", parents=True)
         for number in range(10_000 // each):
-            fs.mkdir(f"/walk-{each}/0/{number}")
-            fs.bulk_create(f"/walk-{each}/0/{number}", [f"sample-{n:07}" for n in range(each)])
+            fs.mkdir(f"/{name}/0/{number}")
+            fs.bulk_create(f"/{name}/0/{number}", [f"sample-{n:07}" for n in range(each)])
         for number in range(1, 100):
-            fs.clone(f"/walk-{each}/0", f"/walk-{each}/{number}")
-        fs.snapshots.create(f"/walk-{each}", f"walk-{each}")
-    space.mount("--snapshot", f"walk-{each}", "--memory", "64MiB")
+            fs.clone(f"/{name}/0", f"/{name}/{number}")
+        fs.snapshots.create(f"/{name}", name)
+    live = ("--subdir", f"/{name}", "--cache-metadata")
+    space.mount(*(live if kind == "live" else ("--snapshot", name)), "--memory", "64MiB")
     assert space.shell("find $M -type f -size 0 | wc -l", timeout_s=1500) == "1000000\n"
     assert memory_kib(space) < (64 + 150) * 1024
     space.unmount()
