@@ -71,6 +71,8 @@ class Recalls:
         """The recalls that each command waits for, and the function that proposes it again."""
         self._quiet: OrderedDict[Place, float] = OrderedDict()
         """Recalled directories, and until when they are not delegated again."""
+        self._was_asked = False
+        """Whether a `Delegate` may be in the log that is not applied yet."""
         self.polls_total = 0
         self.recalls_total = 0
         self.held_total = 0
@@ -79,6 +81,16 @@ class Recalls:
     def holders(self) -> int:
         """The number of leases."""
         return len(self._leases)
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node ends recalls."""
+        return self._blind_until_s is not None
+
+    @property
+    def may_hold_back(self) -> bool:
+        """Whether a command that is proposed now may meet a delegation."""
+        return bool(self._machine.delegations.rows) or self._was_asked or not self.leads
 
     @property
     def has_held_back(self) -> bool:
@@ -106,14 +118,18 @@ class Recalls:
         """Raise Delegated if a grant would make a writer wait again."""
         if self._held or (op.view, op.inode) in self._quiet:
             raise Delegated("others are changing directories, so this one is not delegated now")
+        self._was_asked = True
 
     def hold(self, version: int, again: Callable[[], None]) -> None:
-        """Call `again` when the recalls have ended that held back the command of this version."""
+        """Call `again` when the recalls have ended that held back the command of this version.
+
+        Also call it when this node does not lead.
+        """
         self.held_total += 1
         self._wait(self._machine.delegations.blocked.get(version, frozenset()), again)
 
     def _wait(self, versions: frozenset[int], again: Callable[[], None]) -> None:
-        if any(version in self._machine.delegations.recalls for version in versions):
+        if self.leads and any(version in self._machine.delegations.recalls for version in versions):
             self._held.append((versions, again))
         else:
             again()
@@ -124,7 +140,7 @@ class Recalls:
         """Renew or end a lease. Call it after a ReadIndex that began after the poll arrived."""
         self.polls_total += 1
         old = self._leases.get(poll.holder)
-        if self._blind_until_s is None:
+        if not self.leads:
             call.fail(NotLeader("this node does not lead"))
         elif old is not None and poll.number < old.number:
             call.fail(NotReady("a later poll of this holder arrived first"))
@@ -158,7 +174,7 @@ class Recalls:
     def applied(self) -> None:
         """Tell holders of new recalls, and propose the commands whose recalls have ended."""
         recalls = self._machine.delegations.recalls
-        if self._blind_until_s is not None and recalls.keys() != self._open.keys():
+        if self.leads and recalls.keys() != self._open.keys():
             self._open = {v: self._open.get(v) or self._begin(one) for v, one in recalls.items()}
             held, self._held = self._held, []
             for versions, again in held:
@@ -204,7 +220,5 @@ class Recalls:
         quiet = self._quiet
         while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values())) <= now_s):
             quiet.popitem(last=False)
-        if self._blind_until_s is None:  # results may still arrive after the end of an office
-            self.step_down()
         self.applied()
         self._end_finished()

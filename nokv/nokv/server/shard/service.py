@@ -48,6 +48,7 @@ from nokv.types.commands import (
     SHRINKING_OPS,
     Command,
     ExpireSession,
+    Mkdir,
     RaiseFormat,
 )
 from nokv.types.delegations import Delegate
@@ -145,7 +146,7 @@ class Freshness:
 class _Batch:
     """Collects the outcomes of one `Propose` in the order of its commands."""
 
-    __slots__ = ("_call", "_left", "_outcomes", "_service", "_waits")
+    __slots__ = ("_call", "_left", "_made", "_outcomes", "_service", "_waits")
 
     def __init__(self, service: Service, call: Call, count: int) -> None:
         self._service = service
@@ -154,6 +155,8 @@ class _Batch:
         self._outcomes: list[WireOutcome | None] = [None] * count
         self._waits: dict[int, float] = {}
         """Position -> seconds for which the outcome must wait (`WayChanges`)."""
+        self._made: dict[int, asyncio.Future[bool]] = {}
+        """Position of a `Mkdir` that others may follow -> whether it was applied."""
 
     def refuse(self, position: int, error: NokvError) -> None:
         """Record an error for a command that was not replicated or whose outcome is unknown."""
@@ -185,11 +188,38 @@ class _Batch:
         return result.code == Delegated.code
 
     def _again(self, position: int, command: Command) -> None:
-        """Propose a command that was held back, unless its client has stopped waiting."""
-        if self._call.open:
+        """Propose a command that was held back, if its client still waits and this node leads."""
+        if self._call.open and self._service.recalls.leads:
             self._service.propose(encode_command(command), self.done_at(position, command))
         else:
-            self.refuse(position, Unavailable("the command waited for mounts that cache its files"))
+            self.refuse(position, NotReady("the command waited for mounts that cache its files"))
+
+    def make_directory(self, position: int, command: Command, op: Mkdir) -> None:
+        """Propose a `Mkdir` once the one of its parent is applied, if its session has sent that.
+
+        Clients send all missing ancestors at once. If the first one is held back, the others must
+        not overtake it.
+        """
+        making, parent = self._service.making, op.parent
+        start = command.session, parent.view, parent.inode
+        above, key = making.get((*start, parent.path)), (*start, (*parent.path, op.name))
+        made = self._made[position] = making[key] = asyncio.get_running_loop().create_future()
+
+        def forget(_: object) -> None:
+            if making.get(key) is made:
+                del making[key]
+
+        def propose(_: object = None) -> None:
+            if above is None or above.result():
+                self._service.propose(encode_command(command), self.done_at(position, command))
+            else:
+                self.refuse(position, NotReady("the command for the parent directory was refused"))
+
+        made.add_done_callback(forget)
+        if above is None:
+            propose()
+        else:
+            above.add_done_callback(propose)
 
     def is_settled(self, position: int) -> bool:
         """Return whether the command's outcome is known."""
@@ -198,6 +228,8 @@ class _Batch:
     def _settle(self, position: int, outcome: WireOutcome) -> None:
         assert self._outcomes[position] is None, "a command got two outcomes"
         self._outcomes[position] = outcome
+        if position in self._made:
+            self._made[position].set_result(outcome.error is None)
         self._left -= 1
         if not self._left:
             self._answer()
@@ -258,6 +290,8 @@ class Service:
         self.freshness = Freshness(now_s)
         self.propose: Final = group.propose
         self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s)
+        self.making: Final[dict[tuple[int, int, int, tuple[bytes, ...]], asyncio.Future[bool]]] = {}
+        """By session and address, each `Mkdir` without an outcome that may be held back."""
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -450,10 +484,14 @@ class Service:
                 # leader.
                 batch.refuse(position, NotReady("an earlier command in the batch was refused"))
                 continue
-            # Older nodes refuse unknown fields, even unused ones, so encode the command again
-            # without them.
-            mixed = self._machine.format < STATE_FORMAT
-            propose(encode_command(command) if mixed else data, batch.done_at(position, command))
+            if type(command.op) is Mkdir and self.recalls.may_hold_back:
+                batch.make_directory(position, command, command.op)
+            else:
+                # Older nodes refuse unknown fields, even unused ones, so encode the command again
+                # without them.
+                mixed = self._machine.format < STATE_FORMAT
+                payload = encode_command(command) if mixed else data
+                propose(payload, batch.done_at(position, command))
             refused = batch.is_settled(position)
 
     def _check(self, command: Command, call: Call) -> None:
