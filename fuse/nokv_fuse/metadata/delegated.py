@@ -2,6 +2,8 @@
 
 Each answer is the one that the cluster would give at that moment. So the rest of the mount does not
 know about this memory. Whatever is uncertain, such as an access list, goes to the cluster.
+For a whole path, memory checks only the caller's permissions for the last directory. The mount
+ignores those further above in any case (`lookup.py`).
 """
 
 from __future__ import annotations
@@ -120,6 +122,7 @@ class DelegatedRequests(Requests):
             poll = delegations.poll(sent_ns)
             if poll.is_last:
                 self._poller = None
+                self._resumed.set()
                 self._start(self._tell(poll))
                 return
             try:
