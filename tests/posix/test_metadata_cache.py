@@ -13,6 +13,7 @@ from typing import Final
 import pytest
 from tests.cluster.builds import unpack_released
 from tests.posix.conftest import NOKV, Namespace
+from tests.posix.test_machines import REPLACED
 from tests.posix.test_snapshot_mounts import ALLOW, OTHER
 from tests.unit.client.loopback import serving
 
@@ -186,6 +187,19 @@ def test_changes_of_others_reach_the_kernel(
         finally:
             reader.kill()
         other.unmount()
+    space.unmount()
+
+
+@pytest.mark.mount
+def test_a_watch_leaves_readers_the_file_that_a_publish_replaces(
+    space: Namespace, fs: Client
+) -> None:
+    fs.publish("/replaced", {"weights": b"old"})
+    space.mount(CACHED)
+    warm(space, "replaced/weights")
+    script = REPLACED.replace('write_bytes("/weights"', 'write_bytes("/replaced/weights"')
+    done = space.run(sys.executable, "-c", script, f"{space.directory}/replaced")
+    assert done.stdout.split() == ["True"] * 61, done.stderr
     space.unmount()
 
 

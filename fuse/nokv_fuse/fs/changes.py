@@ -77,5 +77,16 @@ class RemoteChanges:
             self._cache.outdated(node)
             self._table.shared.kernel.forget_attributes(node.id)
         for node in filter(None, changed):
-            if (file := self._table.files.get(node.id)) is not None:
-                await file.renew()  # programs that have mapped it ask for no attributes
+            await self._show_open(node)
+
+    async def _show_open(self, node: Node) -> None:
+        """Update an open file as GETATTR would. Programs that have mapped it send none.
+
+        `File.renew` would move its readers to the contents of a publish that has replaced it.
+        """
+        file = self._table.files.get(node.id)
+        if file is not None and not file.contents.unnamed:
+            reply = await self._table.shared.requests.find(file.at)
+            if reply is not None and self._table.files.get(node.id) is file:
+                file.seen(reply.attr)
+                await file.show_bytes()
