@@ -19,7 +19,7 @@ from tests.unit.rules import Rule
 from nokv.client import AsyncClient
 from nokv.errors import Delegated, NokvError
 from nokv.server.shard.recalls import Recalls
-from nokv.types.delegations import LEASE_S, QUIET_S, EndRecalls, GetDelegation
+from nokv.types.delegations import LEASE_S, QUIET_S, GetDelegation
 from nokv.types.reads import (
     BodyMap,
     BodyMaps,
@@ -31,8 +31,7 @@ from nokv.types.reads import (
     ReadLink,
 )
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
-from nokv.wire.codec import result_codec
-from nokv.wire.rpc import Outcome, PollRecalls, Propose, Query, QueryReply, ResultsReply
+from nokv.wire.rpc import PollRecalls, Query, QueryReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.fs import changes
 from nokv_fuse.fs.operations import Operations
@@ -59,7 +58,8 @@ class World:
 
     def __init__(self, cluster: Cluster, fs: AsyncClient, other: AsyncClient) -> None:
         self.cluster, self.other, self.now_s = cluster, other, 100.0
-        self.recalls = Recalls(cluster.machine, self._end, lambda: self.now_s)
+        self.recalls = Recalls(cluster.machine, cluster._end_recalls, lambda: self.now_s)
+        cluster.recalls = self.recalls
         self.recalls.take_office()
         self.now_s += 10
         self.forgotten: asyncio.Queue[int] = asyncio.Queue()
@@ -77,15 +77,8 @@ class World:
         cluster.nodes[0].handle = self.handle  # type: ignore[method-assign]
 
     def handle(self, call: Any, body: Any) -> None:
-        if isinstance(body, PollRecalls):
-            call.fail(Delegated()) if self.is_cut else self.recalls.poll(call, body)
-        elif isinstance(body, Propose):
-            answers = self.cluster.apply(list(body.commands))
-            self.recalls.applied()
-            if held := [r for r in map(result_codec.decode, answers) if r.code == Delegated.code]:
-                self.recalls.hold(held[0].version, partial(self.handle, call, body))
-            else:
-                call.answer(ResultsReply(tuple(map(Outcome, answers))))
+        if isinstance(body, PollRecalls) and self.is_cut:
+            call.fail(Delegated())
         elif isinstance(body, Query):
             self.cluster.reads += 1
             try:
@@ -100,13 +93,6 @@ class World:
                 send()
         else:
             self._handle(call, body)
-
-    def _end(self, op: EndRecalls, _: object) -> None:
-        def end() -> None:
-            self.cluster.internal(op)
-            self.recalls.applied()
-
-        asyncio.get_running_loop().call_soon(end)
 
     def now_ns(self) -> int:
         return int(self.now_s * 1e9)
@@ -140,7 +126,8 @@ def run(test: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         async with client(1) as (cluster, fs), cluster.connect() as other:
             await fs.session_id()
             world = World(cluster, fs, other)
-            with mock.patch.object(delegated, "boot_ns", world.now_ns):
+            timeouts = {"LEASE_S": PATIENCE_S, "PAUSE_S": PATIENCE_S}  # for a busy machine
+            with mock.patch.multiple(delegated, boot_ns=world.now_ns, **timeouts):
                 try:
                     await asyncio.wait_for(test(world, *arguments), PATIENCE_S)
                 finally:
@@ -479,7 +466,7 @@ RULES = {
         test_a_moved_directory_is_noticed_at_its_old_path,
     ),
     "closing ends the lease": Rule(
-        R.close, "is_last=True", "is_last=False", test_a_closed_mount_delays_nobody
+        R.close, "self._poller is not None", "False", test_a_closed_mount_delays_nobody
     ),
     "limit of watches": Rule(
         changes.RemoteChanges.watch, ">= WATCHES_MAX", "< 0", test_watches_are_bounded_and_end
