@@ -51,7 +51,9 @@ async def _warm(fs: ReadHandle, options: argparse.Namespace) -> int:
 def add_cache(parser: argparse.ArgumentParser) -> None:
     """Add the actions of `nokv cache`. They need no cluster."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-    status = add_action(actions, "status", "show the size and the hits of your cache")
+    status = add_action(
+        actions, "status", "show size and hits of your cache; a size changes its limit"
+    )
     add_cache_options(status)
     add_flag(status, "--json", "print a JSON object")
     status.set_defaults(run=_status)

@@ -82,9 +82,9 @@ def find_cache(directory: str | os.PathLike[str] | None, size: int | str | None)
     if size is not None:
         n_bytes = units.size_bytes(size) if isinstance(size, str) else size
         if n_bytes is None or not OBJECT_BYTES_MAX <= n_bytes < 1 << 63:
-            message = f"{what} must be a size of at least 8MiB, got {size!r}"
+            message = f"{what} must be a size from 8MiB to 8EiB, got {size!r}"
             raise ConfigError(message, hint="write a size with its unit, such as 100GiB")
-    return CacheSettings(os.path.abspath(path), n_bytes)  # noqa: PTH100 - keeps links
+    return CacheSettings(os.path.abspath(os.path.expanduser(path)), n_bytes)  # noqa: PTH100, PTH111
 
 
 def no_cache() -> ConfigError:

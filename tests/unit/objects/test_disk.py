@@ -512,6 +512,7 @@ def test_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     assert find_cache(None, None) == ("", None)
     monkeypatch.setenv("NOKV_CACHE_DIR", "here")
     assert find_cache(None, None) == (str(Path.cwd() / "here"), 3 << 29)
+    assert find_cache("~/cache", None).directory == str(Path.home() / "cache")
     assert find_cache("/there", "20 MB") == ("/there", 20_000_000)
     assert find_cache("", None) == ("", None)
     for directory, size in (("", "1G"), (None, "much"), (None, 100), (None, "999999P")):
