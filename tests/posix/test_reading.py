@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,15 @@ def reclaimed_pages() -> int:
     """Return how many pages of files the kernel has evicted. Invalidations do not count."""
     counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
     return int(counters.get("pgsteal_file", 0))
+
+
+@pytest.fixture
+def mount(namespace: Namespace, check_log: Callable[..., None]) -> Iterator[Namespace]:
+    """A mount without the disk cache, whose misses also count as bytes that were read."""
+    check_log(namespace.log)
+    namespace.mount("--cache-dir", "")
+    yield namespace
+    namespace.unmount()
 
 
 def test_processes_that_map_one_file_read_it_once(mount: Namespace, tmp_path: Path) -> None:
