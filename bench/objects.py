@@ -75,9 +75,14 @@ async def _rate(call: Call, seconds: float) -> tuple[float, float]:
             done += 1
 
     start, start_cpu = time.perf_counter(), time.process_time()
-    await asyncio.gather(*(worker(first) for first in range(CONCURRENCY)))
+    workers = [asyncio.create_task(worker(first)) for first in range(CONCURRENCY)]
+    # A saturated loop can keep threads from the interpreter's lock, so that their calls never end.
+    ended, starved = await asyncio.wait(workers, timeout=2 * seconds)
+    await asyncio.gather(*ended)
+    for task in starved:
+        task.cancel()
     spent, spent_cpu = time.perf_counter() - start, time.process_time() - start_cpu
-    return done / spent, spent_cpu / done * 1e6
+    return done / spent, spent_cpu / max(1, done) * 1e6
 
 
 @contextlib.asynccontextmanager
