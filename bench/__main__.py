@@ -17,6 +17,9 @@ program of JuiceFS; without it, its column is left out.
 from __future__ import annotations
 
 import argparse
+import math
+import os
+import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -91,6 +94,18 @@ def _checkout(text: str) -> Build:
     return Build(f"{root.name}/", root)
 
 
+def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    for name in ("seconds", "repeats"):
+        if (value := getattr(given, name)) is not None and not 0 < value < math.inf:
+            parser.error(f"--{name} must be a positive number, got {value}")
+    if not given.directory.is_dir():
+        parser.error(f"--directory {given.directory} is not a directory")
+    if given.charts and given.charts.exists() and not given.charts.is_dir():
+        parser.error(f"--charts {given.charts} is not a directory")
+    if (program := os.environ.get("JUICEFS")) and not shutil.which(program):
+        parser.error(f"JUICEFS={program} is not a program")
+
+
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     """Return the options, with the names of `GROUPS` that they select in `groups`."""
     parser = argparse.ArgumentParser(
@@ -116,10 +131,17 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
+    _check(parser, given)
     asked = given.groups or [name for name in GROUPS if name != "dlio"]
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
         groups.append("programs")
+    if (
+        "mount" not in groups
+        and "programs" in groups
+        and set(given.work or ()) - {*programs.BY_NAME}
+    ):
+        parser.error(f"--work of programs is one of {', '.join(programs.BY_NAME)}")
     given.groups = list(dict.fromkeys(groups))
     return given
 

@@ -65,7 +65,13 @@ async def run(bench: Bench) -> list[Line]:
     lines = [*(speed for speed, _ in found), *(cost for _, cost in found), listing]
     peers.show("commands", TITLE, bench.facts, lines)
     compared = [speed for call, (speed, _) in zip(CALLS, found, strict=True) if call.etcd]
-    bench.chart("commands", TITLE, "etcd gets one key, or puts 256 bytes.", compared, [ETCD])
+    bench.chart(
+        "commands",
+        TITLE,
+        "For times, shorter is better. etcd gets a key, or puts 256 bytes.",
+        compared,
+        [ETCD],
+    )
     return lines
 
 

@@ -47,7 +47,7 @@ class Row:
 
 def sync_cost_us(directory: Path, count: int = 400) -> float:
     """Return the median cost of pwrite and fdatasync of 4 KiB in a written file, microseconds."""
-    path = directory / "sync-cost"
+    path = directory / f"sync-cost-{os.getpid()}"
     page = os.urandom(4096)
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
