@@ -125,11 +125,13 @@ def test_a_seed_is_the_same_run_in_every_process() -> None:
 @pytest.mark.long
 def test_what_a_run_does_to_its_cluster_is_what_it_says() -> None:
     # A fault that is never injected, or always fails to be, would prove nothing.
+    wanted = {"kill", "power", "armed", "cut", "one_way", "shape", "clog", "flap", "repeat"}
+    wanted |= {"garbage", "pause", "wall", "no_space", "slow_sync", "io_error"}
     kinds = set()
-    for seed in (*range(8), 20):  # full disks are rare: 20 has one
+    for seed in range(100):  # some are rare, and each change of the protocol moves them
         simulation = run_seed(seed, steps=1000)
         kinds |= {name.split()[1] for name in simulation.stats if name.startswith("fault ")}
         assert simulation.now_ns > 2 * SECOND_NS
-    wanted = {"kill", "power", "armed", "cut", "one_way", "shape", "clog", "flap", "repeat"}
-    wanted |= {"garbage", "pause", "wall", "no_space", "slow_sync", "io_error"}
+        if wanted <= kinds:
+            break
     assert wanted <= kinds
