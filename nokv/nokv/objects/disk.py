@@ -88,7 +88,7 @@ def find_cache(directory: str | os.PathLike[str] | None, size: int | str | None)
 
 
 def no_cache() -> ConfigError:
-    """Return the error for work that needs a disk cache, if there is none."""
+    """Return the error that says that no cache directory is set."""
     hint = f"name its directory in {DIR_ENV}, or with --cache-dir (in Python: cache_dir)"
     return ConfigError("no disk cache is named", hint=hint)
 
