@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shutil
 import sys
 import time
@@ -28,8 +29,11 @@ from nokv.errors import (
     CrossesShard,
     InvalidArgument,
     IsADirectory,
+    NokvError,
     NotADirectory,
     NotFound,
+    ObjectCorrupt,
+    ObjectMissing,
     ReadOnly,
     SessionExpired,
     Stale,
@@ -56,6 +60,8 @@ MAP_BYTES: Final = 16 * 1024
 
 ELSEWHERE: Final = (NotFound, NotADirectory, IsADirectory, InvalidArgument, TooManyLinks, Stale)
 """Errors for a path that does not lead to the expected file any more."""
+
+_LOG: Final = logging.getLogger("nokv.mount")
 
 
 class Requests:
@@ -192,6 +198,13 @@ class Requests:
             raise Stale(error.message) from error
         except FAILURES as error:
             raise io_error(error) from error
+
+    def read_error(self, error: NokvError, path: str) -> OSError:
+        """Return the error for a program whose read has failed. Count and log a damaged file."""
+        if isinstance(error, ObjectCorrupt | ObjectMissing):
+            self.core.storage.outcomes.damaged += 1
+            _LOG.error("%s is damaged; check the volume: nokv fsck --deep", path)
+        return io_error(error)
 
     async def body(self, at: At) -> OpenBody:
         """Open the contents of a file."""

@@ -168,10 +168,11 @@ def add_metadata_cache(parser: argparse.ArgumentParser) -> None:
 def caches_metadata(options: argparse.Namespace) -> bool:
     """Return whether the option or its variable turns delegations on."""
     value = os.environ.get(CACHE_METADATA_ENV, "").strip().lower()
-    if value not in {"", "0", "false", "no", "off", "1", "true", "yes", "on"}:
+    is_on = value in {"1", "true", "yes", "on"}
+    if not is_on and value not in {"", "0", "false", "no", "off"}:
         message = f"{CACHE_METADATA_ENV}={value} is neither on nor off"
         raise ConfigError(message, hint="write 1 or 0")
-    return bool(options.cache_metadata) or value in {"1", "true", "yes", "on"}
+    return bool(options.cache_metadata) or is_on
 
 
 def _mount(options: argparse.Namespace) -> int:

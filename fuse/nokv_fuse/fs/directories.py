@@ -75,9 +75,7 @@ class Directories:
         self, directory: Node, cookie: int, found: Iterable[tuple[int, DirEntry]], valid_s: float
     ) -> Iterator[Listed]:
         snapshot, cover, now_ns = self.tree.snapshot, self.tree.cover, time.monotonic_ns()
-        for position in range(cookie, DOTS):
-            ino = st_ino(directory.view, directory.inode, snapshot)
-            yield Listed((b".", b"..")[position], position + 1, ino, FileType.DIRECTORY, None)
+        yield from dots(directory, cookie, snapshot)
         covered = cover.original.inode if cover is not None else None  # LOOKUP shows the copy
         for position, one in found:
             attr, name, holes, entry = one.attr, one.name, one.hole_bytes, None
@@ -89,3 +87,10 @@ class Directories:
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
         del self._listings[handle]
+
+
+def dots(directory: Node, cookie: int, snapshot: int) -> Iterator[Listed]:
+    """Yield those of `.` and `..` that come after a cookie."""
+    for position in range(cookie, DOTS):
+        ino = st_ino(directory.view, directory.inode, snapshot)
+        yield Listed((b".", b"..")[position], position + 1, ino, FileType.DIRECTORY, None)

@@ -7,16 +7,15 @@ A method whose name ends with `at_once` returns None, and changes nothing, if it
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import time
 from collections.abc import Iterable, Iterator
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
 from nokv.client.inner import EAGER_CHUNKS, decode_name, join
-from nokv.errors import NotFound, ObjectCorrupt, ObjectMissing, ReadOnly
+from nokv.errors import NotFound, ReadOnly
 from nokv.objects.port import Data
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import UNCOUNTED, DirEntry
@@ -24,7 +23,7 @@ from nokv.types.values import Attr, FileType
 from nokv_fuse.files.file import Shared
 from nokv_fuse.files.holes import seek
 from nokv_fuse.files.past import PastFiles
-from nokv_fuse.fs.directories import ATTRIBUTES_MAX
+from nokv_fuse.fs.directories import ATTRIBUTES_MAX, dots
 from nokv_fuse.fs.entries import Entries
 from nokv_fuse.fs.permissions import Permissions
 from nokv_fuse.fs.xattrs import Xattrs
@@ -44,11 +43,8 @@ from nokv_fuse.values import (
     Listed,
     Opened,
     Who,
-    io_error,
     os_error,
 )
-
-_LOG: Final = logging.getLogger("nokv.mount")
 
 
 class Frozen:
@@ -183,9 +179,7 @@ class Frozen:
         if not cookie:
             directory.is_searched = False
         plus = plus and (cookie < ATTRIBUTES_MAX or directory.is_searched) and not self._is_guarded
-        for position in range(cookie, DOTS):
-            ino = st_ino(directory.view, directory.inode, entries.snapshot)
-            yield Listed((b".", b"..")[position], position + 1, ino, FileType.DIRECTORY, None)
+        yield from dots(directory, cookie, entries.snapshot)
         for position, one in enumerate(found, max(cookie, DOTS) + 1):
             name, entry = one.name, None
             if plus and (holes := one.hole_bytes) != UNCOUNTED:
@@ -215,12 +209,9 @@ class Frozen:
         try:
             return await self._files.read(node, attr, offset, size)
         except FAILURES as error:
-            if isinstance(error, ObjectCorrupt | ObjectMissing):
-                self._requests.core.storage.outcomes.damaged += 1
-                place = self._nodes.place(node.name)
-                path = decode_name(join(place[1])) if place else "a file"
-                _LOG.error("%s is damaged; check the volume: nokv fsck --deep", path)
-            raise io_error(error) from error
+            place = self._nodes.place(node.name)
+            path = decode_name(join(place[1])) if place else "a file"
+            raise self._requests.read_error(error, path) from error
 
     def lseek_at_once(self, handle: int, offset: int, whence: int) -> int | None:
         """Return what `lseek` would."""

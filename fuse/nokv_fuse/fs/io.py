@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import time
 from dataclasses import dataclass
@@ -15,8 +14,6 @@ from nokv.errors import (
     GenerationMismatch,
     Immutable,
     NotSupported,
-    ObjectCorrupt,
-    ObjectMissing,
     Stale,
 )
 from nokv.objects.port import Data
@@ -34,13 +31,11 @@ from nokv_fuse.fs.permissions import check_flags
 from nokv_fuse.fs.replaced import Replacements
 from nokv_fuse.fs.space import Room
 from nokv_fuse.fs.tree import Tree
-from nokv_fuse.values import FAILURES, io_error, os_error
+from nokv_fuse.values import FAILURES, os_error
 
 FALLOC_FL_KEEP_SIZE: Final = 0x01
 FALLOC_FL_PUNCH_HOLE: Final = 0x02
 FALLOC_FL_ZERO_RANGE: Final = 0x10
-
-_LOG: Final = logging.getLogger("nokv.mount")
 
 
 @dataclass
@@ -61,10 +56,7 @@ class Io:
         try:
             return await file.read(offset, size)
         except FAILURES as error:
-            if isinstance(error, ObjectCorrupt | ObjectMissing):
-                self.requests.core.storage.outcomes.damaged += 1
-                _LOG.error("%s is damaged; check the volume: nokv fsck --deep", file.path)
-            raise io_error(error) from error
+            raise self.requests.read_error(error, file.path) from error
 
     def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
         """Return what `read` would, or None if that may have to wait."""

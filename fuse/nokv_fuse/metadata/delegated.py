@@ -49,10 +49,10 @@ from nokv.types.reads import (
 from nokv.types.results import Made, Result
 from nokv.types.shards import shard_of
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
-from nokv.wire.rpc import PollRecalls, RecallsReply
+from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.metadata.delegations import Delegations, Grant
-from nokv_fuse.metadata.directories import ENTRIES_PER_MISS, KeptDirectories
+from nokv_fuse.metadata.directories import ENTRIES_PER_MISS, KeptDirectories, entry_of
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
 from nokv_fuse.values import ACCESS_LISTS, HIDDEN
@@ -83,7 +83,7 @@ class DelegatedRequests(Requests):
         self.hits = 0
         self._nodes = nodes
         self._kept = kept
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
         self._poller: asyncio.Task[None] | None = None
         self._resumed = asyncio.Event()
         """Set when the first poll after a pause has ended."""
@@ -123,7 +123,7 @@ class DelegatedRequests(Requests):
             if poll.is_last:
                 self._poller = None
                 self._resumed.set()
-                self._start(self._tell(poll))
+                self._start(self.core.router.call_leader(poll, LEASE_S))
                 return
             try:
                 reply = expect(await self.core.router.call_leader(poll, LEASE_S), RecallsReply)
@@ -140,15 +140,12 @@ class DelegatedRequests(Requests):
                     delegations.leave_alone(at, now_ns)
             self._resumed.set()
 
-    async def _tell(self, last: PollRecalls) -> None:
-        await self.core.router.call_leader(last, LEASE_S)
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _ended(self, task: asyncio.Task[object]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             with suppress(OSError):  # the reads of programs go to the cluster, and report it
@@ -234,14 +231,10 @@ class DelegatedRequests(Requests):
         return entry
 
     def _keep_reply(self, grant: Grant | None, name: bytes, reply: AttrReply) -> None:
-        attr = reply.attr
         if grant is not None and self.delegations.is_current(grant):
-            kind, holes = attr.mode >> 12, reply.hole_bytes
-            entry = self._keep(
-                grant, DirEntry(name, attr.inode, kind, attr.view, attr, 0, 0, holes)
-            )
+            entry = self._keep(grant, entry_of(name, reply))
             if entry.attr is not None and reply.chunks is not None:
-                self._kept.keep_map(grant.at, attr, reply.chunks)
+                self._kept.keep_map(grant.at, entry.attr, reply.chunks)
 
     async def do(
         self,

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct, msgpack
 
 from nokv.types.limits import CHUNK_BYTES
-from nokv.types.reads import ChunkAt, DirEntry, DirPage
+from nokv.types.reads import AttrReply, ChunkAt, DirEntry, DirPage
 from nokv.types.values import At, Attr, StoredChunk
 
 ITEM_BYTES: Final = 200
@@ -203,6 +203,12 @@ class KeptDirectories:
             return False
         directory.is_requested = True
         return True
+
+
+def entry_of(name: bytes, reply: AttrReply) -> DirEntry:
+    """Return the reply to a lookup as a listing would show it."""
+    attr = reply.attr
+    return DirEntry(name, attr.inode, attr.mode >> 12, attr.view, attr, 0, 0, reply.hole_bytes)
 
 
 def _encode(value: Struct) -> bytes:

@@ -31,7 +31,7 @@ from nokv.types.reads import (
 )
 from nokv.types.values import At, Attr, FileType, StoredChunk
 from nokv_fuse.cluster import MAP_BYTES, MAPS_FORMAT, ROOT, Requests, note_error
-from nokv_fuse.metadata.directories import HOLE, WINDOW, KeptDirectories, Page
+from nokv_fuse.metadata.directories import HOLE, WINDOW, KeptDirectories, Page, entry_of
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Node, Nodes
@@ -113,7 +113,7 @@ class Past:
             except NotFound:
                 self._kept.keep_name(at, name, None)
                 raise
-        found = _entry(name, reply)
+        found = entry_of(name, reply)
         self._kept.keep_name(at, name, found)
         if reply.chunks is not None:
             self._kept.keep_map(at, reply.attr, reply.chunks)
@@ -134,7 +134,7 @@ class Past:
         if node.name and (directory := self._nodes.known(node.name[0])):
             return await self.look_up(who, directory, node.name[1])
         reply = await self.read(GetAttr(node.at), AttrReply)
-        found = _entry(b"", reply)
+        found = entry_of(b"", reply)
         if node is self._nodes.root:
             self._root, node.children = found, reply.attr.children
         return found
@@ -224,11 +224,6 @@ class Past:
                 del files[: len(reply.maps)]
                 for found in filter(None, reply.maps):
                     kept.keep_map(at, found.attr, found.chunks, 0, found.next_chunk)
-
-
-def _entry(name: bytes, reply: AttrReply) -> DirEntry:
-    attr = reply.attr
-    return DirEntry(name, attr.inode, attr.mode >> 12, attr.view, attr, 0, 0, reply.hole_bytes)
 
 
 def _mark(directory: Node, position: int) -> tuple[int, bytes]:
