@@ -5,6 +5,8 @@
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
     python -m bench warm                       reading again, with a disk cache and from a snapshot
+    python -m bench write-back                 many small changes, beside JuiceFS --writeback
+    python -m bench write-back --work tar --place write-back --repeats 1
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -38,6 +40,7 @@ from bench import (
     original,
     programs,
     warm,
+    write_back,
 )
 from bench.builds import NOKV, ROOT, Build
 from bench.harness import Bench
@@ -57,6 +60,7 @@ GROUPS: Final = {
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
     "warm": Group(warm.run, 1.0),
+    "write-back": Group(write_back.run, 1.0),
     **{name: Group(partial(original.metadata, name), 0.6) for name in original.METADATA},
     **{name: Group(partial(original.bodies, name), 1.0) for name in original.BODIES},
     "delegations": Group(delegations.run),
@@ -119,8 +123,10 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     add("--repeats", type=int, help="turns that count")
     add("--directory", type=Path, default=Path("/var/tmp"), help="for the data")
     of_mount = [work.name for work in mount.WORK]
-    works = list(dict.fromkeys([*of_mount, *programs.BY_NAME]))
-    add("--work", action="append", choices=works, help="only this line of mount or programs")
+    lines = {"programs": [*programs.BY_NAME], "write-back": [one.name for one in write_back.STEPS]}
+    works = list(dict.fromkeys([*of_mount, *lines["programs"], *lines["write-back"]]))
+    add("--work", action="append", choices=works, help="only this line of a group on mounts")
+    add("--place", action="append", choices=write_back.PLACES, help="only this one, in write-back")
     add(
         "--against",
         type=_checkout,
@@ -136,12 +142,9 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
         groups.append("programs")
-    if (
-        "mount" not in groups
-        and "programs" in groups
-        and set(given.work or ()) - {*programs.BY_NAME}
-    ):
-        parser.error(f"--work of programs is one of {', '.join(programs.BY_NAME)}")
+    for group, known in lines.items():
+        if "mount" not in groups and group in groups and set(given.work or ()) - set(known):
+            parser.error(f"--work of {group} is one of {', '.join(known)}")
     given.groups = list(dict.fromkeys(groups))
     return given
 
@@ -154,7 +157,8 @@ async def run(given: argparse.Namespace) -> None:
         group = GROUPS[name]
         seconds, repeats = given.seconds or group.seconds, given.repeats or group.repeats
         facts = machine(directory)
-        bench = Bench(directory, seconds, repeats, facts, builds, given.work or (), given.charts)
+        works, places = given.work or (), given.place or ()
+        bench = Bench(directory, seconds, repeats, facts, builds, works, places, given.charts)
         if lines := await group.run(bench):
             measured[name] = lines
     goals.show(measured, builds)

@@ -52,12 +52,20 @@ GOALS: Final = (
         "snapshot mount, grep -r / git status / import numpy again, time",
         *(LOCAL, "warm", {"snapshot-grep": 2, "snapshot-git-status": 2, "snapshot-import": 1.2}),
     ),
+    Goal(
+        "write-back, empty files / tar x / git clone, time",
+        *(JUICEFS, "write-back", {"create": 0.4, "tar": 0.25, "git-clone": 0.4}),
+    ),
+    Goal(
+        "write-back, rm -r / files of 100 KiB, time",
+        *(JUICEFS, "write-back", {"rm": 0.25, "write-100k": 0.5}),
+    ),
 )
 
 
 def cells(goal: Goal, lines: Sequence[Line], peer: str) -> list[str]:
     """Return NoKV's figures, their ratios to the peer, the limits, and whether they are met."""
-    by_key = {line.key: line for line in lines}
+    by_key = {line.key: line for line in lines if NOKV in line.values}
     found = []
     for key, limit in goal.limits.items():
         line = by_key.get(key)

@@ -38,9 +38,15 @@ class Bench:
     builds: Sequence[Build]
     """This checkout, and then that of `--against`."""
     works: Sequence[str]
-    """The chosen lines of `mount` and `programs`; empty: all."""
+    """The chosen lines of `mount`, `programs` and `write-back`; empty: all."""
+    places: Sequence[str]
+    """The chosen columns of `write-back`; empty: all."""
     charts: Path | None
     """The directory for charts; None: draw none."""
+
+    def scaled(self, size: int) -> int:
+        """Return a size that is given for `--seconds 1`, for this run."""
+        return max(1, round(size * self.seconds))
 
     def scratch(self, stack: ExitStack, *, synced: bool = True) -> Path:
         """Return a new directory on the disk, or on tmpfs, which the stack removes."""

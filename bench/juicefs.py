@@ -20,6 +20,7 @@ from nokv.testing.s3server import S3Server
 
 JUICEFS: Final = "JuiceFS"
 TIMEOUT_S: Final = 60.0
+UPLOADS_S: Final = 600.0
 
 
 def version(juicefs: str) -> str:
@@ -28,7 +29,7 @@ def version(juicefs: str) -> str:
 
 
 @contextmanager
-def mounted(juicefs: str, directory: Path, server: S3Server) -> Iterator[Path]:
+def mounted(juicefs: str, directory: Path, server: S3Server, *options: str) -> Iterator[Path]:
     """Mount a new volume during a block. Metadata, cache and logs are in the new `directory`."""
     directory.mkdir()
     top, log = directory / "mount", directory / "redis.log"
@@ -46,12 +47,22 @@ def mounted(juicefs: str, directory: Path, server: S3Server) -> Iterator[Path]:
         )
         mount = [*command, "mount", "--no-usage-report", "--no-syslog"]
         mount += ["--metrics", f"127.0.0.1:{metrics_port}", "--cache-dir", str(directory / "cache")]
-        mount += ["--log", str(directory / "mount.log"), metadata, str(top)]
+        mount += ["--log", str(directory / "mount.log"), *options, metadata, str(top)]
         with _running(mount, directory / "mount.log", top.is_mount):
             try:
                 yield top
             finally:
                 subprocess.run([*command, "--quiet", "umount", top], check=True)
+
+
+def wait_for_uploads(directory: Path) -> None:
+    """Wait until the mount in `directory` has uploaded the blocks that `--writeback` staged."""
+    staging = list(directory.glob("cache/*/rawstaging"))
+    assert staging, "JuiceFS has staged nothing"
+    end_s = time.monotonic() + UPLOADS_S
+    while any(names for top in staging for _, _, names in os.walk(top)):
+        assert time.monotonic() < end_s, "the uploads of JuiceFS do not end"
+        time.sleep(0.02)
 
 
 @contextmanager

@@ -15,12 +15,14 @@ import itertools
 import os
 import random
 import shutil
+import sqlite3
 import subprocess
 import sys
 import sysconfig
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
+from importlib.metadata import version
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Final
@@ -34,6 +36,8 @@ READERS: Final = 4
 LISTED: Final = 100_000
 """Entries of the directory `many`."""
 SOURCES: Final = os.environ.get("SOURCES", "")
+PIP: Final = (sys.executable, "-Em", "pip", "--quiet", "--disable-pip-version-check")
+NUMPY: Final = f"numpy=={version('numpy')}"
 
 Load = Callable[[str, Iterable[int]], int]
 """Works in a directory, once for each number if it can repeat, and returns its operations."""
@@ -160,6 +164,15 @@ def _clone(top: str, numbers: Iterable[int]) -> int:
     return _run(*command, "../../many", "copy")(top, numbers)
 
 
+def _sqlite(top: str, numbers: Iterable[int]) -> int:
+    """Commit one row at a time, with the default journal and syncs."""
+    with closing(sqlite3.connect(f"{top}/rows.db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE rows (number INTEGER PRIMARY KEY, data BLOB)")
+        for number in numbers:
+            database.execute("INSERT INTO rows VALUES (?, randomblob(100))", (number,))
+    return number + 1
+
+
 def _run(*command: str) -> Load:
     def run(top: str, _: Iterable[int]) -> int:
         subprocess.run(command, cwd=top, check=True, stdout=subprocess.DEVNULL)
@@ -193,6 +206,12 @@ LOADS: Final[dict[str, Load]] = {
     "git-status": _run("git", "-C", "tree", "status", "--short"),
     "grep": _run("grep", "-rc", "import", "tree"),
     "install": _run("tar", "-xf", f"{SOURCES}/numpy.tar"),
+    # --target would unpack elsewhere first. Without --ignore-installed, pip removes our own numpy.
+    "pip": _run(
+        *(*PIP, "install", "--prefix=.", "--ignore-installed", "--no-warn-script-location"),
+        *("--root-user-action=ignore", "--no-index", f"--find-links={SOURCES}/wheels", NUMPY),
+    ),
+    "sqlite": _sqlite,
     # -S leaves out the installed numpy, and -E an environment that forbids bytecode files.
     "import": _run(sys.executable, "-SE", "-c", "import numpy.random, numpy.linalg"),
 }
@@ -225,6 +244,12 @@ def prepare(sources: Path, files: int) -> None:
     ):
         subprocess.run(command, cwd=sources, check=True)
     os.environ["SOURCES"] = str(sources)
+
+
+def fetch_wheel(sources: Path) -> None:
+    """Download the wheel of the installed version of numpy, for the load `pip`."""
+    wanted = ["--only-binary=:all:", "--no-deps", NUMPY]
+    subprocess.run([*PIP, "download", f"--dest={sources / 'wheels'}", *wanted], check=True)
 
 
 async def run(load: str, directory: Path, *options: str) -> tuple[int, float]:

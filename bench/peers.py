@@ -58,7 +58,7 @@ def columns_of(lines: Sequence[Line]) -> list[str]:
 def show(name: str, title: str, facts: dict[str, Any], lines: Sequence[Line]) -> None:
     """Print medians and ratios, and save all turns as JSON."""
     columns = columns_of(lines)
-    peers = [column for column in columns if column != NOKV]
+    peers = [column for column in columns if column != NOKV and NOKV in columns]
     rows = [
         [
             line.label,

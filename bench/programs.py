@@ -120,7 +120,7 @@ async def run(bench: Bench) -> list[Line]:
     with ExitStack() as stack:
         if not (steps := chosen(bench.works)) or not (found := places(bench, stack)):
             return []
-        loads.prepare(bench.scratch(stack), _scaled(FILES, bench))
+        loads.prepare(bench.scratch(stack), bench.scaled(FILES))
         # A whole turn of each step would take minutes, so this warms up the writing ones.
         for top in found.tops.values():
             await loads.run("write-100k", top / "warm-up", "--count=50")
@@ -131,12 +131,8 @@ async def run(bench: Bench) -> list[Line]:
     return lines
 
 
-def _scaled(size: int, bench: Bench) -> int:
-    return max(1, round(size * bench.seconds))
-
-
 async def _measure(bench: Bench, step: Step, found: Places) -> Line:
-    size, load, again = _scaled(step.size, bench), step.load or step.name, step.kind == "again"
+    size, load, again = bench.scaled(step.size), step.load or step.name, step.kind == "again"
     line = Line(step.name, step.label.format(size), "s")
     folders = {column: top / _chain(step)[0].name for column, top in found.tops.items()}
     options = [f"--count={size}", f"--processes={loads.READERS if load == 'epoch' else 1}"]

@@ -32,8 +32,7 @@ DROPPED: Final = {"epoch", "large-read"}
 async def run(bench: Bench) -> list[Line]:
     """Return the lines of the live mount, and those of the snapshot under keys of their own."""
     samples, size_mib, files = (
-        max(1, round(size * bench.seconds))
-        for size in (SAMPLES, BY_NAME["large-write"].size, programs.FILES)
+        bench.scaled(size) for size in (SAMPLES, BY_NAME["large-write"].size, programs.FILES)
     )
     rows = (
         ("epoch", f"second epoch, {samples:,} files of 100 KiB", samples),
