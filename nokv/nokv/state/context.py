@@ -33,7 +33,7 @@ from nokv.state.store.records import (
     decode_usage,
 )
 from nokv.state.store.txn import Txn
-from nokv.types.commands import Command, Pack
+from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import DEPTH_MAX
@@ -92,6 +92,9 @@ class Context:
         "effects",
         "events",
         "limited",
+        "listings",
+        "needs_complete",
+        "new",
         "newest_range",
         "packs",
         "postponed",
@@ -134,6 +137,13 @@ class Context:
         self.postponed: dict[tuple[int, int], tuple[int, int, int, int]] = {}
         """(view, directory) -> version of its last change, and the entries, bytes and links that
         `write_postponed` adds."""
+        self.listings: dict[tuple[int, int], tuple[int, int, int, int]] | None = None
+        """In a `Replay`: (view, directory) -> version and time of its last change, and the entries
+        and links that `write_listings` adds."""
+        self.new: NewInode | None = None
+        """In a `Replay`: the inode that the running step has yet to make."""
+        self.needs_complete = 0
+        """A view that the command does not change, but that must have all changes of its holder."""
 
     @property
     def version(self) -> int:
@@ -149,6 +159,9 @@ class Context:
 
     def new_inode(self) -> int:
         """Return an unused inode number."""
+        if self.new is not None:
+            ino, self.new = self.new.inode, None
+            return ino
         ino = self.counters.next_inode
         self.counters.next_inode += 1
         return ino
@@ -336,6 +349,12 @@ class Context:
             key = keys.pack2(view, ino)
             value = txn.get(_USAGE, key)
             old = _UNUSED if value is None else decode_usage(value[BORN_BYTES:])
+            if self.unsettled and (
+                min(old.entries + entries, old.size_bytes + size, old.grafts + grafts) < 0
+            ):
+                # An earlier operation added what this one takes away. Settling at other times
+                # would change the births of the records in released formats.
+                old = self.usage(view, ino)
             new = Usage(
                 old.entries + entries,
                 old.size_bytes + size,

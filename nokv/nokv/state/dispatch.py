@@ -29,6 +29,7 @@ from nokv.state.ops import (
     set_quota,
     snapshot_clone,
     stage,
+    write_back,
 )
 from nokv.state.views import flatten
 from nokv.types.commands import (
@@ -97,6 +98,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **rollback.HANDLERS,
     **place.HANDLERS,
     **delegate.HANDLERS,
+    **write_back.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -117,6 +119,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **rollback.CHECKS,
     **place.CHECKS,
     **delegate.CHECKS,
+    **write_back.CHECKS,
 }
 
 
@@ -134,7 +137,7 @@ def check_arguments(op: Op | InnerOp, *, first: bool = True) -> None:
 
 
 def run(ctx: Context, op: Op | InnerOp) -> ResultValue:
-    """Apply an operation with checked arguments, except `Atomic`.
+    """Apply an operation with checked arguments, except `Atomic` and `Replay`.
 
     Any NokvError undoes the command.
     """

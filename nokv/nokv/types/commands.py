@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar
 
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
-from nokv.types.formats import since
+from nokv.types.formats import WRITE_BACK_FORMAT, since
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.shards import (
     AddShard,
@@ -459,6 +459,68 @@ class AdoptVolume(Strict, frozen=True, tag=43):
     """Declare that no other cluster of this volume exists any more. Result: Done."""
 
 
+# ---------------------------------------------------------------- write-back; only for uid 0
+
+
+class DelegateWrites(Strict, frozen=True, tag=93):
+    """Make this session the only writer of a view. Result: WritesDelegated."""
+
+    SINCE: ClassVar[int] = WRITE_BACK_FORMAT
+
+    root: At
+    """The root of a view other than the live tree."""
+    inodes: int
+    """How many inode numbers to grant; at most INODES_MAX."""
+    clear: bool = False
+    """Remove the mark of an incomplete view."""
+
+
+class NewInode(Strict, frozen=True):
+    """The attributes that the holder has chosen for an inode."""
+
+    inode: int
+    """A granted number, above all that were used before."""
+    uid: int
+    gid: int
+    atime_ns: int
+    ctime_ns: int
+
+
+class Step(Strict, frozen=True):
+    """One change of a batch."""
+
+    time_ns: int
+    """Replaces the wall clock of the entry."""
+    op: InnerOp
+    """Mkdir, Create, Symlink, Link, Unlink, Rmdir, Rename, SetAttr, Publish, Pack or PublishPacked.
+    Its addresses are inodes of the view, without a path."""
+    new: NewInode | None = None
+    """Given exactly if the operation makes an inode."""
+
+
+class Replay(Strict, frozen=True, tag=94):
+    """Apply all steps or none, and make this session the holder. Result: Replayed."""
+
+    SINCE: ClassVar[int] = WRITE_BACK_FORMAT
+
+    root: At
+    token: int
+    number: int
+    """Batches count from 1. With the number of the last one, no step is applied."""
+    steps: tuple[Step, ...]
+
+
+class ReturnWrites(Strict, frozen=True, tag=95):
+    """End a write delegation, if it still has this token. Result: Done."""
+
+    SINCE: ClassVar[int] = WRITE_BACK_FORMAT
+
+    root: At
+    token: int
+    lost: bool = False
+    """Mark the view as incomplete, with any token."""
+
+
 # ---------------------------------------------------------------- internal: leader and worker only
 
 
@@ -616,6 +678,9 @@ Op = (
     | ExpireTrash
     | Delegate
     | EndRecalls
+    | DelegateWrites
+    | Replay
+    | ReturnWrites
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -679,8 +744,16 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Displace,
     EndTree,
     EndRecalls,
+    ReturnWrites,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""
+
+
+def is_shrinking(op: Op) -> bool:
+    """Whether a command is accepted even if the disk is nearly full."""
+    if isinstance(op, Replay):
+        return all(isinstance(step.op, SHRINKING_OPS) for step in op.steps)
+    return isinstance(op, SHRINKING_OPS)
 
 
 # ---------------------------------------------------------------- predicates

@@ -30,6 +30,7 @@ from nokv.types.views import (
     SnapshotsReply,
     ViewsReply,
 )
+from nokv.types.write_back import GetWriteBack, WriteBackReply
 
 PRESENT = 0
 """As `at_version`: read the current state."""
@@ -255,6 +256,7 @@ Read = (
     | Route
     | ListPlaced
     | GetDelegation
+    | GetWriteBack
 )
 
 
@@ -584,4 +586,5 @@ ReadValue = (
     | PlacedReply
     | Compared
     | DelegationReply
+    | WriteBackReply
 )

@@ -101,6 +101,25 @@ class AtomicDone(Lenient, frozen=True, tag=32):
     values: tuple[InnerValue, ...]
 
 
+class WritesDelegated(Lenient, frozen=True, tag=33):
+    """A write delegation, with the requested inode numbers from `first_inode` on."""
+
+    token: int
+    first_inode: int
+    time_ns: int
+    """The wall clock of the entry."""
+    is_incomplete: bool
+
+
+class Replayed(Lenient, frozen=True, tag=34):
+    """A batch is applied."""
+
+    is_wanted: bool
+    """The holder should return the delegation: a command waits, or no path leads to the view."""
+    values: tuple[InnerValue, ...]
+    """The result of each step; empty if the batch was applied before."""
+
+
 ResultValue = (
     Done
     | Made
@@ -118,6 +137,8 @@ ResultValue = (
     | RolledBack
     | LockSet
     | AtomicDone
+    | WritesDelegated
+    | Replayed
 )
 
 

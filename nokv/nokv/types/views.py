@@ -7,8 +7,9 @@ view. A graft, a directory entry that names a view, leads into it (docs/namespac
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
+from nokv.types.formats import WRITE_BACK_FORMAT, since
 from nokv.types.values import At, Lenient, Strict, text_of
 
 HELD = 0
@@ -102,6 +103,8 @@ class Accept(Strict, frozen=True, tag=90):
     """As for Rollback."""
     keep_ns: int
     """As for Rollback."""
+    force: Annotated[bool, since(WRITE_BACK_FORMAT)] = False
+    """Accept the copy even if it is incomplete (NotPermitted otherwise)."""
 
 
 class SnapshotMade(Lenient, frozen=True, tag=10):

@@ -28,11 +28,12 @@ from nokv.types import (
     values,
     views,
     watch,
+    write_back,
 )
 from nokv.wire import rpc
 
 MODULES = (
-    *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations),
+    *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
     *(commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

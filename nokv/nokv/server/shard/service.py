@@ -45,11 +45,11 @@ from nokv.server.shard.way_changes import WayChanges
 from nokv.types.commands import (
     INTERNAL_OPS,
     OPERATOR_OPS,
-    SHRINKING_OPS,
     Command,
     ExpireSession,
     Mkdir,
     RaiseFormat,
+    is_shrinking,
 )
 from nokv.types.delegations import Delegate
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
@@ -524,7 +524,7 @@ class Service:
                 " half of the leader's disk.reserve_bytes: sessions and removals are refused too"
             )
             raise NoSpace(message)
-        if space.low and not isinstance(op, SHRINKING_OPS):
+        if space.low and not is_shrinking(op):
             self.no_space_total += 1
             message = "the disks of too many metadata nodes are nearly full"
             hint = "free disk space, which takes a while after removing files; see nokv status"

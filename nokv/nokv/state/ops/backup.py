@@ -20,6 +20,7 @@ import msgspec
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, ResultTooLarge
 from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
+from nokv.state.ops.write_back import revoke
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import BACKUP_PIN, pins_at
 from nokv.state.store.families import Family
@@ -260,6 +261,8 @@ def restore_volume(ctx: Context, op: RestoreVolume) -> Done:
     ready = msgspec.structs.replace(origin, ready=True, epochs=epochs)
     ctx.txn.set_row(Family.META, keys.ORIGIN, ctx.txn.encode(ready))
     ctx.counters.owner_epoch = op.owner_epoch
+    for view in ctx.txn.writers:  # their holders work in the original
+        revoke(ctx.txn, view)
     return Done()
 
 

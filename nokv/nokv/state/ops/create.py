@@ -68,6 +68,15 @@ def need_free(ctx: Context, parent: Found, at: At, name: bytes) -> None:
         raise AlreadyExists("{}: file exists", told_at(at, name))
 
 
+def first_attributes(ctx: Context, parent: Inode, mode: int) -> tuple[int, int, int, int, int]:
+    """Return mode, uid, gid, atime and ctime of a new inode. Call it before `new_inode`."""
+    new = ctx.new
+    if new is not None:
+        return mode, new.uid, new.gid, new.atime_ns, new.ctime_ns
+    mode, gid = inherit(parent, ctx.caller, mode)
+    return mode, ctx.caller.uid, gid, ctx.wall_ns, ctx.wall_ns
+
+
 def add_entry(ctx: Context, view: int, directory: int, inode: Inode) -> Made:
     """Store a new inode and its name in the directory, which `count_entries` updates."""
     ino = ctx.new_inode()
@@ -96,11 +105,10 @@ def _make(
     target: bytes = b"",
 ) -> Made:
     view, directory = parent.view, mode & S_IFMT == DIRECTORY
-    mode, gid = inherit(parent.inode, ctx.caller, mode)
+    mode, uid, gid, atime_ns, ctime_ns = first_attributes(ctx, parent.inode, mode)
     mode, acls = inherited(parent.inode, mode, umask)
-    now, size = ctx.wall_ns, len(target)
-    nlink, uid = 2 if directory else 1, ctx.caller.uid
-    inode = Inode(mode, uid, gid, nlink, size, now, now, now, parent.ino, name=name)
+    now, size, nlink = ctx.wall_ns, len(target), 2 if directory else 1
+    inode = Inode(mode, uid, gid, nlink, size, atime_ns, now, ctime_ns, parent.ino, name=name)
     if rdev or target or acls is not None:  # each keyword costs time
         inode = replace(inode, rdev=rdev, target=target, acls=acls)
     made = add_entry(ctx, view, parent.ino, inode)

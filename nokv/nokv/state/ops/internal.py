@@ -88,7 +88,7 @@ def init_volume(ctx: Context, op: InitVolume) -> Done:
     root = Inode(DIRECTORY | op.mode, op.uid, op.gid, 2, 0, now, now, now, 0)
     ctx.txn.set_row(Family.META, keys.VOLUME, ctx.txn.encode(op.volume))
     view = View(ROOT_INODE, ctx.version)
-    ctx.txn.set_row(Family.VIEW, keys.pack(ROOT_VIEW), ctx.txn.encode(view))
+    ctx.store_view(ROOT_VIEW, view)
     ctx.store_inode(ROOT_VIEW, ROOT_INODE, root)
     ctx.counters.files += 1
     ctx.counters.owner_epoch = op.owner_epoch

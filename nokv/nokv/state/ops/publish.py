@@ -34,7 +34,7 @@ from nokv.state.context import (
     need_inode,
     root_of,
 )
-from nokv.state.ops.create import count_entries
+from nokv.state.ops.create import count_entries, first_attributes
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -209,20 +209,20 @@ def _make(ctx: Context, op: Publish, parent: Directory) -> Published:
     view, directory, now = parent.view, parent.ino, ctx.wall_ns
     if not parent.is_writable:
         access.may_create(parent.inode, ctx.caller)
-    mode, gid = access.inherit(parent.inode, ctx.caller, REGULAR | op.mode)
+    mode, uid, gid, atime_ns, ctime_ns = first_attributes(ctx, parent.inode, REGULAR | op.mode)
     mode, acls = inherited(parent.inode, mode, op.umask)
     ino, version = ctx.new_inode(), ctx.txn.version
     body = _write_body(ctx, op, view, ino) if op.chunks else 0
     mtime_ns = now if op.mtime_ns == TIME_NOW else op.mtime_ns
     after = Inode(
         mode,
-        ctx.caller.uid,
+        uid,
         gid,
         1,
         op.size,
-        now,
+        atime_ns,
         mtime_ns,
-        now,
+        ctime_ns,
         directory,
         version,
         body,

@@ -17,6 +17,7 @@ from nokv.state.context import Context, need_inode, view_of
 from nokv.state.ops.remove import find_entry, need_directory
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import set_limits
+from nokv.state.ops.write_back import need_complete
 from nokv.state.store.naming import told
 from nokv.state.store.records import Snapshot
 from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need_owner
@@ -75,6 +76,8 @@ def accept(ctx: Context, op: Accept) -> RolledBack:
     if snapshot.inode != before.ino:
         message = "{!r} is not a snapshot of a copy of this directory"
         raise InvalidArgument(message, op.snapshot)
+    if not op.force:
+        need_complete(ctx.txn, snapshot)
     done = _replace(ctx, op, parent, before, snapshot)
     root = need_inode(ctx.txn, done.view, done.inode)
     own = before.inode

@@ -89,6 +89,7 @@ def snapshot_create(ctx: Context, op: SnapshotCreate) -> SnapshotMade:
     """Create a snapshot of a directory and all views below it, as they were before this command."""
     found = _readable(ctx, op.at, session=0)
     snapshots.need_may_hold(found.inode.uid, ctx.caller, op.ttl_ns)
+    ctx.needs_complete = found.view
     subject = snapshots.subject_of(ctx, found.view, found.ino, found.inode)
     made = snapshots.hold(ctx, op.name, op.path, subject, op.ttl_ns)
     _announce_snapshot(ctx, found, op.name)
@@ -186,6 +187,7 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
         if op.source.inode:  # otherwise it lies in the trash
             _need_reachable(ctx, source)
         _need_reachable(ctx, parent)
+        ctx.needs_complete = source.view
         nested = nested_below(ctx, source.view, source.ino)
         shown, root = Shown(source.view, source.ino, ctx.version - 1, nested), source.inode
     more = 1 + len(shown.nested)

@@ -31,6 +31,7 @@ from nokv.state.ops import set_acl, set_lock
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota
+from nokv.state.ops.write_back import get_write_back
 from nokv.state.reads import (
     admin,
     body_map,
@@ -94,6 +95,7 @@ from nokv.types.reads import (
     VolumeReply,
 )
 from nokv.types.values import At, Attr, Caller, FileType, Volume
+from nokv.types.write_back import GetWriteBack
 
 _decode_volume = msgspec.msgpack.Decoder(Volume).decode
 _INODE = Family.INODE
@@ -368,6 +370,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     GetVolume: _get_volume,
     BodyMaps: _body_maps,
     GetDelegation: get_delegation,
+    GetWriteBack: get_write_back,
     **admin.HANDLERS,
     **list_trash.HANDLERS,
     **compare.HANDLERS,

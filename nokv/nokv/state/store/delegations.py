@@ -47,6 +47,9 @@ class Delegations:
         """Those that have not ended, by version."""
         self.blocked: OrderedDict[int, frozenset[int]] = OrderedDict()
         """Version of a command that was held back -> the recalls that it waits for."""
+        self.blocked_by_writer: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        """Version of a command that was held back -> (view, token) of the write delegation that it
+        waits for. No command is in both."""
         self._log: deque[Recall] = deque()
         self._logged = 0
         self._logged_after = version
@@ -97,6 +100,12 @@ class Delegations:
         if len(self.blocked) >= BLOCKED_MAX:
             self.blocked.popitem(last=False)
         self.blocked[version] = frozenset(self.rows[place].recalled for place in places)
+
+    def note_blocked_by_writer(self, version: int, view: int, token: int) -> None:
+        """Note that a command waits for the end of a write delegation."""
+        if len(self.blocked_by_writer) >= BLOCKED_MAX:
+            self.blocked_by_writer.popitem(last=False)
+        self.blocked_by_writer[version] = view, token
 
     def recalled_after(self, version: int, holder: int) -> list[Place] | None:
         """Return what was recalled from a holder after a version; None if that is unknown."""

@@ -174,6 +174,23 @@ class Usage(Strict, frozen=True):
     """Quota of the directory for `size_bytes`."""
 
 
+class Writer(Strict, frozen=True):
+    """The delegation of a view's writes to one session."""
+
+    SINCE: ClassVar[int] = 15
+
+    session: int
+    token: int
+    """The version of the command that granted it."""
+    next_inode: int
+    """The holder may still use the inode numbers [next_inode, end_inode)."""
+    end_inode: int
+    batches: int = 0
+    """Number of the last applied batch."""
+    wanted: bool = False
+    """A command of another session was held back."""
+
+
 class View(Strict, frozen=True):
     """A branch of the namespace. Key (view)."""
 
@@ -213,6 +230,10 @@ class View(Strict, frozen=True):
     """It was made to replace its source, so it is flattened in order to release its origin."""
     restorer: Annotated[int | None, since(12)] = None
     """The user whose rollback made it, also of a directory above; None if no rollback did."""
+    writer: Annotated[Writer | None, since(15)] = None
+    """Its write delegation. That of a dead view only shows whether its holder returned it."""
+    incomplete: Annotated[bool, since(15)] = False
+    """A holder has lost changes, or its delegation was revoked."""
 
 
 class TrashEntry(Strict, frozen=True):

@@ -32,6 +32,7 @@ from nokv.state.store.records import (
     Pin,
     Snapshot,
     View,
+    Writer,
     born_of,
     decode_pin,
     decode_snapshot,
@@ -51,7 +52,6 @@ _FAMILIES = tuple(Family)
 _NUMBERS = range(len(_FAMILIES))
 _INODE = Family.INODE
 _PIN = Family.PIN
-_VIEW = Family.VIEW
 
 
 FRESH_MAX = 32
@@ -164,6 +164,10 @@ class Txn:
         self._snapshot_names: dict[int, str] = {}
         """Version -> name of the snapshot that shows it. Some may no longer exist."""
         self._views: dict[int, View] = {}
+        self._own_views: dict[int, View | None] = {}
+        """The views that the running command has written or deleted."""
+        self.writers: dict[int, Writer] = {}
+        """The write delegations of the living views, as of the last merge."""
         self._branches: set[int] = set()
         """Views with an origin or with whiteouts."""
         self._branched = False
@@ -197,6 +201,10 @@ class Txn:
         self.present.branch(branched=self._branched)
 
     def _note_view(self, number: int, view: View | None) -> None:
+        if view is None or view.writer is None or view.dead:
+            self.writers.pop(number, None)
+        else:
+            self.writers[number] = view.writer
         if view is None:
             self._views.pop(number, None)
             self._branches.discard(number)
@@ -222,8 +230,8 @@ class Txn:
         """Add the command's writes to those of the entry."""
         overlay = self._overlay
         self._pin_changes.clear()
-        if self._own[_VIEW]:
-            self._keep_views(self._own[_VIEW])
+        if self._own_views:
+            self._keep_views()
         for family in compress(_NUMBERS, self._own):
             own = self._own[family]
             overlay[family].update(own)
@@ -233,7 +241,8 @@ class Txn:
 
     def abort(self) -> None:
         """Drop the command's writes. The caller restores the counters."""
-        if self._own[_VIEW]:
+        if self._own_views:
+            self._own_views.clear()
             # The numbers of its views will be used again.
             self.shown.clear()
             self._replanted = True
@@ -596,11 +605,8 @@ class Txn:
 
     def view(self, number: int) -> View | None:
         """Return a view's record as this command sees it, or None."""
-        own = self._own[_VIEW]
-        if own and (key := keys.pack(number)) in own:
-            value = own[key]
-            return None if value is None else decode_view(value)
-        return self._views.get(number)
+        own = self._own_views
+        return own[number] if number in own else self._views.get(number)
 
     def views(self) -> KeysView[int]:
         """Return the numbers of all views between two commands, including dead ones."""
@@ -609,19 +615,21 @@ class Txn:
     def set_view(self, number: int, view: View) -> None:
         """Write a view's record."""
         self.set_row(Family.VIEW, keys.pack(number), self.encode(view))
+        self._own_views[number] = view
         if view.origin is not None:
             self._branched = True
 
     def delete_view(self, number: int) -> None:
         """Delete a view's record."""
         self.delete_row(Family.VIEW, keys.pack(number))
+        self._own_views[number] = None
 
     def enter(self, number: int) -> None:
         """Do nothing, because the current state needs no pin."""
 
-    def _keep_views(self, rows: Mapping[bytes, bytes | None]) -> None:
-        for key, value in rows.items():
-            view = None if value is None else decode_view(value)
-            self._note_view(int.from_bytes(key, "big"), view)
+    def _keep_views(self) -> None:
+        for number, view in self._own_views.items():
+            self._note_view(number, view)
+        self._own_views.clear()
         self._branched = bool(self._branches)
         self.present.branch(branched=self._branched)

@@ -46,8 +46,13 @@ def count_names(ctx: Context, view: int, ino: int, count: int, size: int, nlink:
 
     `size` is in bytes; `nlink` is the number of directories among them. A series writes its first
     change of a directory at once, which makes the history and the view's own records. Later changes
-    only overwrite that, so they are summed.
+    only overwrite that, so they are summed. A `Replay` sums all of them.
     """
+    if ctx.listings is not None:
+        _, _, entries, links = ctx.listings.get((view, ino), (0, 0, 0, 0))
+        ctx.listings[view, ino] = ctx.txn.version, ctx.wall_ns, entries + count, links + nlink
+        ctx.add_usage(view, ino, count, size)
+        return
     if ctx.counted is not None:
         place = view, ino
         if place in ctx.counted:
@@ -57,3 +62,15 @@ def count_names(ctx: Context, view: int, ino: int, count: int, size: int, nlink:
         ctx.counted.add(place)
     touch_directory(ctx, view, ino, need_inode(ctx.txn, view, ino), children=count, nlink=nlink)
     ctx.add_usage(view, ino, count, size)
+
+
+def write_listings(ctx: Context) -> None:
+    """Write the directories that a `Replay` has changed, each as its last step would have."""
+    if not ctx.listings:
+        return
+    txn, now = ctx.txn, (ctx.txn.version, ctx.wall_ns)
+    for (view, ino), sums in ctx.listings.items():
+        txn.version, ctx.wall_ns, entries, nlink = sums
+        touch_directory(ctx, view, ino, need_inode(txn, view, ino), children=entries, nlink=nlink)
+    ctx.listings.clear()
+    txn.version, ctx.wall_ns = now

@@ -43,6 +43,7 @@ from nokv.state.store.records import (
     TrashEntry,
     Usage,
     View,
+    Writer,
     encode,
 )
 from nokv.state.tree.locks import Hold, LockTable, Wait
@@ -72,6 +73,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     "dentry of a graft": Dentry(4, 1, 7, 2),
     "usage": Usage(3, 2**40),
     "view": View(1, 2, 3, 4, (0, 1, b"n"), 5, 6),
+    "writer": Writer(2**32 + 1, 2, 3, 4, 5, True),
     "pin": Pin(2**32 + 1),
     "delegation": Delegation(3, (4, 5), (keys.dentry(0, 1, b"a"),), 6),
     "session": Session(
