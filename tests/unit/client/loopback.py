@@ -21,12 +21,13 @@ from tests.unit.objects.faults import FaultyStore
 
 from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.client.connect import Connecting
-from nokv.errors import Delegated, NokvError, NotLeader, NotReady, SessionExpired, UnknownSession
+from nokv.errors import NokvError, NotLeader, NotReady, SessionExpired, UnknownSession
 from nokv.objects.local import LocalStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.volume import claim_volume
 from nokv.server.config import RpcConfig
-from nokv.server.net.rpc import Call, RpcServer, error_reply
+from nokv.server.net.rpc import Call, RpcServer
+from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.watches import Watches
 from nokv.state.machine import StateMachine
@@ -41,7 +42,7 @@ from nokv.types.commands import (
     Reap,
     SessionMarks,
 )
-from nokv.types.delegations import Delegate, EndRecalls
+from nokv.types.delegations import EndRecalls
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
 from nokv.types.results import Result
@@ -55,7 +56,6 @@ from nokv.wire.rpc import (
     MemberChanged,
     NodeAddress,
     OpenWatch,
-    Outcome,
     PollRecalls,
     Propose,
     Query,
@@ -63,11 +63,12 @@ from nokv.wire.rpc import (
     Renew,
     RenewReply,
     RequestBody,
-    ResultsReply,
+    ResponseBody,
     Status,
     StatusReply,
     TransferLeadership,
 )
+from nokv_replication import Committed, Outcome
 
 VOLUME = "0123456789abcdef0123456789abcdef"
 CLUSTER = "test-cluster"
@@ -85,6 +86,26 @@ class Fault(enum.Enum):
     CUT_AFTER = "applied, and the connection ends before the answer"
     REFUSE = "answered NotReady without being applied"
     HOLD = "applied at once; answered when `release` is called"
+
+
+class Answering:
+    """A Propose whose answer meets a fault."""
+
+    def __init__(self, cluster: Cluster, call: Call, fault: Fault | None) -> None:
+        self._cluster, self._call, self._fault = cluster, call, fault
+
+    @property
+    def open(self) -> bool:
+        return self._call.open
+
+    def answer(self, body: ResponseBody) -> None:
+        self._cluster.arrived.set()
+        if self._fault is Fault.CUT_AFTER:
+            self._call.connection.end()
+        elif self._fault is Fault.HOLD:
+            self._cluster._held.append((self._call, body))
+        elif self._fault is not Fault.DROP_AFTER:
+            self._call.answer(body)
 
 
 class Node:
@@ -189,10 +210,18 @@ class Cluster:
         """Set whenever a Propose was applied."""
         self.cluster_ns = 1
         self.recalls = Recalls(self.machine, self._end_recalls, time.monotonic)
+        self.proposals = Proposals(
+            self.machine,
+            self.recalls,
+            self._commit,
+            time.monotonic,
+            self.leader_address,
+            lambda _: 0.0,
+        )
         self._ticks: asyncio.TimerHandle | None = None
         self._is_ending_recalls = False
         self._index = 0
-        self._held: list[tuple[Call, ResultsReply]] = []
+        self._held: list[tuple[Call, ResponseBody]] = []
 
     async def start(self, count: int, state_format: int = STATE_FORMAT) -> None:
         await claim_volume(self.store.inner, VOLUME)
@@ -242,6 +271,7 @@ class Cluster:
     def internal(self, op: Op) -> Result:
         """Apply a command of the cluster's own."""
         (result,) = self.apply([encode_command(Command(1, 0, 0, 0, ROOT, op))])
+        self.recalls.applied()
         return checked(result_codec.decode(result))
 
     def expire(self, session: int) -> None:
@@ -260,43 +290,25 @@ class Cluster:
 
     def propose(self, call: Call, body: Propose) -> None:
         fault = self.faults.pop(0) if self.faults else None
-        commands = [decode_command(data) for data in body.commands]
-        self.commands += commands
+        self.commands += map(decode_command, body.commands)
         if fault is Fault.DROP_BEFORE:
             self.arrived.set()
             return
         if fault is Fault.REFUSE:
             call.fail(NotReady("refused by the test"))
             return
-        self._run(call, list(zip(body.commands, commands, strict=True)), [], fault)
+        self.proposals.submit(Answering(self, call, fault), body.commands, self._check)
+        if self.proposals.stalled and self._ticks is None:
+            self._tick()
 
-    def _run(
-        self,
-        call: Call,
-        commands: list[tuple[bytes, Command]],
-        outcomes: list[Outcome],
-        fault: Fault | None,
-    ) -> None:
-        """Apply the commands that have no outcome yet, and answer."""
-        for data, command in commands[len(outcomes) :]:
-            error = self.refuse(command) or self._refuse_delegation(command.op)
-            if error is not None:
-                outcomes.append(Outcome(b"", error_reply(error)))
-                continue
-            (result,) = self.apply([data])
-            self.recalls.applied()
-            if (found := result_codec.decode(result)).code == Delegated.code:
-                self.recalls.hold(found.version, lambda: self._run(call, commands, outcomes, fault))
-                return
-            outcomes.append(Outcome(self.machine.first_answer(result)))
-        self.arrived.set()
-        reply = ResultsReply(tuple(outcomes))
-        if fault is Fault.CUT_AFTER:
-            call.connection.end()
-        elif fault is Fault.HOLD:
-            self._held.append((call, reply))
-        elif fault is not Fault.DROP_AFTER:
-            call.answer(reply)
+    def _check(self, command: Command) -> None:
+        if (error := self.refuse(command)) is not None:
+            raise error
+
+    def _commit(self, payload: bytes, done: Callable[[Outcome], None]) -> None:
+        (result,) = self.apply([payload])
+        done(Committed(self._index, result))
+        self.recalls.applied()
 
     def release(self) -> None:
         """Answer what was held."""
@@ -328,20 +340,12 @@ class Cluster:
     def _tick(self) -> None:
         self._ticks = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         self.recalls.tick()
-
-    def _refuse_delegation(self, op: Op) -> NokvError | None:
-        try:
-            if isinstance(op, Delegate):
-                self.recalls.check(op)
-        except Delegated as error:
-            return error
-        return None
+        self.proposals.tick()
 
     def _end_recalls(self, op: EndRecalls, then: Callable[[], None]) -> None:
         def end() -> None:
             self._is_ending_recalls = False
             self.internal(op)
-            self.recalls.applied()
             then()
 
         if not self._is_ending_recalls:

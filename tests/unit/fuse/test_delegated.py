@@ -59,7 +59,7 @@ class World:
     def __init__(self, cluster: Cluster, fs: AsyncClient, other: AsyncClient) -> None:
         self.cluster, self.other, self.now_s = cluster, other, 100.0
         self.recalls = Recalls(cluster.machine, cluster._end_recalls, lambda: self.now_s)
-        cluster.recalls = self.recalls
+        cluster.recalls = cluster.proposals.recalls = self.recalls
         self.recalls.take_office()
         self.now_s += 10
         self.forgotten: asyncio.Queue[int] = asyncio.Queue()

@@ -1,8 +1,11 @@
-"""The leader's part of read delegations: leases, polls, and the commands that wait for a recall.
+"""The leader's part of delegations: leases, polls, and the commands that wait for a recall.
 
-A holder uses its memory only while it has a lease. Each poll renews that, and its answer names all
-recalls since the last one. So a recall may end once each holder has acknowledged it or lacks a
-lease.
+A holder of read delegations uses its memory only while it has a lease. Each poll renews that, and
+its answer names all recalls since the last one. So a recall may end once each holder has
+acknowledged it or lacks a lease.
+
+A holder of a write delegation learns of its recall from the result of its next batch. That recall
+ends when it returns the delegation, or when its session ends.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from nokv.errors import Delegated, NotLeader, NotReady, Overloaded
 from nokv.server.shard.lock_waits import Caller
 from nokv.state.machine import StateMachine
 from nokv.state.store.delegations import Recall
+from nokv.types.commands import Op
 from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
@@ -45,7 +49,7 @@ class _Lease:
 
 
 class Recalls:
-    """Ends recalls while this node leads. Call everything but `hold` and `check` between entries.
+    """Ends recalls while this node leads. Call `poll`, `applied` and `tick` between entries.
 
     Args:
         machine: has the delegations.
@@ -67,12 +71,12 @@ class Recalls:
         self._leases: dict[int, _Lease] = {}
         self._open: dict[int, tuple[float, set[int]]] = {}
         """Version of a recall -> when it ends at the latest, and the holders that it waits for."""
-        self._held: list[tuple[frozenset[int], Callable[[], None]]] = []
-        """The recalls that each command waits for, and the function that proposes it again."""
+        self._held: dict[Callable[[], None], frozenset[int]] = {}
+        """The function that proposes a command again -> the recalls that the command waits for."""
+        self._fenced: dict[Callable[[], None], tuple[int, int]] = {}
+        """The same -> view and token of the write delegation that the command waits for."""
         self._quiet: OrderedDict[Place, float] = OrderedDict()
         """Recalled directories, and until when they are not delegated again."""
-        self._was_asked = False
-        """Whether a `Delegate` may be in the log that is not applied yet."""
         self.polls_total = 0
         self.recalls_total = 0
         self.held_total = 0
@@ -90,12 +94,14 @@ class Recalls:
     @property
     def may_hold_back(self) -> bool:
         """Whether a command that is proposed now may meet a delegation."""
-        return bool(self._machine.delegations.rows) or self._was_asked or not self.leads
+        machine = self._machine
+        return bool(machine.delegations.rows) or machine.has_writers or not self.leads
 
     @property
     def has_held_back(self) -> bool:
         """Whether the state machine has ever held back a command."""
-        return bool(self._machine.delegations.blocked)
+        delegations = self._machine.delegations
+        return bool(delegations.blocked or delegations.blocked_by_writer)
 
     def take_office(self) -> None:
         """Start leading, without knowledge of the leases that earlier leaders gave."""
@@ -104,21 +110,27 @@ class Recalls:
     def step_down(self) -> None:
         """Fail all polls, and let the held commands find out that this node does not lead."""
         self._blind_until_s = None
-        leases, self._leases, held, self._held = self._leases, {}, self._held, []
+        leases, self._leases, held, self._held = self._leases, {}, self._held, {}
         self._open.clear()
         for lease in leases.values():
             if lease.parked is not None:
                 lease.parked.fail(NotLeader("the leader is changing"))
-        for _, again in held:
+        for again in held:
             again()
+        self._release_fenced()
 
     # ------------------------------------------------------------ commands
 
-    def check(self, op: Delegate) -> None:
-        """Raise Delegated if a grant would make a writer wait again."""
-        if self._held or (op.view, op.inode) in self._quiet:
+    def check(self, op: Op) -> None:
+        """Keep a request for a delegation from making a held command wait again.
+
+        Raises:
+            Delegated: the read delegation is not granted now.
+        """
+        if not isinstance(op, Delegate):
+            self._release_fenced()  # the last holder may be back before the end of the entry
+        elif self._held or (op.view, op.inode) in self._quiet:
             raise Delegated("others are changing directories, so this one is not delegated now")
-        self._was_asked = True
 
     def hold(self, version: int, again: Callable[[], None]) -> None:
         """Call `again` when the recalls have ended that held back the command of this version.
@@ -126,11 +138,34 @@ class Recalls:
         Also call it when this node does not lead.
         """
         self.held_total += 1
-        self._wait(self._machine.delegations.blocked.get(version, frozenset()), again)
+        delegations = self._machine.delegations
+        writer = delegations.blocked_by_writer.get(version)
+        if writer is not None and self._is_fenced(writer):
+            self._fenced[again] = writer
+        else:
+            self._wait(delegations.blocked.get(version, frozenset()), again)
+
+    def forget(self, again: Callable[[], None]) -> None:
+        """Drop a command that `hold` was called for."""
+        self._held.pop(again, None)
+        self._fenced.pop(again, None)
+
+    def _is_fenced(self, writer: tuple[int, int]) -> bool:
+        return self.leads and self._machine.writer_holds(*writer)
+
+    def _release_fenced(self) -> None:
+        """Propose the commands whose write delegations have ended, in their order."""
+        ended = {one for one in set(self._fenced.values()) if not self._is_fenced(one)}
+        if ended:
+            fenced = self._fenced
+            self._fenced = {again: one for again, one in fenced.items() if one not in ended}
+            for again, writer in fenced.items():
+                if writer in ended:
+                    again()
 
     def _wait(self, versions: frozenset[int], again: Callable[[], None]) -> None:
         if self.leads and any(version in self._machine.delegations.recalls for version in versions):
-            self._held.append((versions, again))
+            self._held[again] = versions
         else:
             again()
 
@@ -173,11 +208,13 @@ class Recalls:
 
     def applied(self) -> None:
         """Tell holders of new recalls, and propose the commands whose recalls have ended."""
+        if self._fenced:
+            self._release_fenced()
         recalls = self._machine.delegations.recalls
         if self.leads and recalls.keys() != self._open.keys():
             self._open = {v: self._open.get(v) or self._begin(one) for v, one in recalls.items()}
-            held, self._held = self._held, []
-            for versions, again in held:
+            held, self._held = self._held, {}
+            for again, versions in held.items():
                 self._wait(versions, again)
             self._end_finished()
 

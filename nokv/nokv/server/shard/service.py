@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 import logging
 from collections.abc import Callable
@@ -11,7 +10,6 @@ from typing import Final
 
 from nokv.errors import (
     BadRequest,
-    Delegated,
     Forbidden,
     ForeignVolume,
     Internal,
@@ -23,21 +21,21 @@ from nokv.errors import (
     NotSupported,
     SessionExpired,
     TooLarge,
-    Unavailable,
     UnknownSession,
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
 from nokv.server.datadir import NodeFile
-from nokv.server.net.rpc import Call, error_reply
+from nokv.server.net.rpc import Call
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.digests import Digests
-from nokv.server.shard.error_mapping import naming_nodes, proposal_error, read_error
+from nokv.server.shard.error_mapping import naming_nodes, read_error
 from nokv.server.shard.gc_requests import GcRequests
 from nokv.server.shard.leader import LeaderDuties
 from nokv.server.shard.lock_waits import LockWaits
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Change, Membership, for_operators
+from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.sessions import SessionAges
 from nokv.server.shard.watches import Watches
@@ -47,17 +45,14 @@ from nokv.types.commands import (
     OPERATOR_OPS,
     Command,
     ExpireSession,
-    Mkdir,
     RaiseFormat,
     is_shrinking,
 )
-from nokv.types.delegations import Delegate
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.shards import node_of, shard_of
 from nokv.types.values import Marks
-from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import (
     PROTOCOL,
     CloseBackup,
@@ -85,9 +80,8 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
 )
-from nokv.wire.rpc import Outcome as WireOutcome
 from nokv.wire.rpc import PeerStatus as WirePeerStatus
-from nokv_replication import Committed, Group, Outcome, ReadOutcome, ReplicationError
+from nokv_replication import Group, ReadOutcome, ReplicationError
 
 log = logging.getLogger("nokv.service")
 
@@ -143,111 +137,6 @@ class Freshness:
         return float("inf") if self._known_s is None else (self._now_s() - self._known_s) * 1000
 
 
-class _Batch:
-    """Collects the outcomes of one `Propose` in the order of its commands."""
-
-    __slots__ = ("_call", "_left", "_made", "_outcomes", "_service", "_waits")
-
-    def __init__(self, service: Service, call: Call, count: int) -> None:
-        self._service = service
-        self._call = call
-        self._left = count
-        self._outcomes: list[WireOutcome | None] = [None] * count
-        self._waits: dict[int, float] = {}
-        """Position -> seconds for which the outcome must wait (`WayChanges`)."""
-        self._made: dict[int, asyncio.Future[bool]] = {}
-        """Position of a `Mkdir` that others may follow -> whether it was applied."""
-
-    def refuse(self, position: int, error: NokvError) -> None:
-        """Record an error for a command that was not replicated or whose outcome is unknown."""
-        leader = self._service.leader_address() if isinstance(error, NotLeader) else ""
-        self._settle(position, WireOutcome(b"", error_reply(error, leader)))
-
-    def done_at(self, position: int, command: Command) -> Callable[[Outcome], None]:
-        """Return the callback that receives one command's outcome from replication."""
-
-        def done(outcome: Outcome) -> None:
-            if isinstance(outcome, Committed):
-                if self._service.recalls.has_held_back and self._hold(position, command, outcome):
-                    return
-                if self._service.is_sharded:
-                    wait_s = self._service.way_changes.wait_s(command.session, command.seq)
-                    if wait_s:
-                        self._waits[position] = wait_s
-                self._settle(position, WireOutcome(self._service.first_answer(outcome.result)))
-            else:
-                self.refuse(position, proposal_error(outcome))
-
-        return done
-
-    def _hold(self, position: int, command: Command, outcome: Committed) -> bool:
-        """Return whether a command waits for recalls. If so, propose it again after their end."""
-        result = result_codec.decode(outcome.result)
-        if result.code == Delegated.code:
-            self._service.recalls.hold(result.version, partial(self._again, position, command))
-        return result.code == Delegated.code
-
-    def _again(self, position: int, command: Command) -> None:
-        """Propose a command that was held back, if its client still waits and this node leads."""
-        if self._call.open and self._service.recalls.leads:
-            self._service.propose(encode_command(command), self.done_at(position, command))
-        else:
-            self.refuse(position, NotReady("the command waited for mounts that cache its files"))
-
-    def make_directory(self, position: int, command: Command, op: Mkdir) -> None:
-        """Propose a `Mkdir` once the one of its parent is applied, if its session has sent that.
-
-        Clients send all missing ancestors at once. If the first one is held back, the others must
-        not overtake it.
-        """
-        making, parent = self._service.making, op.parent
-        start = command.session, parent.view, parent.inode
-        above, key = making.get((*start, parent.path)), (*start, (*parent.path, op.name))
-        made = self._made[position] = making[key] = asyncio.get_running_loop().create_future()
-
-        def forget(_: object) -> None:
-            if making.get(key) is made:
-                del making[key]
-
-        def propose(_: object = None) -> None:
-            if above is None or above.result():
-                self._service.propose(encode_command(command), self.done_at(position, command))
-            else:
-                self.refuse(position, NotReady("the command for the parent directory was refused"))
-
-        made.add_done_callback(forget)
-        if above is None:
-            propose()
-        else:
-            above.add_done_callback(propose)
-
-    def is_settled(self, position: int) -> bool:
-        """Return whether the command's outcome is known."""
-        return self._outcomes[position] is not None
-
-    def _settle(self, position: int, outcome: WireOutcome) -> None:
-        assert self._outcomes[position] is None, "a command got two outcomes"
-        self._outcomes[position] = outcome
-        if position in self._made:
-            self._made[position].set_result(outcome.error is None)
-        self._left -= 1
-        if not self._left:
-            self._answer()
-
-    def _answer(self) -> None:
-        """Answer the batch. If only some outcomes must wait, the client asks for those again."""
-        waits, outcomes = self._waits, [one for one in self._outcomes if one is not None]
-        if waits and len(waits) < len(outcomes):
-            later = WireOutcome(b"", error_reply(Unavailable("the answer waits for other clients")))
-            outcomes = [later if at in waits else one for at, one in enumerate(outcomes)]
-            waits = {}
-        reply = ResultsReply(tuple(outcomes))
-        if waits:
-            asyncio.get_running_loop().call_later(max(waits.values()), self._call.answer, reply)
-        else:
-            self._call.answer(reply)
-
-
 class Service:
     """The `Handler` of a shard's RPC port."""
 
@@ -272,7 +161,6 @@ class Service:
         self._group = group
         self._port = port
         self._machine = port.machine
-        self.first_answer: Final = port.machine.first_answer
         self._identity = identity
         self._membership = membership
         self._duties = duties
@@ -288,10 +176,10 @@ class Service:
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.freshness = Freshness(now_s)
-        self.propose: Final = group.propose
         self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s)
-        self.making: Final[dict[tuple[int, int, int, tuple[bytes, ...]], asyncio.Future[bool]]] = {}
-        """By session and address, each `Mkdir` without an outcome that may be held back."""
+        self.proposals: Final = Proposals(
+            port.machine, self.recalls, group.propose, now_s, self.leader_address, self._wait_s
+        )
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -469,36 +357,15 @@ class Service:
                 self.gc.gone, hint="stop this cluster; run `nokv doctor` for details"
             )
         self.commands_total += len(commands)
-        batch = _Batch(self, call, len(commands))
-        propose = self._group.propose
-        refused = False
-        for position, data in enumerate(commands):
-            try:
-                command = decode_command(data)
-                self._check(command, call)
-            except NokvError as error:
-                batch.refuse(position, error)
-                continue
-            if refused:
-                # Keep the order: an earlier command was refused because of a full queue or a new
-                # leader.
-                batch.refuse(position, NotReady("an earlier command in the batch was refused"))
-                continue
-            if type(command.op) is Mkdir and self.recalls.may_hold_back:
-                batch.make_directory(position, command, command.op)
-            else:
-                # Older nodes refuse unknown fields, even unused ones, so encode the command again
-                # without them.
-                mixed = self._machine.format < STATE_FORMAT
-                payload = encode_command(command) if mixed else data
-                propose(payload, batch.done_at(position, command))
-            refused = batch.is_settled(position)
+        self.proposals.submit(call, commands, partial(self._check, call))
 
-    def _check(self, command: Command, call: Call) -> None:
+    def _wait_s(self, command: Command) -> float:
+        """Return how long the answer to an applied command must wait."""
+        return self.way_changes.wait_s(command.session, command.seq) if self.is_sharded else 0.0
+
+    def _check(self, call: Call, command: Command) -> None:
         """Raise an error if the command must not be replicated."""
         op = command.op
-        if type(op) is Delegate:
-            self.recalls.check(op)
         in_force = self._machine.counters.format
         if in_force < STATE_FORMAT and (needed := needed_format(command)) > in_force:
             if not self._duties.active:

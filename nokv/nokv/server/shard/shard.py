@@ -471,6 +471,7 @@ class Shard:
         if self.port.between_entries:
             self.duties.tick()
             self.service.recalls.tick()
+            self.service.proposals.tick()
         machine = self.port.machine
         # Bodies in their grace period, sessions and tombstones expire by cluster time.
         graced = machine.counters.drops > 0 or machine.counters.sessions > 0

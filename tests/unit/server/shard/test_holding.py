@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
@@ -13,11 +13,29 @@ from tests.unit.server.shard.test_recalls import Call as Answered
 from tests.unit.state.shard import ROOT, Shard, at
 
 from nokv.errors import BadRequest, Delegated, Forbidden, NokvError, NotReady
+from nokv.server.shard.order import Order, Turn
+from nokv.server.shard.proposals import Proposals, _Batch
 from nokv.server.shard.recalls import Recalls
-from nokv.server.shard.service import Service, Space, _Batch
-from nokv.types.commands import Command, Mkdir, Op
+from nokv.server.shard.service import Service, Space
+from nokv.types.commands import (
+    Command,
+    Create,
+    DelegateWrites,
+    ExpireSession,
+    Mkdir,
+    Op,
+    Rename,
+    Replay,
+    ReturnWrites,
+    Rmdir,
+    SetAttr,
+    Unlink,
+)
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.results import WritesDelegated
+from nokv.types.values import At
+from nokv.types.views import WorkspaceCreate
 from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import PollRecalls, Propose, RecallsReply, ResultsReply, Role
 from nokv_replication import Committed, Outcome
@@ -33,6 +51,12 @@ class Call(Answered):
     def codes(self) -> list[int]:
         assert isinstance(self.got, ResultsReply)
         return [(one.error or result_codec.decode(one.result)).code for one in self.got.outcomes]
+
+
+class Writer(NamedTuple):
+    session: int
+    root: At
+    token: int
 
 
 class Node:
@@ -61,9 +85,10 @@ class Node:
     def _end(self, op: EndRecalls) -> None:
         self.log.append((encode_command(self.shard.command(op, session=0)), lambda _: None))
 
-    def commands(self, *ops: Op) -> list[Command]:
+    def commands(self, *ops: Op, session: int = 0) -> list[Command]:
         first, self.shard.seq = self.shard.seq + 1, self.shard.seq + len(ops)
-        return [Command(1, self.shard.session, first + n, 0, ROOT, op) for n, op in enumerate(ops)]
+        session = session or self.shard.session
+        return [Command(1, session, first + n, 0, ROOT, op) for n, op in enumerate(ops)]
 
     def send(self, commands: list[Command]) -> Call:
         call = Call()
@@ -102,7 +127,24 @@ class Node:
     async def outwait(self) -> None:
         self.now_s += 2
         self.service.recalls.tick()
+        self.service.proposals.tick()
         await self.commit()
+
+    async def writer(self, name: str = "w") -> Writer:
+        """Make a workspace, and delegate its writes to a new session."""
+        self.shard.do(WorkspaceCreate(at(), name.encode(), 0o755))
+        attr, session = self.shard.stat(name), self.shard.open(name.encode() * 16)
+        root = At(attr.view, attr.inode)
+        call = self.send(self.commands(DelegateWrites(root, 0), session=session))
+        await self.commit()
+        assert isinstance(call.got, ResultsReply)
+        granted = result_codec.decode(call.got.outcomes[0].result).value
+        assert isinstance(granted, WritesDelegated)
+        return Writer(session, root, granted.token)
+
+    def give_back(self, writer: Writer) -> Call:
+        op = ReturnWrites(writer.root, writer.token)
+        return self.send(self.commands(op, session=writer.session))
 
 
 def with_node(test: Callable[[Node], Awaitable[None]]) -> Callable[[], None]:
@@ -143,7 +185,9 @@ async def test_a_held_command_is_dropped_if_its_client_has_left(node: Node) -> N
     call = node.send(node.commands(PARENTS[0]))
     await node.commit()
     call.open = False
-    await node.outwait()
+    node.now_s += 2
+    node.service.recalls.tick()
+    await node.commit()
     assert node.shard.stat().children == 0
 
 
@@ -169,7 +213,7 @@ async def test_directories_do_not_overtake_their_held_parent(node: Node) -> None
     await node.commit()
     await node.outwait()
     assert [call.codes() for call in calls] == [[0, 0], [0]]
-    assert not node.service.making
+    assert not node.service.proposals.order
 
 
 @with_node
@@ -187,6 +231,105 @@ async def test_without_delegations_parents_need_one_entry(node: Node) -> None:
     assert call.codes() == [0, 0, 0]
 
 
+MKDIR = Mkdir(at("w"), b"a", 0o755)
+
+
+@with_node
+async def test_a_command_waits_until_the_writer_returns_or_ends(node: Node) -> None:
+    for name in "wx":
+        writer = await node.writer(name)
+        call = node.send(node.commands(Mkdir(at(name), b"a", 0o755)))
+        assert await node.commit() == 1
+        await node.outwait()
+        assert call.got is None
+        node.service.recalls.check(Delegate(0, 1, 1))
+        if name == "w":
+            node.give_back(writer)
+        else:
+            node.send(node.commands(ExpireSession(writer.session), session=writer.session))
+        await node.commit()
+        assert call.codes() == [0]
+
+
+@with_node
+async def test_a_held_command_comes_before_the_next_delegation(node: Node) -> None:
+    writer = await node.writer()
+    call = node.send(node.commands(MKDIR))
+    await node.commit()
+    node.shard.entry(*node.commands(ReturnWrites(writer.root, writer.token)))
+    again = node.send(node.commands(DelegateWrites(writer.root, 0), session=writer.session))
+    await node.commit()
+    assert call.codes() + again.codes() == [0, 0]
+
+
+@with_node
+async def test_dependent_commands_follow_a_held_one_and_others_pass(node: Node) -> None:
+    writer = await node.writer()
+    ops = (
+        MKDIR,
+        Create(at("w/a"), b"f", 0o644),
+        SetAttr(at("w/a/f"), mode=0o600),
+        Rename(at("w/a"), b"f", at("w/a"), b"g"),
+        Unlink(at("w/a"), b"g"),
+        Rmdir(at("w"), b"a"),
+        Create(at("w"), b"f", 0o644),
+        Unlink(at("w"), b"f"),
+    )
+    calls = [node.send(node.commands(op)) for op in ops]
+    unrelated = node.send(node.commands(PARENTS[0]))
+    other = node.send(node.commands(SetAttr(at(), mode=0o700), session=writer.session))
+    await node.commit()
+    assert unrelated.codes() + other.codes() == [0, 0]
+    node.give_back(writer)
+    await node.commit()
+    assert [call.codes() for call in calls] == [[0]] * len(ops)
+    assert not node.service.proposals.order
+
+
+@with_node
+async def test_many_tasks_make_one_directory_in_one_entry(node: Node) -> None:
+    await node.writer()
+    node.send(node.commands(*[PARENTS[0]] * 5))
+    assert await node.commit() == 1
+
+
+@with_node
+async def test_writers_that_change_each_others_views_get_their_answers(node: Node) -> None:
+    writers = await node.writer("w"), await node.writer("x")
+    calls = []
+    for own, other in writers, writers[::-1]:
+        ops = Mkdir(other.root, b"a", 0o755), Replay(own.root, own.token, 1, ())
+        calls.append(node.send(node.commands(*ops, session=own.session)))
+    await node.commit()
+    await node.outwait()
+    assert [call.codes() for call in calls] == [[NotReady.code, 0]] * 2
+    for writer in writers:
+        node.give_back(writer)
+    assert await node.commit() == 1, "a refused command is never proposed"
+
+
+@with_node
+async def test_a_long_wait_keeps_nothing_of_expired_requests(node: Node) -> None:
+    await node.writer()
+    call = node.send(node.commands(MKDIR, Create(at("w/a"), b"f", 0o644)))
+    await node.commit()
+    call.open = False
+    await node.outwait()
+    proposals = node.service.proposals
+    assert not any((proposals.order, proposals.stalled, node.service.recalls._fenced))
+
+
+@with_node
+async def test_a_node_that_stops_leading_waits_for_no_writer(node: Node) -> None:
+    await node.writer()
+    held = node.send(node.commands(MKDIR))
+    await node.commit()
+    under_way = node.send(node.commands(Mkdir(at("w"), b"z", 0o755)))
+    node.service.recalls.step_down()
+    await node.commit()
+    assert held.codes() + under_way.codes() == [NotReady.code] * 2
+
+
 @pytest.mark.parametrize("released", RELEASED_FORMATS)
 def test_released_formats_refuse_the_commands(released: int) -> None:
     node = Node(released)
@@ -200,6 +343,11 @@ def test_only_the_cluster_ends_recalls() -> None:
 
 
 ONCE = test_a_held_command_and_its_retry_are_applied_once
+RETURNS = test_a_command_waits_until_the_writer_returns_or_ends
+FOLLOWS = test_dependent_commands_follow_a_held_one_and_others_pass
+CROSSED = test_writers_that_change_each_others_views_get_their_answers
+EXPIRED = test_a_long_wait_keeps_nothing_of_expired_requests
+DEPOSED = test_a_node_that_stops_leading_waits_for_no_writer
 STOPS = test_a_node_that_stops_leading_holds_nothing
 RULES = {
     "confirmed polls": Rule(
@@ -208,28 +356,46 @@ RULES = {
         "active:\n                self.recalls.poll(call, body)",
         test_a_poll_is_answered_only_after_the_leader_is_confirmed,
     ),
-    "clients only wait": Rule(Recalls.has_held_back, "bool(", "0 and (", ONCE),
-    "leader checks grants": Rule(Service._check, "self.recalls.check(op)", "pass", ONCE),
+    "clients only wait": Rule(Recalls.has_held_back, "delegations.blocked or ", "", ONCE),
+    "leader checks grants": Rule(Proposals.submit, "recalls.check(command.op)", "pass", ONCE),
     "client has left": Rule(
         _Batch._again,
-        "self._call.open and ",
+        "self.call.open and ",
         "",
         test_a_held_command_is_dropped_if_its_client_has_left,
     ),
     "only leaders hold": Rule(Recalls._wait, "self.leads and ", "", STOPS),
-    "refused parent": Rule(_Batch.make_directory, "above.result()", "True", STOPS),
+    "refused parent": Rule(_Batch._followed, "if is_applied", "if True", STOPS),
     "parents first": Rule(
         Recalls.may_hold_back,
-        "bool(self._machine.delegations.rows) or ",
+        "bool(machine.delegations.rows) or ",
         "",
         test_directories_do_not_overtake_their_held_parent,
     ),
     "parents behind a grant": Rule(
-        Recalls.check,
-        "= True",
-        "= False",
+        Proposals.submit,
+        "self.grants or ",
+        "",
         test_directories_keep_their_order_behind_the_first_delegation,
     ),
+    "writers hold back": Rule(Recalls.may_hold_back, "machine.has_writers or ", "", RETURNS),
+    "return releases": Rule(Recalls.applied, "if self._fenced", "if False", RETURNS),
+    "held before a grant": Rule(
+        Recalls.check,
+        "self._release_fenced()",
+        "pass",
+        test_a_held_command_comes_before_the_next_delegation,
+    ),
+    "same path": Rule(Order.before, "(self._at, turn.paths, alike),", "", FOLLOWS),
+    "path below": Rule(Order.before, "(self._below, turn.paths, alike),", "", FOLLOWS),
+    "path above": Rule(Order.before, "(self._at, turn.above, None),", "", FOLLOWS),
+    "order of one session": Rule(Turn.__init__, "command.session, ", "", FOLLOWS),
+    "alike go together": Rule(
+        Order.before, "in _TOGETHER", "in ()", test_many_tasks_make_one_directory_in_one_entry
+    ),
+    "outcomes do not wait": Rule(Proposals.tick, "batch.has_outcomes", "False", CROSSED),
+    "expired requests": Rule(Proposals.tick, "not batch.call.open", "False", EXPIRED),
+    "deposed leader": Rule(Recalls._is_fenced, "self.leads and ", "", DEPOSED),
 }
 
 
