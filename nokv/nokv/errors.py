@@ -33,6 +33,7 @@ class Remedy(StrEnum):
     CONNECT_AGAIN = "connect again"
     CREATE_DIRECTORY = "create it first, with mkdir"
     CREATE_PARENTS = "create it first: mkdir(parents=True)"
+    FORCE_ACCEPT = "check its files with runs.diff, then accept it with force=True"
     GET_AGAIN = "get it again into a new directory, or from a snapshot"
     GIVE_TIME = "give nanoseconds since 1970, or NOW"
     LIST_SNAPSHOTS = "list the snapshots: nokv snapshot list"

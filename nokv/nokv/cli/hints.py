@@ -14,6 +14,7 @@ REMEDIES: Final[dict[Remedy | None, str]] = {
     Remedy.CLONE: "clone it: nokv clone",
     Remedy.CREATE_DIRECTORY: "create it first: nokv mkdir",
     Remedy.CREATE_PARENTS: "add -p to create it",
+    Remedy.FORCE_ACCEPT: "check its files with nokv run --diff, then accept it with --force",
     Remedy.GET_AGAIN: "get it again into a new directory, or use --at",
     Remedy.GIVE_TIME: "leave -p out: the time of the file is out of range",
     Remedy.LIST_SNAPSHOTS: "snapshots expire unless they are held; list them: nokv snapshot list",

@@ -32,6 +32,7 @@ from nokv.client.views import (
     lease_ns,
     plain_path,
     replace_contents,
+    write_back_of,
 )
 from nokv.errors import (
     AlreadyExists,
@@ -43,11 +44,13 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
     PredicateFailed,
+    Remedy,
     Stale,
     Unavailable,
     quoted,
 )
 from nokv.types.commands import Op, RemoveTree
+from nokv.types.formats import WRITE_BACK_FORMAT
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
@@ -234,6 +237,18 @@ class Runs(Part):
         finally:
             await Snapshots(self._core, self._options).delete(now)
 
+    async def is_incomplete(self, name: str) -> bool:
+        """Return whether a copy may lack changes, because its write-back mount died or failed.
+
+        A dead mount is noticed when its session ends.
+        """
+        there = _address(await self.get(name))
+        try:
+            found = await write_back_of(self._core, self._options, there)
+        except NotFound:  # it was removed by hand, and its snapshot remains
+            return False
+        return found is not None and found.is_incomplete
+
     async def conflicts(self, name: str, path: AnyPath | None = None) -> AsyncIterator[Difference]:
         """Yield how the original differs from the state that was copied.
 
@@ -248,7 +263,12 @@ class Runs(Part):
             yield change
 
     async def accept(
-        self, name: str, path: AnyPath | None = None, *, keep_s: float = LEASE_S
+        self,
+        name: str,
+        path: AnyPath | None = None,
+        *,
+        keep_s: float = LEASE_S,
+        force: bool = False,
     ) -> str:
         """Give the original the contents of a copy, in one atomic change. This ends the copy.
 
@@ -258,6 +278,7 @@ class Runs(Part):
             name: the copy.
             path: the original, if it was renamed.
             keep_s: how long its previous state is kept, in seconds.
+            force: accept the copy even if it `is_incomplete`.
 
         Returns:
             The name of a snapshot with the previous state. `fs.rollback(path, name)` undoes this.
@@ -265,13 +286,19 @@ class Runs(Part):
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             PredicateFailed: the original differs from the state that was copied; see `conflicts`.
-            NotPermitted: the directory belongs to another user.
+            NotPermitted: the directory belongs to another user, or the copy is incomplete.
             Immutable: the original contains an immutable or append-only file or directory.
             QuotaExceeded: the copy is too large for the original's place.
         """
         run, keep_ns = await self.get(name), lease_ns(keep_s, hold=False)
         async with self._idle(run):
-            undo = await self._accept(run, run.path if path is None else path, keep_ns)
+            target = run.path if path is None else path
+            try:
+                undo = await self._accept(run, target, keep_ns, force=force)
+            except NotPermitted as error:
+                if not force and await self.is_incomplete(name):
+                    error.hint = Remedy.FORCE_ACCEPT
+                raise
             with suppress(DeadlineExceeded, NotFound, Unavailable):  # otherwise it expires
                 await self._remove(run)
         return undo
@@ -292,17 +319,20 @@ class Runs(Part):
                 raise LockHeld(message, hint=hint) from None
             yield
 
-    async def _accept(self, run: Run, target: AnyPath, keep_ns: int) -> str:
+    async def _accept(self, run: Run, target: AnyPath, keep_ns: int, *, force: bool) -> str:
         def accept(parent: At, name: bytes) -> Op:
-            return Accept(parent, name, now, changed, plain_path(target), keep_ns)
+            return Accept(parent, name, now, changed, plain_path(target), keep_ns, force)
 
         snapshots = Snapshots(self._core, self._options)
         mark = f"{run.snapshot}-{os.urandom(4).hex()}"
         changed, since, made = f"{mark}-new", run.snapshot, []
         lease = lease_ns(ACCEPT_S, hold=False)
         try:
-            await self._do(SnapshotCreate(_address(run), changed, plain_path(target), lease))
+            end = await self._do(SnapshotCreate(_address(run), changed, plain_path(target), lease))
             made.append(changed)
+            if force:  # older formats refuse the field, and have no incomplete copies
+                home = await self._core.shards.core(shard_of(end.version))
+                force = await home.speaks(WRITE_BACK_FORMAT)
             for attempt in range(TRIES):
                 now = f"{mark}-{attempt}"
                 present = await snapshots.create(target, now, ttl_s=ACCEPT_S)

@@ -619,6 +619,7 @@ class SyncWorkspaces(Facade[Workspaces]):
     create = _sync(Workspaces.create)
     list = _sync(Workspaces.list)
     own_bytes = _sync(Workspaces.own_bytes)
+    is_incomplete = _sync(Workspaces.is_incomplete)
     delete = _sync(Workspaces.delete)
 
 
@@ -641,6 +642,7 @@ class SyncRuns(Facade[Runs]):
     get = _sync(Runs.get)
     diff = _sync_iterator(Runs.diff)
     is_changed = _sync(Runs.is_changed)
+    is_incomplete = _sync(Runs.is_incomplete)
     conflicts = _sync_iterator(Runs.conflicts)
     accept = _sync(Runs.accept)
     renew = _sync(Runs.renew)

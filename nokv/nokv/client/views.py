@@ -20,6 +20,7 @@ from nokv.client.cluster.calls import (
     ask,
     change,
     find_snapshot,
+    on_shard,
     query,
     snapshot_address,
 )
@@ -43,6 +44,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
+from nokv.types.formats import WRITE_BACK_FORMAT
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -72,6 +74,7 @@ from nokv.types.views import (
     ViewsReply,
     WorkspaceCreate,
 )
+from nokv.types.write_back import GetWriteBack, WriteBackReply
 from nokv.wire.codec import expect
 
 HAS_DEFAULT_LIST: Final = 2
@@ -326,6 +329,15 @@ class Workspaces(Part):
             more, after = page.more, page.after
         return n_bytes
 
+    async def is_incomplete(self, path: AnyPath) -> bool:
+        """Return whether the workspace that a path lies in may lack changes.
+
+        This happens if a mount with write-back dies, or cannot store them. A dead mount is noticed
+        when its session ends.
+        """
+        found = await write_back_of(self._core, self._options, address(path))
+        return found is not None and found.is_incomplete
+
     async def delete(self, path: AnyPath) -> None:
         """Delete a workspace and its contents in one atomic change.
 
@@ -353,6 +365,17 @@ class Workspaces(Part):
             return attr
         message = f"{shown_path(path)} is not a workspace"
         raise InvalidArgument(message, hint="list the workspaces: nokv workspace list")
+
+
+async def write_back_of(core: Core, options: Options, at: At) -> WriteBackReply | None:
+    """Return the write-back state of the view that has an address; None: its shard is too old."""
+
+    async def read(there: Core) -> WriteBackReply | None:
+        if not await there.speaks(WRITE_BACK_FORMAT):
+            return None
+        return await query(there, options, GetWriteBack(at), WriteBackReply)
+
+    return await on_shard(core, options, at, read, ask=True)
 
 
 async def followed(core: Core, options: Options, path: AnyPath) -> tuple[Components, bytes]:

@@ -167,6 +167,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(Workspaces, "create", {"path": free})
     yield Call(Workspaces, "list", {})
     yield Call(Workspaces, "own_bytes", {"view": 0})
+    yield Call(Workspaces, "is_incomplete", {"path": "/f"})
     yield Call(Workspaces, "delete", {"path": "/w"})
     yield Call(TrashCan, "put", {"path": "/gone", "missing_ok": True})
     yield Call(TrashCan, "list", {})

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.unit.client.loopback import client
+from tests.unit.client.loopback import client, cluster
 
 from nokv.client import AsyncClient
+from nokv.client.paths import at
 from nokv.errors import (
     AlreadyExists,
     Immutable,
@@ -19,7 +20,10 @@ from nokv.errors import (
     NotPermitted,
     PredicateFailed,
     QuotaExceeded,
+    Remedy,
 )
+from nokv.types.commands import DelegateWrites
+from nokv.types.formats import RELEASED_FORMATS
 from nokv.types.values import Caller, InodeFlag
 
 ALICE = Caller(1000, 1000)
@@ -29,7 +33,7 @@ def run(test: Callable[[AsyncClient, AsyncClient], Awaitable[None]]) -> None:
     """Run a test with the clients of Alice, whose is /home/a, and of root."""
 
     async def main() -> None:
-        async with client(caller=ALICE) as (cluster, alice), cluster.connect() as root:
+        async with client(caller=ALICE) as (running, alice), running.connect() as root:
             await root.mkdir("/.nokv", 0o1777)
             await root.mkdir("/home/a/d", parents=True)
             for path in ("/home/a", "/home/a/d"):
@@ -225,3 +229,39 @@ def test_a_refused_copy_is_free_for_commands_and_can_be_discarded() -> None:
         assert not await alice.exists(started.copy)
 
     run(test)
+
+
+def test_an_incomplete_copy_needs_force() -> None:
+    async def test(alice: AsyncClient, root: AsyncClient) -> None:
+        copy = await alice.runs.start("/home/a")
+        await alice.write_bytes(f"{copy.copy}/f", b"new")
+        await root.core.propose(DelegateWrites(at(copy.copy), 0), (), 20)
+        assert not await alice.runs.is_incomplete(copy.name)
+        await root.close()
+        assert await alice.runs.is_incomplete(copy.name)
+        assert await alice.workspaces.is_incomplete(f"{copy.copy}/d")
+        with pytest.raises(NotPermitted) as refusal:
+            await alice.runs.accept(copy.name)
+        assert refusal.value.remedy is Remedy.FORCE_ACCEPT
+        assert await alice.read_bytes("/home/a/f") == b"old"
+        await alice.runs.accept(copy.name, force=True)
+        assert await alice.read_bytes("/home/a/f") == b"new"
+        assert not await alice.workspaces.is_incomplete("/home/a")
+
+    run(test)
+
+
+@pytest.mark.parametrize("released", RELEASED_FORMATS)
+def test_released_formats_have_nothing_incomplete(released: int) -> None:
+    async def main() -> None:
+        async with cluster(1, state_format=released) as running, running.connect() as fs:
+            await fs.workspaces.create("/w")
+            assert not await fs.workspaces.is_incomplete("/w")
+            if released > 1:
+                await fs.mkdir("/.nokv", 0o1777)
+                copy = await fs.runs.start("/w")
+                assert not await fs.runs.is_incomplete(copy.name)
+                await fs.runs.accept(copy.name, force=True)
+                assert all(not getattr(one.op, "force", False) for one in running.commands)
+
+    asyncio.run(main())

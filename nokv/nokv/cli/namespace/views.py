@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import posixpath
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output, relative
 from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
@@ -22,6 +23,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    PermissionDenied,
     UsageError,
     quoted,
 )
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.types.values import Attr
     from nokv.types.views import ViewMade, ViewReply
+
+TOGETHER: Final = 256
+"""Reads that a listing sends at once."""
 
 
 # ---------------------------------------------------------------- clone
@@ -165,8 +170,11 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     trash = (
         {b".../%016x" % one.trash: one.path for one in await fs.trash.list()} if is_detached else {}
     )
-    for row in rows:
-        fields = _fields(row)
+    marks: list[bool | None] = []
+    for first in range(0, len(rows), TOGETHER):
+        marks += await asyncio.gather(*[_mark(fs, row) for row in rows[first : first + TOGETHER]])
+    for row, is_incomplete in zip(rows, marks, strict=True):
+        fields = _fields(row) | {"incomplete": is_incomplete}
         if options.own:
             fields["own_bytes"] = await fs.workspaces.own_bytes(row.view)
         if options.json:
@@ -185,12 +193,22 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         size = f"{output.plural(row.entries, 'entry', 'entries')}, {output.size(row.size_bytes)}"
         if options.own:
             size += f", {output.size(fields['own_bytes'])} its own"
+        if is_incomplete:
+            size += "  incomplete"
         path = row.path_text
         top = b"/".join(row.path.split(b"/")[:2])
         if top in trash:
             path = f"{os.fsdecode(trash[top] + row.path.removeprefix(top))} (in the trash)"
         print(f"{output.shown(path)}  view {row.view}  {kind}  {age}  {size}")
     return 0
+
+
+async def _mark(fs: AsyncClient, row: ViewReply) -> bool | None:
+    """Return whether a view is incomplete; None if the user cannot reach it by a path."""
+    if row.path.startswith(b"/"):
+        with suppress(NotFound, NotADirectory, PermissionDenied):
+            return await fs.workspaces.is_incomplete(row.path)
+    return None
 
 
 def _fields(row: ViewReply) -> dict[str, Any]:
