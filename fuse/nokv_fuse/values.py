@@ -22,7 +22,7 @@ from nokv.errors import (
 )
 from nokv.types.limits import LOCK_OFFSET_END
 from nokv.types.locks import TO_THE_END, LockKind
-from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Attr
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, Attr, Caller
 
 ROOT_NODE: Final = 1
 """The kernel's id of the mount's root."""
@@ -186,6 +186,17 @@ def io_error(error: OSError) -> OSError:
         return error
     reason = error.__cause__ if isinstance(error, UploadFailed) else error
     return OSError(errno.ENOSPC if isinstance(reason, ObjectStoreFull) else errno.EIO, str(error))
+
+
+def access_of(attr: Attr, caller: Caller) -> int | None:
+    """Return which of R_OK, W_OK and X_OK a caller has; None if an access list decides."""
+    if not caller.uid:
+        return 7
+    if caller.uid == attr.uid:
+        return attr.mode >> 6 & 7
+    if attr.acls & ACCESS_LISTS[ACCESS_LIST]:
+        return None
+    return attr.mode >> 3 & 7 if attr.gid in (caller.gid, *caller.groups) else attr.mode & 7
 
 
 Ctimes = tuple[int, int] | None

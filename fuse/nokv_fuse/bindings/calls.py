@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -240,6 +241,9 @@ async def _write(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes
     written = await fs.write(
         args.handle, args.offset, args.data[: args.size], append=append, clear_set_id=clear
     )
+    if append and args.flags & os.O_DSYNC:  # the kernel syncs only what passes through its pages
+        await asyncio.sleep(0)  # see EAGER
+        await fs.fsync(args.handle)
     return protocol.encode_number(written)
 
 
@@ -333,6 +337,10 @@ def _filled(fs: Operations, found: Iterable[Listed], room: int, *, plus: bool) -
     return Answer(b"".join(parts), tuple(nodes))
 
 
+async def _fsyncdir(fs: Operations, _: Who, __: int, args: protocol.Fsync) -> None:
+    await fs.fsyncdir(args.handle)
+
+
 async def _releasedir(fs: Operations, _: Who, __: int, args: protocol.Release) -> None:
     await fs.releasedir(args.handle)
 
@@ -363,6 +371,7 @@ CALLS: Final[dict[int, Call]] = {
     Opcode.OPENDIR: _opendir,
     Opcode.READDIR: partial(_readdir, plus=False),
     Opcode.RELEASEDIR: _releasedir,
+    Opcode.FSYNCDIR: _fsyncdir,
     Opcode.ACCESS: _access,
     Opcode.CREATE: _create,
     Opcode.IOCTL: _ioctl,
@@ -436,6 +445,16 @@ AT_ONCE: Final[dict[int, AtOnce]] = {
 }
 """Frequent requests that the mount can mostly answer from its memory, which is faster without a
 task. Each function returns None, and changes nothing, if the request needs its `CALLS`."""
+
+EAGER: Final = frozenset(
+    {
+        *(Opcode.LOOKUP, Opcode.CREATE, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK, Opcode.READLINK),
+        *(Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2, Opcode.OPEN, Opcode.WRITE),
+        *(Opcode.OPENDIR, Opcode.READDIR, Opcode.READDIRPLUS, Opcode.RELEASEDIR),
+    }
+)
+"""With write-back, these `CALLS` mostly end without waiting. Before they wait, they pause once
+without a future, so they need a task only from then on."""
 
 
 # ---------------------------------------------------------------- a snapshot in memory

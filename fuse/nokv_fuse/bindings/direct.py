@@ -27,7 +27,7 @@ from nokv.mounts import (
     pid_namespace,
 )
 from nokv.objects.port import Data
-from nokv_fuse.bindings.calls import AT_ONCE, CALLS, FROZEN_AT_ONCE, Answer, sized
+from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, FROZEN_AT_ONCE, Answer, sized
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
@@ -102,6 +102,9 @@ class Binding:
         self._loop = asyncio.get_running_loop()
         self._squash = squash
         self._answered = CALLS.keys() - set(skipped)
+        self._eager = EAGER if operations.journal else ()
+        if operations.journal is None:  # the kernel then takes FSYNCDIR for done, as it is
+            self._answered.discard(Opcode.FSYNCDIR)
         self._quick = FROZEN_AT_ONCE if operations.frozen else AT_ONCE
         self._operations = operations
         self._snapshots = snapshots
@@ -143,8 +146,14 @@ class Binding:
         if may_be_known and self._at_once(who, header, arguments):
             return
         self.metrics.begin(header)
-        task = self._loop.create_task(self._work(fs, who, header, arguments))
-        self._running[header.unique] = header, task
+        work = self._work(fs, who, header, arguments)
+        if header.opcode in self._eager and fs is self._operations:
+            try:
+                awaited = work.send(None)
+            except StopIteration:
+                return
+            assert awaited is None, "a request waits without a task"
+        self._running[header.unique] = header, self._loop.create_task(work)
 
     def _at_once(self, who: Who, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
         """Answer a request that needs no waiting. Return False if it does."""
@@ -214,6 +223,7 @@ class Binding:
             except Stale:
                 if header.node != ROOT_NODE:
                     raise
+                await asyncio.sleep(0)  # see EAGER
                 await fs.follow_top()
                 result = await call(fs, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
@@ -221,7 +231,7 @@ class Binding:
             error.__traceback__ = None  # its frames refer to it, and would wait for the collector
         data = result.data if isinstance(result, Answer) else result or b""
         is_taken = unique not in self._released and self._reply(unique, data, code)
-        del self._running[unique]
+        self._running.pop(unique, None)
         self.metrics.end(header, data, code)
         if watch := self._watches.pop(unique, None):
             watch.cancel()
@@ -232,6 +242,7 @@ class Binding:
 
     async def _withdraw(self, fs: Operations, header: protocol.Header, answer: Answer) -> None:
         """Undo what the kernel would undo later if it had taken the answer."""
+        await asyncio.sleep(0)  # see EAGER
         for node in answer.nodes:
             self._all_nodes.forget(node, 1)
         if answer.undo is not None:

@@ -517,6 +517,10 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
                 if entry:
                     self._given(entry)
 
+    async def fsyncdir(self, handle: int, _: object) -> None:
+        """Commit the changes that write-back has in memory."""
+        await self._operations.fsyncdir(handle)
+
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
         self._listed.pop(handle, None)

@@ -12,6 +12,8 @@ has answered. Readers see the published body, then `sending`, then `dirty`.
 | unnamed | a local file | | the last close, with all changes. `begin_name`: sending |
 
 Any state becomes unnamed (`lose_name`) when the file has no name left in the cluster.
+
+With write-back, `seal` takes the place of `begin`, and several sets wait for `committed`.
 """
 
 from __future__ import annotations
@@ -128,6 +130,7 @@ class Contents:
         self.unnamed = False
         self.dirty: Unpublished | None = None
         self.sending: Unpublished | None = None
+        self.sealed: tuple[Unpublished, ...] = ()
         self.ctimes: Ctimes = None
         self.holes: Holes = 0, 0
         self._counted = 0
@@ -137,7 +140,7 @@ class Contents:
     def changes(self) -> tuple[Unpublished, ...]:
         """The unpublished changes, oldest first."""
         if self.sending is None:
-            return () if self.dirty is None else (self.dirty,)
+            return self.sealed if self.dirty is None else (*self.sealed, self.dirty)
         return (self.sending,) if self.dirty is None else (self.sending, self.dirty)
 
     @property
@@ -279,7 +282,7 @@ class Contents:
         """Take over the attributes that a read returned, unless newer ones are known."""
         if self.unnamed or attr.version < self.attr.version:
             return
-        if self.sending is not None:  # `attr` may include it already
+        if self.sending is not None or self.sealed:  # `attr` may include it already
             known = self.attr
             attr = replace(
                 attr, size=known.size, generation=known.generation, version=known.version
@@ -317,6 +320,18 @@ class Contents:
         self.fresh = False
         self.attr = attr
 
+    def seal(self) -> Unpublished:
+        """Return the changes for a batch. They do not change any more."""
+        assert self.dirty is not None
+        self.sealed, self.dirty = (*self.sealed, self.dirty), None
+        return self.sealed[-1]
+
+    def committed(self, attr: Attr) -> None:
+        """Take over the attributes after the oldest batch, which has set the exact ctime."""
+        self.sending, self.sealed = self.sealed[0], self.sealed[1:]
+        self.published(attr)
+        self.ctimes = None
+
     def refused(self) -> None:
         """Drop what could not be published, and what would leave zeros in its place.
 
@@ -331,13 +346,14 @@ class Contents:
 
     def drop(self) -> None:
         """Drop the changes that no publish has begun to send."""
-        self.dirty = None
+        self.sealed, self.dirty = (), None
         self.fresh = False
 
     def lose_name(self, ranges: Ranges) -> None:
         """Keep all changes in `ranges` from now on, because the file has no name any more."""
         attr, changes = self.shown(), self.changes
         self.sending, self.dirty, self.unnamed = None, Unpublished(ranges), True
+        self.sealed = ()
         for one in changes:
             self._repeat(one)
         self.dirty.attributes.clear()

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Awaitable, Container
+from collections.abc import Awaitable, Callable, Container
 from contextlib import nullcontext, suppress
 from functools import cached_property
 from math import inf
 from typing import Final
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
@@ -68,6 +69,10 @@ class Shared:
         """Publishes that no program waits for."""
         self.losses = 0
         """How often changes of a file were lost."""
+        self.lost_sessions: Final[WeakSet[Session]] = WeakSet()
+        """Those that have ended while they held locks."""
+        self.drain: Callable[[], Awaitable[None]] | None = None
+        """With write-back: commits the journal, which comes before each publish."""
 
     async def finish(self) -> None:
         """Publish everything."""
@@ -121,10 +126,12 @@ class File:
         """When a read last gave up waiting for the store."""
         self.truncations = 0
         """Those under way. They may have no handle, but need the file's name as writers do."""
-        self._may_be_named = True
+        self.may_be_named = True
         """False after a failed publish, until `complete` has reported that."""
         self.is_retired = False
         """Whether it goes on with contents that a publish has replaced."""
+        self.is_journaled = False
+        """Whether the journal of write-back has its changes, and commits them."""
         self._is_due = False
         """Whether a publish was started that has not begun."""
         self._publishing = asyncio.Lock()
@@ -165,7 +172,7 @@ class File:
     def is_idle(self) -> bool:
         """Whether the file has a name, no unpublished changes, and never had a lock."""
         contents = self.contents
-        is_changed = contents.dirty is not None or self._publishing.locked()
+        is_changed = contents.dirty is not None or self.is_journaled or self._publishing.locked()
         return not (is_changed or contents.unnamed or self.was_locked)
 
     @property
@@ -209,7 +216,7 @@ class File:
         reader = self._body
         if reader is None or not reader.body.is_inline or not self.is_idle:
             return None
-        if not self._is_current():
+        if not self.is_current():
             return None
         data, end = reader.body.inline(offset, size), reader.body.size
         if len(data) < size:
@@ -241,7 +248,7 @@ class File:
                 if length == size or self._size <= end:
                     break
             except Stale:  # the session has ended, or a newer generation is known
-                if body is self._body and self._is_current():
+                if body is self._body and self.is_current():
                     raise
             except ObjectStoreUnavailable:  # after retries of its own
                 if loop.time() >= end_s:
@@ -266,9 +273,9 @@ class File:
         Raises:
             Stale: the file has no name, and the body was not read before it lost the last one.
         """
-        while not self._is_current():
+        while not self.is_current():
             async with self._exchange:
-                if not self._is_current():
+                if not self.is_current():
                     try:
                         body = await self._shared.requests.body(self.at)
                     except Stale:
@@ -277,6 +284,9 @@ class File:
                         assert self._body is not None
                         self._body.body.outlives_session = True
                         break
+                    if body.attr.generation < self.contents.attr.generation and self._shared.drain:
+                        body.close()  # a batch has crossed the read
+                        continue
                     if self._keeps_body(body.attr) or self.is_retired:
                         body.close()
                         break
@@ -328,9 +338,10 @@ class File:
             with suppress(OSError):
                 async with asyncio.timeout(LAST_BYTE_S):
                     byte = bytes(await self.read(last, 1))
-            await self._drop_read_end(last, byte)
+            await self.drop_read_end(last, byte)
 
-    async def _drop_read_end(self, last: int, byte: bytes) -> None:
+    async def drop_read_end(self, last: int = 0, byte: bytes = b"") -> None:
+        """Make the kernel drop the page with the old end, and tell it the last byte, if given."""
         async with self._dropping_end:
             if self._read_end is not None:
                 page, self._read_end = self._read_end // PAGE_BYTES * PAGE_BYTES, None
@@ -441,9 +452,10 @@ class File:
         """Forget the locks, and the changes made under them, if their session has ended."""
         if self.lock_session is None or self.lock_session.valid:
             return
+        self._shared.lost_sessions.add(self.lock_session)
         self.lock_session = None
         self.lose_locks(self.locks.end())
-        if self.contents.dirty is not None and not self.contents.unnamed:
+        if self.contents.dirty is not None and not (self.contents.unnamed or self.is_journaled):
             _LOG.error("changes of %s were lost, as its locks", self.path)
             self._shared.losses += 1
             self._shared.dirty.pop(self, None)
@@ -452,7 +464,8 @@ class File:
         self._dropped = self._drop_pages()
         self._shared.memory.progressed()
 
-    def _is_current(self) -> bool:
+    def is_current(self) -> bool:
+        """Return whether the newest known body can be read without asking the cluster."""
         if self._body is None:
             return self.contents.attr.generation == 0
         try:
@@ -474,7 +487,7 @@ class File:
             await self._room(len(data), append=append)
             self.keep(offset, data, append=append, clear_set_id=clear_set_id)
         if append:  # the reply tells the kernel that the file has grown
-            await self._drop_read_end(0, b"")
+            await self.drop_read_end()
 
     def has_room(self, n_bytes: int) -> bool:
         """Return whether so many bytes can be written at a position without waiting."""
@@ -483,7 +496,9 @@ class File:
     def keep(self, offset: int, data: bytes, *, append: bool, clear_set_id: bool) -> None:
         """Keep written bytes for the next publish. The caller has found room for them."""
         now_ns = self._shared.requests.clock.now_ns()
-        if append:
+        if append and self.is_journaled:  # nobody else appends
+            self.contents.write(self._size, data, now_ns)
+        elif append:
             self.contents.append(data, now_ns)
         else:
             follows = self._read_end is not None and not self.hides_bytes
@@ -502,15 +517,19 @@ class File:
         if size > FILE_BYTES_MAX:
             raise FileTooLarge
         await self._room(0, append=False)
-        now_ns = self._shared.requests.clock.now_ns()
         removes = self.contents.removes(size)
+        self.cut(size, clear_set_id=clear_set_id)
+        if removes:
+            await self.must_publish()
+
+    def cut(self, size: int, *, clear_set_id: bool) -> None:
+        """Keep a new size for the next publish."""
+        now_ns = self._shared.requests.clock.now_ns()
         self.contents.truncate(size, now_ns)
         self._read_end = size
         if clear_set_id:
             self.contents.clear_set_id(now_ns)
         self._changed()
-        if removes:
-            await self.must_publish()
 
     def set(self, changes: Changes) -> None:
         """Set attributes that can wait for the next publish."""
@@ -536,6 +555,8 @@ class File:
         Others may follow a file that grows. So the first append is sent at once, later ones
         together every APPEND_S.
         """
+        if self.is_journaled:
+            return
         self._count()
         dirty = self.contents.dirty
         if self.contents.unnamed or dirty is None:
@@ -574,9 +595,15 @@ class File:
         `synced`: a program waits that will probably change the file again.
         """
         contents, shared, requests = self.contents, self._shared, self._shared.requests
+        if shared.drain is not None and not contents.unnamed:
+            try:
+                await shared.drain()
+            except OSError as error:
+                if self not in shared.dirty:
+                    return error
         async with self._publishing:
             self._is_due = False
-            if contents.dirty is None or contents.unnamed:
+            if contents.dirty is None or contents.unnamed or self.is_journaled:
                 shared.memory.progressed()
                 return None
             if self._timer is not None:
@@ -608,6 +635,11 @@ class File:
                 shared.memory.progressed()
             return failure
 
+    def committed(self, attr: Attr) -> None:
+        """Take over the attributes after the oldest batch with changes of this file."""
+        self.contents.committed(attr)
+        self._keep_readable_soon()
+
     async def must_publish(self) -> None:
         """Publish, and raise the error of a failure."""
         if (error := await self.publish()) is not None:
@@ -621,9 +653,9 @@ class File:
         """
         if self.contents.changes:
             await self.publish()
-        if self._may_be_named:
+        if self.may_be_named:
             return
-        self._may_be_named = True
+        self.may_be_named = True
         for handle in self.handles:
             if handle.lost is not None:
                 raise handle.lost
@@ -681,7 +713,7 @@ class File:
         failure = io_error(error)
         for handle in self.handles:
             handle.fail(failure)
-        self._may_be_named = False
+        self.may_be_named = False
         return failure
 
 

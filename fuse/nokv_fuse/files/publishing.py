@@ -126,13 +126,18 @@ async def publish(
                 if session is not None or asyncio.get_running_loop().time() >= end_s:
                     raise
             except UploadFailed as error:
-                unavailable = isinstance(error.__cause__, ObjectStoreUnavailable)
-                # The store's own retries end up to one pause before their deadline.
-                pause_s = core.storage.retries.backoff_max_s
-                if not unavailable or asyncio.get_running_loop().time() + pause_s >= end_s:
+                if not may_repeat(core, error, end_s):
                     raise
                 await asyncio.sleep(AGAIN_S)
     return is_changed
+
+
+def may_repeat(core: Core, error: OSError, end_s: float) -> bool:
+    """Return whether a failed upload is worth repeating before a time of the event loop."""
+    is_down = any(isinstance(one, ObjectStoreUnavailable) for one in (error, error.__cause__))
+    # The store's own retries end up to one pause before their deadline.
+    pause_s = core.storage.retries.backoff_max_s
+    return is_down and asyncio.get_running_loop().time() + pause_s < end_s
 
 
 async def publish_name(requests: Requests, contents: Contents, directory: At, name: bytes) -> Attr:

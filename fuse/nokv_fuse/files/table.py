@@ -31,7 +31,7 @@ class OpenFiles:
         self.handles: Final[dict[int, Handle]] = {}
         """By number."""
         self.numbers: Final = count(1)
-        self._cache = cache
+        self.cache: Final = cache
         self._incomplete: dict[int, OSError] = {}
         """The files whose close has just failed, and that were not opened again."""
 
@@ -52,7 +52,7 @@ class OpenFiles:
         if writes:
             self._incomplete.pop(node.id, None)
         is_written = any(one.writes for one in file.handles)
-        is_cached = self._cache.keeps_pages(node, generation, is_written=is_written)
+        is_cached = self.cache.keeps_pages(node, generation, is_written=is_written)
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
             return Opened(handle.number, FOPEN_DIRECT_IO)
         return Opened(handle.number, FOPEN_KEEP_CACHE if is_cached else 0)
@@ -66,7 +66,7 @@ class OpenFiles:
         """Return a handle and its file for a program. Raises EIO if it has lost its locks."""
         handle, file = self.get(number)
         file.check_lock(handle)
-        self._cache.used(file.node, handle.generation)
+        self.cache.used(file.node, handle.generation)
         if writes and file.locks.held:
             file.locks.users.add(number)
         return handle, file
@@ -77,7 +77,7 @@ class OpenFiles:
         if not file.handles:
             del self.files[handle.node]
             contents = file.contents
-            self._cache.closed(file.node, contents.attr.version, contents.ctimes, contents.holes)
+            self.cache.closed(file.node, contents.attr.version, contents.ctimes, contents.holes)
             file.close()
 
     def seen(self, attr: Attr) -> None:
@@ -94,6 +94,11 @@ class OpenFiles:
         """Remember for `complete` that a close(2) reports lost changes."""
         self._incomplete[node] = error
         asyncio.get_running_loop().call_later(IGNORED_S, self._incomplete.pop, node, None)
+
+    def is_incomplete(self, node: Node) -> bool:
+        """Return whether `complete` may raise."""
+        file = self.files.get(node.id)
+        return node.id in self._incomplete or (file is not None and not file.may_be_named)
 
     async def complete(self, nodes: Iterable[Node]) -> None:
         """Publish these files before they get a new name. Raise if that would hide a loss."""

@@ -37,7 +37,7 @@ class Directories:
     tree: Tree
     entries: Entries
     permissions: Permissions
-    _listings: dict[int, Listing] = field(default_factory=dict)
+    listings: dict[int, Listing] = field(default_factory=dict)
     _numbers: Iterator[int] = field(default_factory=lambda: count(1))
 
     async def opendir(self, who: Who, node: int) -> Opened:
@@ -48,9 +48,13 @@ class Directories:
         if not is_allowed:
             with suppress(Stale):  # nothing is in a removed directory
                 await self.permissions.check(who, found, os.R_OK)
-        found.is_searched = False
+        return self.add(listing)
+
+    def add(self, listing: Listing) -> Opened:
+        """Return the handle of a directory that was opened."""
+        listing.node.is_searched = False
         number = next(self._numbers)
-        self._listings[number] = listing
+        self.listings[number] = listing
         return Opened(number, FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE if self.tree.snapshot else 0)
 
     async def readdir(
@@ -63,7 +67,7 @@ class Directories:
         So the binding has to `forget` the one that does not fit its reply. An entry that exists
         during the whole listing appears exactly once.
         """
-        listing = self._listings[handle]
+        listing = self.listings[handle]
         self.cache.listed(listing.node)
         plus = plus and (cookie < ATTRIBUTES_MAX or listing.node.is_searched)
         found = await listing.entries(cookie, plus=plus, limit=limit)
@@ -86,7 +90,7 @@ class Directories:
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
-        del self._listings[handle]
+        del self.listings[handle]
 
 
 def dots(directory: Node, cookie: int, snapshot: int) -> Iterator[Listed]:

@@ -80,6 +80,16 @@ class Entries:
         """Return the attributes without asking the cluster. The kernel must not keep them."""
         return self._shown(file.node, file.contents.attr, 0.0, file)
 
+    def logged(self, node: Node, attr: Attr, hole_bytes: int, now_ns: int) -> Entry:
+        """Return attributes that write-back has in memory."""
+        self.cache.give(node, attr, hole_bytes, now_ns)
+        file = self.table.files.get(node.id)
+        stored = attr.size - hole_bytes if file is None else file.stored_bytes
+        shown = self._owned(with_ctime(attr, node.ctimes if file is None else file.contents.ctimes))
+        return Entry(
+            node.id, st_ino(attr.view, attr.inode), shown, self.cache.valid_s, None, stored
+        )
+
     async def current(self, entry: Entry) -> Entry:
         """Return an entry when the kernel may learn the size of the file."""
         file = self.table.files.get(entry.node)

@@ -19,6 +19,10 @@ from nokv_fuse.fs.entries import Entries
 from nokv_fuse.fs.frozen import Frozen
 from nokv_fuse.fs.io import Io
 from nokv_fuse.fs.locks import FileLocks
+from nokv_fuse.fs.logged.files import LoggedFiles
+from nokv_fuse.fs.logged.names import LoggedNames
+from nokv_fuse.fs.logged.routes import Routes
+from nokv_fuse.fs.logged.shown import Shown
 from nokv_fuse.fs.names import Names
 from nokv_fuse.fs.opening import Opening
 from nokv_fuse.fs.permissions import Permissions
@@ -34,6 +38,7 @@ from nokv_fuse.metadata.directories import KeptDirectories
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Nodes
 from nokv_fuse.values import FOREVER_S
+from nokv_fuse.writeback.journal import Journal
 
 VALID_S: Final = 1.0
 """How long the kernel may cache names and attributes."""
@@ -60,11 +65,13 @@ class Operations:
         kernel: receives the notifications; None: nothing does.
         is_frozen: keep a snapshot in memory. The kernel alone then checks the permissions.
         delegates: keep directories of the present in memory, under delegations.
+        write_back: commit the changes of a view in batches: that of `cover`, or else of `top`.
     """
 
     frozen: Frozen | None = None
+    journal: Journal | None = None
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - a table
         self,
         fs: AsyncClient,
         top: Top = VOLUME,
@@ -79,6 +86,7 @@ class Operations:
         kernel: Notices | None = None,
         is_frozen: bool = False,
         delegates: bool = False,
+        write_back: bool = False,
     ) -> None:
         if top.snapshot is not None:
             valid_s = absent_s = FOREVER_S
@@ -144,6 +152,14 @@ class Operations:
         self._follow_changes(cache)
         if is_frozen:
             self._freeze(Frozen(shared, lookups, entries, permissions, xattrs))
+        elif write_back:
+            self._write_back(tree, entries, permissions, directories)
+
+    async def fsyncdir(self, handle: int) -> None:
+        """Commit all changes of names."""
+        del handle
+        if self.journal is not None:
+            await self.journal.drain(synced=True)
 
     def _connect(self, fs: AsyncClient, top: Top, wait_s: float, *, delegates: bool) -> Requests:
         options = options_of(top.snapshot, wait_s)
@@ -180,3 +196,58 @@ class Operations:
         self.flush = self.release = frozen.release
         self.fsync = self.releasedir = frozen.release
         self.unlock = frozen.release
+
+    def _write_back(
+        self, tree: Tree, entries: Entries, permissions: Permissions, directories: Directories
+    ) -> None:
+        """Let memory answer first. Each route has the ordinary operation for all other cases."""
+        root, path = (None, tree.cover.copy) if tree.cover else (tree.top.at, tree.top.path)
+        self.journal = Journal(self.table, root, len(path))
+        shown = Shown(self.journal, entries, permissions, directories)
+        routes, names, files = Routes(shown), LoggedNames(shown), LoggedFiles(shown, self.locking)
+        read, change, at_once = routes.reading, routes.changing, routes.at_once
+
+        self.lookup = routes.looking_up(shown.lookup, self.lookup)
+        self.getattr = read(shown.getattr, self.getattr)
+        self.getattr_at_once = at_once(shown.getattr_at_once, self.getattr_at_once, None)
+        self.known_absent_s = at_once(shown.known_absent_s, self.known_absent_s, 0.0)
+        self.readlink = read(shown.readlink, self.readlink)
+        self.access = read(shown.access, self.access)
+        self.getxattr = routes.getting_xattr(shown.getxattr, self.getxattr)
+        self.check_xattr = at_once(shown.check_xattr, self.check_xattr, None)
+        self.listxattr = read(shown.listxattr, self.listxattr)
+        self.opendir = read(shown.opendir, self.opendir)
+        self.readdir = routes.listing(self.readdir)
+        self.statfs = routes.after_drain(self.statfs)
+
+        self.create = change(names.create, self.create)
+        self.mkdir = change(names.mkdir, self.mkdir)
+        self.symlink = change(names.symlink, self.symlink)
+        self.link = change(names.link, self.link)
+        self.unlink = change(names.unlink, self.unlink)
+        self.rmdir = change(names.rmdir, self.rmdir)
+        self.rename = change(names.rename, self.rename)
+        self.mknod = change(names.mknod, self.mknod)
+        self.create_unnamed = routes.after_drain(self.create_unnamed)
+
+        self.open = routes.opening(files.open, self.open)
+        self.read, self.read_at_once = routes.checked(self.read), routes.checked(self.read_at_once)
+        self.write = routes.writing(files.write, self.write)
+        self.write_at_once = at_once(files.write_at_once, self.write_at_once, otherwise=False)
+        self.setattr = change(files.setattr, self.setattr)
+        self.setattr_at_once = at_once(files.setattr, self.setattr_at_once, None)
+        self.set_flags = change(files.set_flags, self.set_flags)
+        self.setxattr = change(files.setxattr, self.setxattr)
+        self.removexattr = change(files.removexattr, self.removexattr)
+        self.fallocate = change(files.fallocate, self.fallocate)
+        self.copy_file_range = change(files.copy_file_range, self.copy_file_range)
+
+        self.fsync = routes.after_drain(self.fsync, synced=True)
+        self.flush = routes.closing(files.flush, self.flush)
+        self.release = routes.closing(files.release, self.release)
+        self.is_idle = at_once(files.is_idle, self.is_idle, otherwise=False)
+        self.release_at_once = at_once(files.release_at_once, self.release_at_once, otherwise=False)
+        self.lock = routes.after_drain(self.lock)
+        self.test_lock = routes.after_drain(self.test_lock)
+        self.follow_top = routes.following(self.follow_top)
+        self.close = routes.ending(self.close)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
+from typing import Final
 
 from nokv.client.inner import join
 from nokv.errors import NoAttribute, NotSupported
@@ -20,6 +21,9 @@ from nokv_fuse.kernel.callers import groups_in
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import NOWHERE, Node, Nodes
 from nokv_fuse.values import Who
+
+_LABEL: Final = b"security.selinux"
+_OWN: Final = frozenset({_LABEL, PATH_XATTR.encode(), REFRESH_XATTR.encode()})
 
 
 @dataclass
@@ -100,8 +104,13 @@ class Xattrs:
         self.cache.xattrs_changed(node, (await self.permissions.change(who, op, node)).version)
 
 
+def is_stored(name: bytes) -> bool:
+    """Return False for the names that the mount answers itself."""
+    return name not in _OWN
+
+
 def _refuse_label(name: bytes) -> None:
     """Raise NotSupported for SELinux labels, which ls(1) requests for each file."""
-    if name == b"security.selinux":
+    if name == _LABEL:
         message = "the mount has no SELinux labels"
         raise NotSupported(message)

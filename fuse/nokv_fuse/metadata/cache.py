@@ -164,6 +164,10 @@ class Cache:
         if hole_bytes is not None:
             node.holes = attr.generation, hole_bytes
 
+    def committed(self, node: Node, version: int) -> None:
+        """Note the version that a batch has given to attributes which the kernel has already."""
+        node.version = max(node.version, version)
+
     def kernel_has(self, node: Node, attr: Attr, now_ns: int) -> bool:
         """Return whether the kernel certainly has this version of the attributes."""
         return attr.version == node.given and now_ns >= node.mixed_until_ns

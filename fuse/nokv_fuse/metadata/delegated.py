@@ -48,14 +48,14 @@ from nokv.types.reads import (
 )
 from nokv.types.results import Made, Result
 from nokv.types.shards import shard_of
-from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.metadata.delegations import Delegations, Grant
 from nokv_fuse.metadata.directories import ENTRIES_PER_MISS, KeptDirectories, entry_of
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
-from nokv_fuse.values import ACCESS_LISTS, HIDDEN
+from nokv_fuse.values import HIDDEN, access_of
 
 T = TypeVar("T")
 
@@ -263,7 +263,7 @@ class DelegatedRequests(Requests):
         if self.delegations.granted(at) is None or not (self._may_answer() or await self._resume()):
             return None
         grant = self.delegations.granted(at)
-        is_open = grant and grant.attr and (_access(grant.attr, caller) or 0) & mask == mask
+        is_open = grant and grant.attr and (access_of(grant.attr, caller) or 0) & mask == mask
         return grant if is_open else None
 
     def _named(self, grant: Grant, name: bytes) -> AttrReply | None:
@@ -295,7 +295,7 @@ class DelegatedRequests(Requests):
         if grant is not None and path not in (None, grant.path):
             grant = None
         if grant is not None and (known := self._named(grant, name)) is not None:
-            attr, access = known.attr, _access(known.attr, caller)
+            attr, access = known.attr, access_of(known.attr, caller)
             if not with_map or attr.mode >> 12 != _REGULAR:
                 self.hits += 1
                 return known, None
@@ -413,14 +413,3 @@ def _is_covered(grant: Grant, attr: Attr) -> bool:
     """Return whether a delegation protects the attributes and the map of an inode."""
     is_file = attr.mode >> 12 != DIRECTORY and attr.nlink == 1
     return is_file and (attr.view, attr.parent) == (grant.at.view, grant.at.inode)
-
-
-def _access(attr: Attr, caller: Caller) -> int | None:
-    """Return which of R_OK, W_OK and X_OK a caller has; None if an access list decides."""
-    if not caller.uid:
-        return 7
-    if caller.uid == attr.uid:
-        return attr.mode >> 6 & 7
-    if attr.acls & ACCESS_LISTS[ACCESS_LIST]:
-        return None
-    return attr.mode >> 3 & 7 if attr.gid in (caller.gid, *caller.groups) else attr.mode & 7

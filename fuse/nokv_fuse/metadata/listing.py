@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from nokv.types.reads import DirEntry, DirPage, ReadDir
 from nokv.types.values import At, Attr, Caller
 from nokv_fuse.cluster import ROOT, Requests, note_error
 from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.values import HIDDEN, ROOT_NODE
 
 DOTS: Final = 2
 """The entries `.` and `..` come first."""
@@ -50,9 +51,9 @@ class Listing:
     appears exactly once.
     """
 
-    def __init__(self, requests: Requests, node: Node, hidden: bytes = b"") -> None:
+    def __init__(self, requests: Requests, node: Node) -> None:
         self.node: Final = node
-        self._hidden = hidden
+        self._hidden = HIDDEN if node.id == ROOT_NODE and not requests.options.at_version else b""
         """A name that is left out."""
         self._requests = requests
         self._names: list[bytes] = []
@@ -61,6 +62,8 @@ class Listing:
         self._last: _Page | None = None
         self._next: asyncio.Task[_Page] | None = None
         """Reads the page after it, while the program uses this one."""
+        self.order: list[bytes] | None = None
+        """With write-back: the names that memory had when it was first asked."""
 
     async def begin(self, at: At, caller: Caller) -> Attr:
         """Read the first names at an address, and return the attributes of the directory there."""
@@ -77,23 +80,30 @@ class Listing:
         return time.monotonic_ns() - self._last.read_ns if self._last is not None else 0
 
     async def entries(
-        self, cookie: int, *, plus: bool, limit: int = PAGE
+        self,
+        cookie: int,
+        *,
+        plus: bool,
+        limit: int = PAGE,
+        pages: Callable[[bytes], DirPage] | None = None,
     ) -> Iterable[tuple[int, DirEntry]]:
         """Return the next entries after `cookie`, each with its own; none at the end.
 
-        The first entry of the directory has DOTS + 1.
+        The first entry of the directory has DOTS + 1. `pages` returns those after a name in the
+        place of the cluster, and then this does not wait.
         """
         names = self._names
         if not cookie:
             names.clear()
             self._end = -1
-            self._next = None
+            self._next = self.order = None
         position = max(0, cookie - DOTS)
         if position > len(names):  # a cookie from before rewinddir(3)
             return ()
         after = names[position - 1] if position else b""
         while position != self._end:
-            page = self._rest(after, plus=plus) or await self._continue(after, plus=plus)
+            page = pages(after) if pages else self._rest(after, plus=plus)
+            page = page or await self._continue(after, plus=plus)
             start = bisect_right(page.entries, after, key=_name)
             found = page.entries[start : start + limit]
             is_cut = page.more or start + limit < len(page.entries)

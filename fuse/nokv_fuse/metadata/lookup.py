@@ -30,7 +30,7 @@ from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
 from nokv_fuse.metadata.cache import THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
 from nokv_fuse.metadata.nodes import Name, Node, Nodes
-from nokv_fuse.values import HIDDEN, SENT_NS, Who
+from nokv_fuse.values import SENT_NS, Who
 
 OPEN_S: Final = 0.05
 """How soon OPEN follows the LOOKUP of the same open(2). An O_PATH descriptor is opened through
@@ -256,8 +256,7 @@ class Lookups:
 
         The read that checks its name also gets its first entries. Raises as `open`.
         """
-        is_top = node is self._nodes.root and not self._requests.options.at_version
-        listing = Listing(self._requests, node, HIDDEN if is_top else b"")
+        listing = Listing(self._requests, node)
         names = [] if self._is_retry(who.pid) else self._names(node)
         if not names:
             return listing, not who.uid

@@ -79,6 +79,8 @@ class Settings(NamedTuple):
     """What connects to the kernel, `direct` or `pyfuse3`."""
     cache_metadata: bool = False
     """Keep directories in memory, which the cluster recalls before it changes them."""
+    write_back: bool = False
+    """Answer the changes of a view from memory, and commit them in batches."""
 
 
 async def run(
@@ -154,6 +156,7 @@ async def answer(
             kernel=device.notices,
             is_frozen=is_frozen,
             delegates=how.cache_metadata,
+            write_back=how.write_back,
         )
         past = None
         if top.snapshot is None:

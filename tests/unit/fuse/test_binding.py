@@ -26,7 +26,7 @@ class Slow:
     """Operations that end when the test lets them."""
 
     absent_s = 0.0
-    frozen = None
+    frozen = journal = None
 
     def __init__(self) -> None:
         self.go = asyncio.Event()
@@ -160,7 +160,7 @@ def test_a_caller_that_is_not_visible_is_released(monkeypatch: pytest.MonkeyPatc
 class Refusing:
     """Operations that refuse everything."""
 
-    frozen = None
+    frozen = journal = None
 
     def __getattr__(self, _: str) -> Callable[..., Awaitable[object]]:
         async def refuse(*_: object, **__: object) -> object:

@@ -32,6 +32,7 @@ from nokv.types.reads import (
 )
 from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
 from nokv.wire.rpc import PollRecalls, Query, QueryReply
+from nokv_fuse import values
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.fs import changes
 from nokv_fuse.fs.operations import Operations
@@ -450,9 +451,9 @@ RULES = {
     "search needs x": Rule(R.look_up, "os.X_OK", "0", test_permissions),
     "listing needs r": Rule(R._read_dir, "os.R_OK", "0", test_permissions),
     "opening needs r": Rule(R.look_up, "access & os.R_OK", "True", test_permissions),
-    "owner's bits": Rule(delegated._access, "caller.uid == attr.uid", "False", test_permissions),
-    "further groups": Rule(delegated._access, "*caller.groups", "", test_permissions),
-    "access lists": Rule(delegated._access, "attr.acls &", "0 &", test_permissions),
+    "owner's bits": Rule(values.access_of, "caller.uid == attr.uid", "False", test_permissions),
+    "further groups": Rule(values.access_of, "*caller.groups", "", test_permissions),
+    "access lists": Rule(values.access_of, "attr.acls &", "0 &", test_permissions),
     "files of one name": Rule(
         R._keep,
         "not _is_covered(grant, entry.attr)",

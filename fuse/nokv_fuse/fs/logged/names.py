@@ -1,0 +1,189 @@
+"""Make, remove and rename names in the image, and log these changes."""
+
+from __future__ import annotations
+
+import os
+import time
+from functools import partial
+from stat import S_IFDIR, S_IFLNK, S_IFREG
+
+from msgspec.structs import replace
+
+from nokv.errors import AlreadyExists
+from nokv.types.commands import Link, Rename, Rmdir, Unlink
+from nokv.types.values import Attr
+from nokv_fuse.files.contents import PERMISSIONS
+from nokv_fuse.files.file import File
+from nokv_fuse.fs.logged.shown import Shown
+from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.values import Entry, Opened, Who
+from nokv_fuse.writeback.detours import Hard, Later
+from nokv_fuse.writeback.image import Inode
+
+
+class LoggedNames:
+    """The operations of `Names` and `Opening.create`."""
+
+    def __init__(self, shown: Shown) -> None:
+        self._shown = shown
+        self._journal = shown.journal
+        self._table = shown.table
+        self._nodes = shown.nodes
+        self._cache = shown.cache
+
+    def create(
+        self, who: Who, parent: int, name: bytes, mode: int, umask: int, flags: int
+    ) -> tuple[Entry, Opened]:
+        """Create a file and open it."""
+        try:
+            inode = self._make(who, parent, name, S_IFREG | mode & PERMISSIONS & ~umask)
+        except AlreadyExists:
+            if flags & os.O_EXCL:
+                raise
+            raise Hard from None
+        entry = self._shown.named(inode, parent, name)
+        file = self._table.add(self._nodes.get(entry.node), inode.attr)
+        return entry, self._table.open(file, flags, writes=True)
+
+    def mkdir(self, who: Who, parent: int, name: bytes, mode: int, umask: int) -> Entry:
+        """Create a directory."""
+        inode = self._make(who, parent, name, S_IFDIR | mode & PERMISSIONS & ~umask)
+        return self._shown.named(inode, parent, name)
+
+    def symlink(self, who: Who, parent: int, name: bytes, target: bytes) -> Entry:
+        """Create a symbolic link."""
+        inode = self._make(who, parent, name, S_IFLNK | 0o777, target)
+        return self._shown.named(inode, parent, name)
+
+    def mknod(self, who: Who, parent: int, name: bytes, mode: int, rdev: int, umask: int) -> Entry:
+        """Leave a special file to the cluster."""
+        del who, name, mode, rdev, umask
+        self._shown.covered(parent)
+        raise Hard
+
+    def _make(self, who: Who, parent: int, name: bytes, mode: int, target: bytes = b"") -> Inode:
+        shown, journal = self._shown, self._journal
+        node, image, now = shown.covered(parent), journal.changeable(), shown.now_ns()
+        directory, nlink = shown.inode(image, node), 2 if mode & ~PERMISSIONS == S_IFDIR else 1
+        new = Attr(
+            *(node.view, journal.next_inode, mode, who.uid, who.gid, nlink, len(target)),
+            *(now, now, now, 0, 0),
+            parent=node.inode,
+        )
+        inode = image.make(shown.caller(who, node), directory, name, new, target)
+        journal.next_inode += 1
+        journal.batch.make(node.at, name, inode)
+        self._added(node, name)
+        return inode
+
+    def link(self, who: Who, node: int, parent: int, name: bytes) -> Entry:
+        """Give a file another name."""
+        shown, source = self._shown, self._nodes.get(node)
+        above = shown.covered(parent)
+        if source.view != above.view:
+            raise Hard
+        image, now = self._journal.changeable(), shown.now_ns()
+        inode = shown.inode(image, source)
+        image.link(shown.caller(who, above), inode, shown.inode(image, above), name, now)
+        self._journal.batch.name(now, Link(source.at, above.at, name), inode)
+        self._cache.outdated(source)
+        self._added(above, name)
+        return shown.named(inode, parent, name)
+
+    def unlink(self, who: Who, parent: int, name: bytes) -> None:
+        """Remove a name of a file."""
+        self._remove(who, parent, name, Unlink)
+
+    def rmdir(self, who: Who, parent: int, name: bytes) -> None:
+        """Remove an empty directory."""
+        self._remove(who, parent, name, Rmdir)
+
+    def _remove(self, who: Who, parent: int, name: bytes, op: type[Unlink | Rmdir]) -> None:
+        shown, journal = self._shown, self._journal
+        node, image, now = shown.covered(parent), journal.changeable(), shown.now_ns()
+        directory = shown.inode(image, node)
+        inode = image.removable(shown.caller(who, node), directory, name)
+        if inode.is_directory != (op is Rmdir):
+            raise Hard
+        removed = self._keep_readable(inode)
+        image.remove(directory, name, inode, now)
+        journal.batch.name(now, op(node.at, name), inode)
+        self._nodes.drop(parent, name)
+        self._removed(removed, inode)
+        self._cache.outdated(node)
+        journal.logged()
+
+    def rename(
+        self, who: Who, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
+    ) -> None:
+        """renameat2(2)."""
+        shown, journal = self._shown, self._journal
+        source, target = shown.covered(parent), self._nodes.get(new_parent)
+        if target.view != source.view:
+            raise Hard
+        image, now = journal.changeable(), shown.now_ns()
+        old, new = (shown.inode(image, source), name), (shown.inode(image, target), new_name)
+        inode, replaced = image.movable(shown.caller(who, source), old, new, flags)
+        moved = shown.need_plain(inode)
+        if moved is not None and self._table.is_incomplete(moved):
+            raise Hard
+        op = Rename(source.at, name, target.at, new_name)
+        if replaced is None:
+            image.move(old, new, inode, now)
+            journal.batch.name(now, op, inode)
+        else:
+            removed = self._keep_readable(replaced)
+            image.remove(*new, replaced, now)
+            image.move(old, new, inode, now)
+            journal.batch.name(now, op, inode, replaced)
+            self._removed(removed, replaced)
+        places = (parent, name), (new_parent, new_name)
+        self._nodes.move(*places, exchange=False, now_ns=time.monotonic_ns())
+        for one in filter(None, (source, moved)):
+            self._cache.outdated(one)
+        if inode.is_directory:
+            journal.moved_directory()
+        self._added(target, new_name)
+
+    def _added(self, directory: Node, name: bytes) -> None:
+        self._cache.making(directory, name)
+        self._cache.outdated(directory)
+        self._journal.logged()
+
+    def _keep_readable(self, inode: Inode) -> Node | None:
+        """Return the node of an inode that may lose its last name, once its map is in memory."""
+        node = self._shown.need_plain(inode)
+        file = node and self._table.files.get(node.id)
+        if file and _is_used(file) and inode.attr.nlink == 1 and not file.is_current():
+            raise Later(partial(_read_map, file))
+        return node
+
+    def _removed(self, node: Node | None, inode: Inode) -> None:
+        """Let programs go on with an inode that has lost a name."""
+        if node is None:
+            return
+        self._cache.outdated(node)
+        attr = inode.attr
+        if inode.is_directory:
+            self._cache.removed(node, attr, time.monotonic_ns())
+        elif not attr.nlink:
+            for name in node.names:  # the kernel may have forgotten their directories
+                self._nodes.drop(*name)
+            if (file := self._table.files.get(node.id)) is not None and _is_used(file):
+                file.lose_name()
+                names = ("mode", "uid", "gid", "atime_ns", "mtime_ns", "ctime_ns")
+                shown = {name: getattr(attr, name) for name in names}
+                file.contents.attr = replace(file.contents.attr, **shown)
+            self._journal.detach(inode)
+
+
+def _is_used(file: File) -> bool:
+    """Return whether a file has other handles than that of the journal."""
+    return len(file.handles) > file.is_journaled
+
+
+async def _read_map(file: File) -> None:
+    generation = file.contents.attr.generation
+    await file.keep_readable()
+    if not file.is_current() and generation == file.contents.attr.generation:
+        raise Hard

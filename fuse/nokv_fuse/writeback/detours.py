@@ -1,0 +1,29 @@
+"""Why memory cannot answer a request. Nothing has been changed when one of these is raised."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from nokv.types.values import At
+
+
+class Detour(Exception):
+    """The base of the others."""
+
+
+class Outside(Detour):
+    """The journal has nothing that the request needs, so the ordinary code answers it."""
+
+
+class Hard(Detour):
+    """Only the cluster can decide. The ordinary code asks it, after the journal was committed."""
+
+    changed: At | None = None
+    """The only inode that the request changes; None: it may change any."""
+
+
+class Later(Detour):
+    """The request can be tried again after `work`, which may raise Hard."""
+
+    def __init__(self, work: Callable[[], Awaitable[object]]) -> None:
+        self.work = work

@@ -1,0 +1,550 @@
+"""Holds the write delegation of a view while programs change it, and commits their batches.
+
+| state | `image` | ends with |
+|---|---|---|
+| free | None | a change: asking |
+| asking | None | the grant: held. A refusal: quiet |
+| held | the view | one idle second: free. A recall: quiet. A refused batch: failed |
+| quiet | None | QUIET_S, in which each change waits for its commit: free |
+| failed | None | the mount |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nokv.client.inner import Session, expect
+from nokv.errors import ObjectStoreError, SessionExpired, Stale
+from nokv.types.commands import DelegateWrites, Op, ReturnWrites, Step
+from nokv.types.delegations import QUIET_S
+from nokv.types.limits import INLINE_BYTES_CAP
+from nokv.types.reads import AttrReply, GetAttr
+from nokv.types.results import Made, Published, Replayed, Result, WritesDelegated
+from nokv.types.values import At, Attr
+from nokv_fuse.files.file import File
+from nokv_fuse.files.handles import Handle
+from nokv_fuse.files.publishing import AGAIN_S, SYNCED, may_repeat
+from nokv_fuse.files.table import OpenFiles
+from nokv_fuse.values import FAILURES, io_error
+from nokv_fuse.writeback.batch import Batch, Body
+from nokv_fuse.writeback.detours import Hard, Later
+from nokv_fuse.writeback.image import Image, Inode, Unknown
+from nokv_fuse.writeback.loading import Loader
+from nokv_fuse.writeback.storing import Stored
+
+SEAL_S: Final = 0.2
+"""How long a batch collects changes, unless an earlier one is still under way."""
+
+IDLE_S: Final = 1.0
+"""After this time without a change, the delegation is returned. So the cluster needs no way to
+call the mount: the result of each batch shows whether somebody waits."""
+
+QUEUED_MAX: Final = 32
+"""Sealed batches at which programs wait."""
+
+PATIENCE_S: Final = 0.1
+"""How long a change waits for hard ones to end before it joins them. They may wait for it: the
+kernel sends what was written through a mapping before it drops the pages."""
+
+NUMBERS_MIN, NUMBERS_MAX = 1 << 10, 1 << 20
+"""Inode numbers of one grant. Unused ones are lost, so the first grant is small."""
+
+ITEM_BYTES: Final = 400
+"""What an inode or a name of the image needs."""
+
+_LOG: Final = logging.getLogger("nokv.mount")
+
+
+class _Sealed(Struct):
+    """A batch that waits for its commit."""
+
+    batch: Batch
+    drafts: list[Step | Body]
+    is_synced: bool
+    storing: asyncio.Task[Stored] | None = None
+
+
+class Journal:
+    """The unsent changes of one view.
+
+    Args:
+        table: the open files, with the client, the memory and the nodes.
+        root: the root of the view; None: not known yet.
+        depth: the number of directories above it.
+    """
+
+    def __init__(self, table: OpenFiles, root: At | None, depth: int) -> None:
+        self.root = root or At()
+        self.view = self.root.view or -1
+        """The live tree is never delegated."""
+        self.image: Image | None = None
+        self.batch = Batch()
+        """The open one."""
+        self.since_ns = 0
+        """When the delegation began (monotonic)."""
+        self.failure: OSError | None = None
+        self.batches_total = 0
+        self.recalls_total = 0
+        self._table = table
+        self._shared = shared = table.shared
+        self._requests, self._memory = shared.requests, shared.memory
+        self._size_max = shared.memory.limit_bytes // 4 // ITEM_BYTES
+        self._loader = Loader(shared.requests, self._size_max // 4, depth)
+        self._queue: deque[_Sealed] = deque()
+        self._moved = 0
+        """`batches_total` after the commit of the last rename of a directory."""
+        self._files: dict[Inode, tuple[Handle, File]] = {}
+        """The files with unsent bytes. A handle of the journal keeps each one open."""
+        self._task: asyncio.Task[None] | None = None
+        self._wake = asyncio.Event()
+        self._session: Session
+        self._token = self._number = 0
+        self._inodes = range(0)
+        self.next_inode = 0
+        """The number for the next new inode. The caller that uses it adds 1."""
+        self._refusal: OSError | None = None
+        """Why the cluster has not answered the last request for the delegation."""
+        self._opened_s = 0.0
+        """When the open batch got its first change; 0: it is empty."""
+        self._is_used = False
+        """Whether a change has waited for a read since the last batch."""
+        self._is_leaving = False
+        self._quiet_until_s = 0.0
+        self._hard = 0
+        """Changes under way in the ordinary code."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the mount has the delegation."""
+        return self.image is not None
+
+    @property
+    def unsent_steps(self) -> int:
+        """About the number of changes that are not committed."""
+        return self.batch.weight + sum(one.batch.weight for one in self._queue)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """Written bytes that are not committed."""
+        return self.batch.n_bytes + sum(one.batch.n_bytes for one in self._queue)
+
+    # ------------------------------------------------------------ requests that memory answers
+
+    def check(self) -> None:
+        """Raise EIO if changes were lost."""
+        if self.failure is not None:
+            raise OSError(*self.failure.args)
+
+    def readable(self) -> Image | None:
+        """Return the image, or None without the delegation."""
+        if self.image is None:
+            self.check()
+        elif not self._session.valid:  # another client may have revoked it
+            raise Later(self.drain)
+        return self.image
+
+    def changeable(self, n_bytes: int = 0) -> Image:
+        """Return the image if a change with so many bytes may be logged now. `logged` follows."""
+        image = self.readable()
+        if image is None or self._is_leaving or self._hard:
+            if time.monotonic() < self._quiet_until_s:
+                raise Hard
+            raise Later(self._let_hard_ones_end if self._hard else self._acquire)
+        if image.size > self._size_max:
+            raise Later(self._evict)
+        is_full = len(self._queue) >= QUEUED_MAX or self.next_inode == self._inodes.stop
+        if is_full or (n_bytes and not self._memory.can_write(n_bytes)):
+            raise Later(self._make_room)
+        return image
+
+    def logged(self) -> None:
+        """End a change that image and batch have got."""
+        if self.batch.is_full:
+            self._seal()
+        elif not self._opened_s:
+            self._opened_s = time.monotonic()
+            self._wake.set()
+
+    def moved_directory(self) -> None:
+        """Note that the open batch changes the paths of nested views."""
+        self._moved = self.batches_total + len(self._queue) + 1
+
+    def attach(self, inode: Inode, file: File, n_bytes: int = 0) -> None:
+        """Keep a file open until its new contents are committed, and count their bytes."""
+        self._memory.written_bytes += n_bytes
+        if not file.is_journaled:
+            handle = Handle(0, file.node.id, 0, reads=False, writes=False)
+            self._files[inode] = handle, file
+            file.handles.add(handle)
+            file.node.lookups += 1
+            file.is_journaled = True
+
+    def detach(self, inode: Inode) -> None:
+        """Let a file close with the last handle of a program."""
+        if inode in self._files:
+            handle, file = self._files.pop(inode)
+            file.is_journaled = False
+            self._table.remove(handle, file)
+            self._shared.nodes.forget(handle.node, 1)
+
+    # ------------------------------------------------------------ requests that wait
+
+    async def load(self, unknown: Unknown, *, for_change: bool) -> None:
+        """Read what the image lacks. Raises Hard if the image has ended meanwhile."""
+        if self.image is not None and self.image.size > self._size_max:
+            await self._evict()
+            return
+        if (image := self.image) is not None:
+            self._is_used |= for_change
+            await self._loader.load(image, unknown)
+        if image is not self.image:
+            raise Hard
+
+    async def drain(self, *, synced: bool = False) -> None:
+        """Wait until all changes so far are committed. Raises EIO.
+
+        `synced`: a program waits that will probably change the same files again.
+        """
+        if self.image is not None:
+            if self.batch.weight or not (self._queue or self._session.valid):
+                self._seal(is_synced=synced)
+            last = self.batches_total + len(self._queue)
+            await self._until(lambda: self.batches_total >= last or self.image is None)
+        self.check()
+
+    async def drain_moves(self) -> None:
+        """Wait until the cluster knows the present paths of all directories."""
+        if self.image is not None and self._moved > self.batches_total:
+            await self.drain()
+
+    @asynccontextmanager
+    async def paused(self, changed: At | None = None) -> AsyncIterator[None]:
+        """Enclose a change by the ordinary code, which comes after all earlier ones.
+
+        `changed`: the only inode that it changes; None: it may change any.
+        """
+        self._hard += 1
+        try:
+            await self.drain()
+            try:
+                yield
+            except BaseException as error:
+                if not isinstance(error, OSError) or error.errno == errno.EIO:
+                    self._leave(QUIET_S)  # the command may still be applied
+                raise
+            finally:
+                await self._forget(changed)
+        finally:
+            self._hard -= 1
+            self._memory.progressed()
+
+    async def give_back(self) -> None:
+        """Commit everything, and return the delegation. Raises EIO."""
+        if (task := self._task) is not None:
+            self._leave(0.0)
+            await self._until(lambda: self._task is not task)
+        self.check()
+
+    async def follow(self, root: At) -> None:
+        """Write back the view of another root from now on."""
+        while root != self.root and self._task is not None:
+            await self.give_back()
+        self.root, self.view = root, root.view or -1
+
+    async def close(self) -> None:
+        """Commit everything. What the cluster does not take in time is lost."""
+        try:
+            await self.give_back()
+        except OSError as error:
+            if self.unsent_steps:
+                self._fail(error)
+        if (task := self._task) is not None:
+            task.cancel()
+            await asyncio.wait({task})
+
+    async def _until(self, is_reached: Callable[[], bool]) -> None:
+        """Wait for a condition. Raises EIO after the time that programs wait for the cluster."""
+        if is_reached():
+            return
+        try:
+            async with asyncio.timeout(self._requests.options.deadline_s):
+                while not is_reached():
+                    await self._memory.progress()
+        except TimeoutError:
+            raise OSError(errno.EIO, "the cluster or the store did not answer in time") from None
+
+    async def _acquire(self) -> None:
+        if self._task is None:
+            self._refusal, self._is_leaving = None, False
+            self._task = asyncio.get_running_loop().create_task(self._run())
+        task = self._task
+        await self._until(lambda: self._task is not task or (self.is_held and not self._is_leaving))
+        if self._refusal is not None:
+            raise io_error(self._refusal)
+
+    async def _let_hard_ones_end(self) -> None:
+        try:
+            async with asyncio.timeout(PATIENCE_S):
+                while self._hard:
+                    await self._memory.progress()
+        except TimeoutError:
+            raise Hard from None
+
+    async def _make_room(self) -> None:
+        """Wait until a batch is committed, or the journal has got more inode numbers."""
+        if self.batch.weight and len(self._queue) < QUEUED_MAX:
+            self._seal()
+        if not self._queue and self.next_inode < self._inodes.stop:
+            raise Hard  # other files have the memory, and the ordinary code publishes them
+        self._wake.set()
+        before = self.batches_total, self._token
+        await self._until(lambda: (self.batches_total, self._token) != before or not self.is_held)
+
+    async def _evict(self) -> None:
+        async with self.paused():
+            pass
+
+    async def _forget(self, changed: At | None) -> None:
+        """Read an inode again that the ordinary code has changed, or else begin a new image."""
+        image, reply = self.image, None
+        try:
+            if image and changed and not image.has_quotas and not self._is_leaving:
+                with suppress(OSError):
+                    reply = await self._requests.attributes(changed)
+        finally:
+            if image is None or image is not self.image or reply is None:
+                self.image = self.image and Image(self.root)
+            else:
+                inode = image.learn(reply.attr, reply.hole_bytes)
+                inode.is_bare = False
+                if reply.attr.version >= inode.attr.version:
+                    inode.attr, inode.hole_bytes = reply.attr, reply.hole_bytes
+                    self._show_to_file(reply.attr)
+
+    # ------------------------------------------------------------ the delegation
+
+    def _leave(self, quiet_s: float) -> None:
+        self._is_leaving = True
+        self._quiet_until_s = max(self._quiet_until_s, time.monotonic() + quiet_s)
+        self._wake.set()
+
+    async def _run(self) -> None:
+        """Get the delegation, commit batches while programs are busy, and return it."""
+        try:
+            try:
+                await self._ask(NUMBERS_MIN)
+            except FAILURES as error:
+                self._refusal = error
+                return
+            except OSError as error:
+                _LOG.info("changes wait for their commits: %s", error)
+                self._leave(QUIET_S)
+                return
+            self.image, self.since_ns = Image(self.root), time.monotonic_ns()
+            self._memory.progressed()
+            try:
+                await self._commit_all()
+            except Exception as error:  # noqa: BLE001 - programs must learn of every loss
+                if self.unsent_steps:
+                    self._fail(error)
+                else:
+                    _LOG.warning("the delegation has ended, and nothing was lost: %s", error)
+            self._drop()
+            await self._return()
+        finally:
+            self._task = None
+            self._memory.progressed()
+
+    async def _ask(self, inodes: int) -> None:
+        """Get a token and inode numbers. With an image, only its own session may ask."""
+        requests, root = self._requests, self.root
+        core, sent_ns = await requests.home(root), requests.clock.wall_ns()
+
+        def undo(result: Result) -> Op:
+            return ReturnWrites(root, expect(result.value, WritesDelegated).token)
+
+        session = self._session if self.image else await core.session(requests.options.deadline_s)
+        await session.stream.abandoned_settled()  # they would pass the fence, unknown to the image
+        op = DelegateWrites(root, inodes)
+        result = await core.acquire(session, op, requests.options.deadline_s, undo)
+        if result is None:
+            message = "the session ended before the view was delegated"
+            raise SessionExpired(message)
+        grant = expect(result.value, WritesDelegated)
+        requests.clock.seen(sent_ns, grant.time_ns)
+        self._session, self._token, self._number = session, grant.token, 0
+        self._inodes = range(grant.first_inode, grant.first_inode + inodes)
+        self.next_inode = grant.first_inode
+
+    async def _commit_all(self) -> None:
+        """Return when all batches are committed, and no further one is expected."""
+        idle_s = time.monotonic() + IDLE_S
+        while True:
+            now_s = time.monotonic()
+            due_s = self._opened_s + SEAL_S if self._opened_s else idle_s
+            if self._queue:
+                await self._commit(self._queue[0])
+                idle_s, self._is_used = time.monotonic() + IDLE_S, False
+            elif self._is_leaving or now_s >= due_s:
+                if not self.batch.weight and (self._is_leaving or not self._is_used):
+                    return
+                self._seal()
+            elif self.next_inode == self._inodes.stop and not self.batch.weight:
+                await self._ask(min(8 * len(self._inodes), NUMBERS_MAX))
+                self._memory.progressed()
+            else:
+                self._wake.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(due_s - now_s):
+                        await self._wake.wait()
+
+    async def _return(self) -> None:
+        op = ReturnWrites(self.root, self._token, lost=self.failure is not None)
+        while True:
+            try:
+                await self._requests.do(op)
+            except OSError as error:
+                if error.errno == errno.EIO:
+                    await asyncio.sleep(AGAIN_S)
+                    continue
+                _LOG.warning("the delegation could not be returned: %s", error)
+            return
+
+    def _fail(self, error: Exception) -> None:
+        """Stop the view: later batches would leave a gap."""
+        if isinstance(error, Stale):
+            error = Stale(f"another client has taken the directory over ({error})")
+        trace = None if isinstance(error, OSError) else error
+        _LOG.error("changes were lost, so the directory is incomplete: %s", error, exc_info=trace)
+        self.failure = OSError(errno.EIO, f"changes were lost: {error}")
+        self._shared.losses += 1
+        self._drop()
+
+    def _drop(self) -> None:
+        """Forget the image and all that is unsent."""
+        self._memory.written_bytes -= self.unsent_bytes
+        for sealed in self._queue:
+            _abandon(sealed)
+        self._queue.clear()
+        self.image, self.batch, self._opened_s, self._moved = None, Batch(), 0.0, 0
+        for inode, (_, file) in list(self._files.items()):
+            file.contents.drop()
+            self.detach(inode)
+        self._memory.progressed()
+
+    # ------------------------------------------------------------ batches
+
+    def _seal(self, *, is_synced: bool = False) -> None:
+        sealed = _Sealed(self.batch, self.batch.seal(), is_synced)
+        self.batch, self._opened_s = Batch(), 0.0
+        if self._queue:  # its bytes are stored while earlier batches are committed
+            sealed.storing = asyncio.get_running_loop().create_task(self._store(sealed))
+        self._queue.append(sealed)
+        self._wake.set()
+
+    async def _store(self, sealed: _Sealed) -> Stored:
+        options, core = self._requests.options, await self._requests.home(self.root)
+        inline_max = core.volume.inline_max
+        if sealed.is_synced and sealed.batch.n_bytes <= min(SYNCED * inline_max, INLINE_BYTES_CAP):
+            inline_max = max(inline_max, sealed.batch.n_bytes)
+        stored = Stored(core, options, await core.session(options.deadline_s))
+        try:
+            await stored.store(sealed.drafts, inline_max)
+        except BaseException:
+            stored.release()
+            raise
+        return stored
+
+    async def _commit(self, sealed: _Sealed) -> None:
+        """Commit the oldest batch. Repeat it while the cluster does not answer.
+
+        The store gets only the time that programs wait, because other writers wait meanwhile.
+        """
+        loop, deadline_s = asyncio.get_running_loop(), self._requests.options.deadline_s
+        end_s, was_stopped = loop.time() + deadline_s, False
+        while True:
+            sealed.storing = sealed.storing or loop.create_task(self._store(sealed))
+            try:
+                stored = await sealed.storing
+                stored.session.check()
+                if stored.session is not self._session:
+                    self._need_locks()
+                done = await stored.send(self.root, self._token, self._number + 1)
+                attrs = await self._attributes(sealed.batch, done)
+                break
+            except ObjectStoreError as error:
+                if not self._session.valid and not was_stopped:
+                    end_s, was_stopped = loop.time() + deadline_s, True
+                if not may_repeat(self._requests.core, error, end_s):
+                    raise
+                await asyncio.sleep(AGAIN_S)
+            except SessionExpired:
+                pass
+            except FAILURES:
+                await asyncio.sleep(AGAIN_S)
+            finally:
+                _abandon(sealed)
+        self._session, self._number = stored.session, self._number + 1
+        self._committed(self._queue.popleft().batch, attrs)
+        if done.is_wanted and time.monotonic() >= self._quiet_until_s:
+            self.recalls_total += 1
+        if done.is_wanted:
+            self._leave(QUIET_S)
+
+    def _need_locks(self) -> None:
+        """Raise if locks have ended with the session, because others may have them by now."""
+        for file in self._table.files.values():
+            file.check_locks()
+        if self._session in self._shared.lost_sessions and self.unsent_steps:
+            raise OSError(errno.EIO, "the session ended with locks that protected them")
+
+    async def _attributes(self, batch: Batch, done: Replayed) -> dict[int, Attr]:
+        """Return the attributes of changed inodes after a batch."""
+        attrs = [one.attr for one in done.values if isinstance(one, Made | Published)]
+        if not done.values:  # an earlier attempt has committed it
+            core = await self._requests.home(self.root)
+            reads = [GetAttr(inode.at) for inode in (*batch.written, *batch.changed)]
+            attrs = [(await core.read(one, AttrReply)).attr for one in reads]
+        return {attr.inode: attr for attr in attrs if attr is not None}
+
+    def _committed(self, batch: Batch, attrs: dict[int, Attr]) -> None:
+        self.batches_total += 1
+        self._requests.commands += 1
+        self._memory.written_bytes -= batch.n_bytes
+        for inode in batch.written:
+            if inode in self._files:  # else it was removed
+                attr, file = attrs[inode.attr.inode], self._files[inode][1]
+                file.committed(attr)
+                inode.attr = replace(inode.attr, version=attr.version, generation=attr.generation)
+                if not file.contents.changes:
+                    inode.hole_bytes = attr.size - file.contents.stored_bytes
+                    self.detach(inode)
+        for inode in batch.changed:
+            self._show_to_file(attrs[inode.attr.inode])
+        self._memory.progressed()
+
+    def _show_to_file(self, attr: Attr) -> None:
+        """Pass committed attributes to the ordinary code."""
+        if (node := self._shared.nodes.of(attr)) is not None:
+            self._table.cache.committed(node, attr.version)
+            if (file := self._table.files.get(node.id)) is not None:
+                file.seen(attr)
+
+
+def _abandon(sealed: _Sealed) -> None:
+    """End the uploads of a batch."""
+    storing, sealed.storing = sealed.storing, None
+    if storing is None or storing.cancel() or storing.cancelled():
+        return
+    if storing.exception() is None:
+        storing.result().release()

@@ -1,0 +1,106 @@
+"""Reads from the cluster what the image of a delegated view lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import sys
+from typing import Final
+
+from nokv.errors import NotFound
+from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.reads import UNCOUNTED, BytesReply, DirPage, ReadDir, ReadLink
+from nokv.types.values import At, Attr
+from nokv_fuse.cluster import ROOT, Requests
+from nokv_fuse.metadata.directories import ENTRIES_PER_MISS
+from nokv_fuse.metadata.listing import FIRST, PAGE_PLUS
+from nokv_fuse.writeback.detours import Hard
+from nokv_fuse.writeback.image import Image, Inode, Part, Room, Unknown
+
+NO_LIMIT: Final = sys.maxsize
+
+
+class Loader:
+    """Fills images.
+
+    Args:
+        requests: asks the cluster.
+        entries_max: the largest directory that is read whole.
+        depth: the number of directories above the root of the view.
+    """
+
+    def __init__(self, requests: Requests, entries_max: int, depth: int) -> None:
+        self._requests = requests
+        self._entries_max = entries_max
+        self._depth = depth
+
+    async def load(self, image: Image, unknown: Unknown) -> None:
+        """Read one part. Raises Hard if the cluster refuses, and EIO if it does not answer."""
+        at = At(image.root.view, unknown.number)
+        try:
+            match unknown.part:
+                case Part.ATTRIBUTES:
+                    reply = await self._requests.attributes(at)
+                    image.learn(reply.attr, reply.hole_bytes)
+                case Part.NAME:
+                    await self._name(image, image.inode(at.inode), unknown.name)
+                case Part.NAMES:
+                    await self._names(image, image.inode(at.inode))
+                case Part.QUOTAS:
+                    above = image.above(image.inode(at.inode))
+                    missing = [one for one in above if one.rooms is None]
+                    await asyncio.gather(*(self._quotas(image, one) for one in missing))
+                case Part.TARGET:
+                    link = await self._requests.read(ReadLink(at), BytesReply)
+                    image.inode(at.inode).target = link.data
+        except OSError as error:
+            if error.errno == errno.EIO:
+                raise
+            raise Hard from None
+
+    async def _name(self, image: Image, directory: Inode, name: bytes) -> None:
+        directory.misses += 1
+        worth = max(FIRST, directory.misses * ENTRIES_PER_MISS)
+        if directory.attr.children <= min(worth, self._entries_max):
+            await self._names(image, directory)
+            return
+        try:
+            reply, _ = await self._requests.look_up(directory.at, name, None, ROOT, with_map=False)
+        except NotFound:
+            image.learn_name(directory, name, None)
+        else:
+            image.learn_name(directory, name, image.learn(reply.attr, reply.hole_bytes))
+
+    async def _names(self, image: Image, directory: Inode) -> None:
+        if directory.attr.children > self._entries_max:
+            raise Hard
+        after, more = b"", True
+        while more and not directory.is_whole:
+            request = ReadDir(directory.at, after, PAGE_PLUS, plus=True)
+            page = await self._requests.read(request, DirPage)
+            for one in page.entries:
+                # Only a directory on another shard may lack its attributes.
+                attr = one.attr or Attr(one.view, one.inode, one.file_type << 12, *(0,) * 9)
+                hole_bytes = 0 if one.hole_bytes == UNCOUNTED else one.hole_bytes
+                image.learn_name(directory, one.name, image.learn(attr, hole_bytes))
+            after, more = page.after, page.more
+        directory.is_whole = True
+
+    async def _quotas(self, image: Image, directory: Inode) -> None:
+        at = directory.at
+        steps = range(1 + self._depth if at == image.root else 1)
+        places = [At(at.view, at.inode, (b"..",) * n) for n in steps]
+        quotas = await asyncio.gather(
+            *(self._requests.read(GetQuota(place), QuotaReply) for place in places)
+        )
+        if directory.rooms is None:
+            limited = [one for one in quotas if one.entries_max or one.size_bytes_max]
+            directory.rooms = tuple(map(_room, limited))
+            image.has_quotas |= bool(limited)
+
+
+def _room(quota: QuotaReply) -> Room:
+    """Return half of what is free, because others may write below the same quota."""
+    entries = max(0, quota.entries_max - quota.entries) if quota.entries_max else NO_LIMIT
+    n_bytes = max(0, quota.size_bytes_max - quota.size_bytes) if quota.size_bytes_max else NO_LIMIT
+    return Room(entries // 2, n_bytes // 2)
