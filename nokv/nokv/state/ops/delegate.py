@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument
 from nokv.state.arguments import check_at
-from nokv.state.context import Context, above, is_directory, make_attr, need_inode, root_of
+from nokv.state.context import (
+    Context,
+    above,
+    is_directory,
+    make_attr,
+    names_inside,
+    need_inode,
+    root_of,
+)
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Delegation, body_of, decode_inode, is_whiteout
@@ -149,6 +157,8 @@ def _directories_of_writes(txn: Txn) -> Iterator[Place]:
                 inode = decode_inode(body_of(value))
                 if not is_directory(inode):
                     yield view, inode.parent
+                    if view and inode.nlink > 1:  # its parent may lie outside of the clone
+                        yield from ((view, one) for one, _ in names_inside(txn, view, ino))
 
 
 def hold_back(txn: Txn, places: set[Place]) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.rules import Rule
 from tests.unit.state.files import inline, stored
 from tests.unit.state.ops.test_compact import reading
-from tests.unit.state.shard import ALICE, ROOT, at
+from tests.unit.state.shard import ALICE, ROOT, Shard, at
 from tests.unit.state.viewing import CENTURY_NS, Views, tree
 
 from nokv.errors import (
@@ -371,3 +371,15 @@ RULES = {
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_is_needed(rule: str) -> None:
     RULES[rule].check_is_needed()
+
+
+def test_a_link_recalls_the_directory_of_a_file_whose_other_name_the_clone_lacks() -> None:
+    shard = Shard()
+    for path in ("a", "a/d", "a/e"):
+        shard.mkdir(path)
+    shard.create("outside")
+    shard.do(c.Link(at("outside"), at("a/e"), b"f"))
+    shard.do(Clone(at("a"), at(), b"copy"))
+    held = shard.stat("copy/e")
+    shard.do(Delegate(held.view, held.inode, 1))
+    assert shard.fails(c.Link(at("copy/e/f"), at("copy/d"), b"g")) is Delegated
