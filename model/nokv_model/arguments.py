@@ -34,6 +34,7 @@ from nokv.types.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from nokv.types.values import FileType
+from nokv.types.write_back import INODES_MAX
 from nokv_model import acls
 from nokv_model.access import FROZEN, check_at, check_name
 from nokv_model.body import WHOLE, check_body, packed
@@ -131,6 +132,11 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
     match op:
         case Delegate():
             _require(0 < op.holder <= UINT63_MAX, "a holder out of range")
+        case c.DelegateWrites():
+            check_at(op.root)
+            _require(0 <= op.inodes <= INODES_MAX, "too many inode numbers")
+        case c.ReturnWrites():
+            check_at(op.root)
         case c.LeaseUploads():
             _require(1 <= op.count <= UPLOADS_LEASED_MAX, "too many uploads, or none")
         case c.Reap() | c.TrimEvents() | v.ExpireSnapshots() | v.Flatten() | t.ExpireTrash():

@@ -19,6 +19,7 @@ from nokv.types.limits import ATOMIC_MAX
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.values import Caller
+from nokv.types.write_back import STEPS_MAX
 from nokv_model import (
     attributes,
     control,
@@ -32,6 +33,7 @@ from nokv_model import (
     reads,
     trash,
     views,
+    write_back,
 )
 from nokv_model.arguments import check_arguments
 from nokv_model.control import check_predicates
@@ -98,6 +100,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     s.EndTree: placing.end_tree,
     d.Delegate: delegating.delegate,
     d.EndRecalls: delegating.end_recalls,
+    c.DelegateWrites: write_back.delegate_writes,
+    c.ReturnWrites: write_back.return_writes,
     c.InitVolume: control.init_volume,
     c.SessionMarks: control.session_marks,
     c.Reap: control.reap,
@@ -157,6 +161,8 @@ class Model:
             first = self.version = self.version + (op.shard << s.SHARD_BITS)
         if isinstance(op, c.Atomic) and 0 < len(op.ops) <= ATOMIC_MAX:
             self.version += len(op.ops) - 1
+        if isinstance(op, c.Replay) and 0 < len(op.steps) <= STEPS_MAX:
+            self.version += len(op.steps) - 1
         before = self.state.copy()
         step = Step(
             self.state,
@@ -168,8 +174,11 @@ class Model:
             first,
         )
         recalled: set[Key] = set()
+        wanted: set[int] = set()
         try:
             value = self._execute(step, command)
+            if wanted := write_back.fence(before, step, op):
+                raise Delegated
             recalled = delegating.changed(before, self.state)
             if recalled or self.version in self.also_recalled:
                 recalled |= self.also_recalled.get(self.version, set())
@@ -177,6 +186,7 @@ class Model:
         except NokvError as error:
             self.state = before
             delegating.recall(before, recalled, self.version)
+            write_back.recall(before, wanted)
             result = Result(self.version, error.code)
             stored = not isinstance(error, UNSTORED)
         else:
@@ -194,6 +204,10 @@ class Model:
 
     def _execute(self, step: Step, command: c.Command) -> ResultValue:
         op = command.op
+        if isinstance(op, c.Replay):
+            replayed = write_back.replay(step, op, command.predicates, _run)
+            quotas.require_room(step.forest, step.limited)
+            return replayed
         if not isinstance(op, c.Atomic):
             check_arguments(op)
             check_predicates(step, command.predicates)

@@ -102,7 +102,8 @@ def _publish(step: Step, op: Publish) -> Published:
         step.resized(inode)
     step.set_content(inode, content, body=body)
     inode.generation = step.version
-    step.touch(inode)
+    if not created:
+        step.touch(inode)
     inode.mtime_ns = step.wall_ns if op.mtime_ns == TIME_NOW else op.mtime_ns
     if not created and (op.clear_set_id or not access.is_root(step.caller)):
         step.clear_privileges(inode)

@@ -36,7 +36,8 @@ from nokv.types.values import (
     StoredExtent,
     StoredObject,
 )
-from nokv_model import access, acls, delegating, locking, placing, trash
+from nokv.types.write_back import GetWriteBack
+from nokv_model import access, acls, delegating, locking, placing, trash, write_back
 from nokv_model.access import R, Resolver, X, check_name
 from nokv_model.arguments import check_xattr_name
 from nokv_model.attributes import list_names
@@ -89,6 +90,9 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
         case GetDelegation():
             access.check_at(read.at)
             return delegating.get_delegation(state, caller, read)
+        case GetWriteBack():
+            access.check_at(read.at)
+            return write_back.get_write_back(state, caller, read)
         case k.WaitLocks():
             return locking.wait_locks(state, read)
     at = read.parent if isinstance(read, r.Lookup) else read.at  # type: ignore[union-attr]

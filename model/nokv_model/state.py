@@ -102,6 +102,18 @@ class Delegation:
     """The version of the command that recalled it."""
 
 
+@dataclass(frozen=True)
+class Writer:
+    """The only session that changes a view."""
+
+    session: int
+    token: int
+    numbers: range
+    """The inode numbers that it may still use."""
+    batches: int = 0
+    is_wanted: bool = False
+
+
 @dataclass
 class State:
     """Everything that a failed command restores."""
@@ -149,6 +161,10 @@ class State:
 
     delegations: dict[Key, Delegation] = field(default_factory=dict)
     """Oldest first."""
+    writers: dict[int, Writer] = field(default_factory=dict)
+    """By view, also of dead ones."""
+    incomplete: set[int] = field(default_factory=set)
+    """The marked views."""
 
     def copy(self) -> State:
         """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
@@ -168,9 +184,20 @@ class State:
             trash=dict(self.trash),
             shards=dict(self.shards),
             delegations=dict(self.delegations),
+            writers=dict(self.writers),
+            incomplete=set(self.incomplete),
         )
 
     # ------------------------------------------------------------------ views
+
+    def is_held(self, view: int) -> bool:
+        """Return whether a view is delegated to a session that has not ended."""
+        session = self.sessions.get(self.writers[view].session) if view in self.writers else None
+        return session is not None and not session.died
+
+    def is_incomplete(self, view: int) -> bool:
+        """Return whether a view is marked, or its holder's session has ended."""
+        return view in self.incomplete or (view in self.writers and not self.is_held(view))
 
     def root_of(self, view: int) -> Key:
         """Return the key of a view's root."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from nokv.errors import CrossesShard, ResultTooLarge
-from nokv.types.commands import Pack
+from nokv.types.commands import NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
@@ -51,6 +51,10 @@ class Step:
     """The packs that the command declared, by upload."""
     opened: set[int] = field(default_factory=set)
     """Uploads of packs that a file was published from."""
+    new: NewInode | None = None
+    """In a batch: what the holder has chosen for the inode that the step makes."""
+    taken: set[int] = field(default_factory=set)
+    """Views that the command snapshots, clones or delegates."""
 
     @property
     def forest(self) -> Forest:
@@ -90,7 +94,7 @@ class Step:
         """
         gid = self.caller.gid
         directory = file_type(mode) == FileType.DIRECTORY
-        if parent is not None and parent.mode & SETGID:
+        if parent is not None and parent.mode & SETGID and self.new is None:
             gid = parent.gid
             if directory:
                 mode |= SETGID
@@ -110,7 +114,11 @@ class Step:
             ctime_ns=self.wall_ns,
             version=self.version,
         )
-        self.state.next_inode += 1
+        if self.new is None:
+            self.state.next_inode += 1
+        else:
+            inode.number, inode.uid, inode.gid = self.new.inode, self.new.uid, self.new.gid
+            inode.atime_ns, inode.ctime_ns = self.new.atime_ns, self.new.ctime_ns
         self.forest.inodes[inode.key] = inode
         self.inherit_lists(inode, parent, umask)
         return inode

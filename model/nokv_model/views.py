@@ -27,6 +27,7 @@ from nokv.types.views import (
     HELD,
     Accept,
     Clone,
+    CloneFirst,
     ExpireSnapshots,
     Flatten,
     Rollback,
@@ -58,6 +59,7 @@ def snapshot_create(step: Step, op: SnapshotCreate) -> SnapshotMade:
         raise AlreadyExists(message)
     until = step.cluster_ns + op.ttl_ns if op.ttl_ns != HELD else 0
     snapshot = _taken(step, directory, op.name, op.path, until, automatic=False)
+    step.taken.add(directory.view)
     [(parent, name)] = directory.names or {(directory.key, b"")}
     place = (step.forest.inodes[parent], name)
     step.event(EventKind.SNAPSHOT, directory, place, to_name=op.name.encode())
@@ -254,6 +256,7 @@ def clone(step: Step, op: Clone) -> ViewMade:
     else:
         shown, version = step.forest, step.version - 1
         source = step.source_resolver(op.source).parent(op.source)
+        step.taken.add(source.view)
     access.require(step.caller, source, R | X)
     if not op.snapshot and op.source.inode:
         access.require_depth(step.forest, source)
@@ -263,6 +266,11 @@ def clone(step: Step, op: Clone) -> ViewMade:
     require_room(step, parent, more)
     _require_room_in_itself(step, source.key, parent, more)
     root = _copied(step, shown, source, version)
+    for copy in range(root.view, step.state.next_view) if isinstance(op, CloneFirst) else ():
+        view = step.state.views[copy]
+        origin = view.origins[0][0]
+        if view.root == step.state.views[origin].root and step.state.is_incomplete(origin):
+            step.state.incomplete.add(copy)
     foreign = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
     root.maker = step.caller.uid if foreign else 0
     step.attach(parent, op.name, root)
@@ -296,6 +304,10 @@ def accept(step: Step, op: Accept) -> RolledBack:
     if snapshot.root[1] != directory.number:
         message = "the snapshot is not of a copy"
         raise InvalidArgument(message)
+    views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
+    if not op.force and any(map(step.state.is_incomplete, views)):
+        message = "the copy is incomplete"
+        raise NotPermitted(message)
     done = _replace(step, op, parent, directory, snapshot)
     root = step.forest.inodes[done.view, done.inode]
     root.mode, root.uid, root.gid = directory.mode, directory.uid, directory.gid

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from nokv.errors import SessionExpired
-from nokv.state import context, dispatch, machine
+from nokv.errors import NokvError, SessionExpired
+from nokv.state import context, dispatch, machine, replay, series
 from nokv.state.bodies import drops, packs
 from nokv.state.context import Context
 from nokv.state.ops import (
@@ -29,17 +29,27 @@ from nokv.state.ops import (
     set_attr,
     snapshot_clone,
     stage,
+    write_back,
 )
 from nokv.state.ops import session as ops_session
 from nokv.state.store import keys, txn
 from nokv.state.store.families import Family
-from nokv.state.store.records import Counters, Pin, Snapshot, body_of, decode_chunk, is_whiteout
+from nokv.state.store.records import (
+    Counters,
+    Pin,
+    Snapshot,
+    Writer,
+    body_of,
+    decode_chunk,
+    is_whiteout,
+)
 from nokv.state.tree import access, acl, resolve, trash
 from nokv.state.views import flatten, flatten_copy, lifecycle
-from nokv.types.commands import PinView
+from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.shards import MakeTree
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, StoredChunk
+from nokv.types.views import SnapshotCreate
 
 Replacement = Callable[..., Any]
 """Takes the original function, then its arguments."""
@@ -472,3 +482,99 @@ def no_mask(original: Any, value: bytes, gid: int, caller: Any, wanted: int) -> 
 def chmod_without_list(original: Any, value: bytes, mode: int) -> bytes:
     del original, mode
     return value
+
+
+# ---------------------------------------------------------------- write-back
+
+
+def _writer(ctx: Context, op: Replay) -> Writer:
+    return ctx.txn.writers.get(op.root.view, Writer(0, 0, 0, 0))
+
+
+@plant("write-back", "others change a delegated view", (write_back, "changed"))
+def no_fence(original: Any, txn: Any) -> set[int]:
+    del original, txn
+    return set()
+
+
+@plant("write-back", "a series passes the fence", (series, "changed"))
+def series_passes(original: Any, txn: Any) -> set[int]:
+    del original, txn
+    return set()
+
+
+@plant("write-back", "a snapshot does not wait for the holder", (write_back, "fence"))
+def snapshot_does_not_wait(original: Any, ctx: Context, op: Any) -> Any:
+    return [] if isinstance(op, SnapshotCreate) else original(ctx, op)
+
+
+@plant("write-back", "the holder does not learn that somebody waits", (write_back, "hold_back"))
+def no_recall(original: Any, *arguments: Any) -> None:
+    del original, arguments
+
+
+@plant("write-back", "a living holder is revoked", (write_back, "is_live"))
+def revokes_the_living(original: Any, *arguments: Any) -> bool:
+    del original, arguments
+    return False
+
+
+@plant("write-back", "a revocation leaves no mark", (write_back, "revoke"))
+def silent_revocation(original: Any, txn: Any, view: int) -> None:
+    del original
+    txn.set_view(view, msgspec.structs.replace(txn.view(view), writer=None))
+
+
+@plant("write-back", "a reported loss leaves no mark", (dispatch._HANDLERS, ReturnWrites))
+def silent_loss(original: Any, ctx: Context, op: ReturnWrites) -> Any:
+    return original(ctx, msgspec.structs.replace(op, lost=False))
+
+
+@plant("write-back", "granted inode numbers are used again", (dispatch._HANDLERS, DelegateWrites))
+def numbers_are_not_reserved(original: Any, ctx: Context, op: DelegateWrites) -> Any:
+    granted = original(ctx, op)
+    ctx.counters.next_inode = granted.first_inode
+    return granted
+
+
+@plant("write-back", "a step may use any inode number", (replay, "_check"))
+def any_number(original: Any, step: Any, view: int, lowest: int, end: int) -> None:
+    del lowest, end
+    original(step, view, 0, 2**63)
+
+
+@plant("write-back", "the steps before a failed one remain", (replay, "_apply"))
+def half_a_batch(original: Any, ctx: Context, view: int, writer: Writer, *rest: Any) -> Any:
+    try:
+        return original(ctx, view, writer, *rest)
+    except NokvError:
+        return writer
+
+
+@plant("write-back", "a batch may overtake another one", (replay, "run"))
+def batch_overtakes(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
+    number = min(op.number, _writer(ctx, op).batches + 1)
+    return original(ctx, msgspec.structs.replace(op, number=number), predicates)
+
+
+@plant("write-back", "a repeated batch is applied again", (replay, "run"))
+def batch_twice(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
+    number = op.number + (0 < op.number == _writer(ctx, op).batches)
+    return original(ctx, msgspec.structs.replace(op, number=number), predicates)
+
+
+@plant("write-back", "a repeated batch does not bind its session", (replay, "run"))
+def repeat_does_not_bind(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
+    if op.number == _writer(ctx, op).batches:
+        ctx.session_id = _writer(ctx, op).session
+    return original(ctx, op, predicates)
+
+
+@plant("write-back", "a batch needs no token", (replay, "run"))
+def any_token(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
+    return original(ctx, msgspec.structs.replace(op, token=_writer(ctx, op).token), predicates)
+
+
+@plant("write-back", "an incomplete copy is accepted", (rollback, "need_complete"))
+def incomplete_is_accepted(original: Any, *arguments: Any) -> None:
+    del original, arguments

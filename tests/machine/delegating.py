@@ -13,7 +13,6 @@ import msgspec
 from tests.machine.rules import NamespaceMachine
 from tests.machine.world import World, content_of, internal, recorded
 
-from nokv.errors import Delegated
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, EndRecalls, GetDelegation
@@ -39,7 +38,7 @@ class DelegatingWorld(World):
             self._delegate()
         results = self._checked(commands, **steps)
         for number, command in enumerate(commands):
-            while results[number].code == Delegated.code:
+            while results[number].version in self.machine.delegations.blocked:
                 self.held_back += 1
                 self._checked([internal(EndRecalls(tuple(self.machine.delegations.recalls)))])
                 [results[number]] = self._checked([command])

@@ -11,6 +11,7 @@ from tests.machine.careful import CarefulMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.shrinking import Shrinker, program
 from tests.machine.volume import Volume
+from tests.machine.writing_back import WriteBackMachine
 
 STEPS = 40
 TWO_SHARDS = 5
@@ -67,6 +68,8 @@ def run(machine: type[NamespaceMachine], seeds: Iterable[int]) -> None:
 
 def focused(area: str) -> type[NamespaceMachine]:
     """Return a machine with the rules of an area alone."""
+    if area == "write-back":
+        return WriteBackMachine
     if area not in FOCUS:
         return NamespaceMachine
     kept = set(FOCUS[area].split())

@@ -9,7 +9,18 @@ from typing import Any
 import msgspec
 from tests.machine.world import Action, World
 
-from nokv.types import commands, copies, formats, locks, reads, shards, trash, values, views
+from nokv.types import (
+    commands,
+    copies,
+    formats,
+    locks,
+    reads,
+    shards,
+    trash,
+    values,
+    views,
+    write_back,
+)
 
 MakeWorld = Callable[[], World]
 REPLAYS_MAX = 1_000
@@ -115,7 +126,18 @@ def play(make: MakeWorld, text: str) -> None:
     """Run a program against a new world."""
     world = make()
     names: dict[str, Any] = {}
-    for module in (commands, copies, formats, locks, reads, shards, trash, values, views):
+    for module in (
+        commands,
+        copies,
+        formats,
+        locks,
+        reads,
+        shards,
+        trash,
+        values,
+        views,
+        write_back,
+    ):
         names |= vars(module)
     names |= {name: getattr(world, name) for name in dir(world)}
     try:

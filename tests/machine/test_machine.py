@@ -14,6 +14,7 @@ from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.running import PLANTED, SEARCHED, focused, run, search
 from tests.machine.shrinking import play
 from tests.machine.world import World
+from tests.machine.writing_back import WriteBackMachine
 
 from nokv.kv.lmdb_store import LmdbKV
 
@@ -22,6 +23,7 @@ EXAMPLES = 50
 LMDB_EXAMPLES = 20
 VIEW_EXAMPLES = 5
 DELEGATING_EXAMPLES = 3
+WRITE_BACK_EXAMPLES = 6
 COVERED = 0.95
 
 
@@ -60,6 +62,13 @@ def test_views(seed: int) -> None:
 def test_delegations(seed: int, area: str) -> None:
     """Nothing changes a delegated directory, and both sides agree on the delegations."""
     run(delegating(focused(area)), _examples(seed, DELEGATING_EXAMPLES))
+
+
+@pytest.mark.seeds(1)
+def test_write_back(seed: int) -> None:
+    """Both sides agree on batches, on the commands that wait for them, and on losses."""
+    run(WriteBackMachine, _examples(seed, WRITE_BACK_EXAMPLES))
+    run(delegating(WriteBackMachine), _examples(seed, 1))
 
 
 class OnLmdb(NamespaceMachine):

@@ -32,7 +32,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.limits import PAGE_MAX
-from nokv.types.results import AtomicDone, Reaped, Result
+from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
 from nokv.types.trash import EmptyTrash, ExpireTrash
 from nokv.types.values import Attr, Caller, FileType
@@ -150,6 +150,7 @@ class World:
             self._compare_result(command, want, have)
         assert self.model.version == self.machine.version
         self._compare_ways()
+        self._compare_writers()
         return got
 
     def internal(self, op: c.Op) -> Result:
@@ -183,6 +184,21 @@ class World:
         told = {(one.session, one.seq) for one in effects if isinstance(one, WayChanged)}
         assert changed <= told, f"ways that changed in silence: {changed - told}"
 
+    def _compare_writers(self) -> None:
+        """Compare the holder and the mark of each living view, and what the leader is told."""
+        state = self.model.state
+        living = [view.number for view in state.live_views()]
+        assert self.machine.has_writers == any(view in state.writers for view in living)
+        for view in living:
+            record, writer = self.machine.view(view), state.writers.get(view)
+            assert record is not None
+            assert record.incomplete == (view in state.incomplete), f"another mark of view {view}"
+            have = record.writer and (record.writer.session, record.writer.wanted)
+            assert have == (writer and (writer.session, writer.is_wanted)), "another holder"
+            assert not writer or self.machine.writer_holds(view, writer.token) == state.is_held(
+                view
+            )
+
     def _compare_result(self, command: c.Command, want: Result, have: Result) -> None:
         context = f"{command}\nmodel: {_brief(want)}\nstate: {_brief(have)} {have.message}"
         same = _same_outcome(want.code, have.code)
@@ -200,6 +216,8 @@ class World:
         """A value without what docs/namespace.md leaves open."""
         if isinstance(value, AtomicDone):
             return (value.first_version, tuple(self._plain(inner) for inner in value.values))
+        if isinstance(value, Replayed):
+            return (value.is_wanted, tuple(self._plain(inner) for inner in value.values))
         attr = getattr(value, "attr", None)
         if isinstance(attr, Attr):
             return msgspec.structs.replace(value, attr=self.plain_attr(attr))

@@ -16,8 +16,8 @@ from nokv.errors import NokvError
 from nokv.state import dispatch
 from nokv.state.context import Context
 from nokv.state.exactly_once import find_result, keep_result, load_session, store_session
-from nokv.state.ops import write_back
 from nokv.state.ops.delegate import fenced
+from nokv.state.ops.write_back import changed
 from nokv.state.store.records import Session
 from nokv.types.commands import Command, Create, Mkdir, Publish, PublishMode, Symlink, Unlink
 from nokv.types.formats import FIRST_STATE_FORMAT
@@ -97,7 +97,7 @@ def run(ctx: Context, commands: Iterable[Command], results: list[bytes]) -> None
         raise NotTogether from error
     if txn.delegations.rows and fenced(txn):
         raise NotTogether
-    for view in write_back.changed(txn) if txn.writers else ():
+    for view in changed(txn) if txn.writers else ():
         if sessions.keys() != {txn.writers[view].session}:
             raise NotTogether
     for session_id, session in sessions.items():

@@ -64,6 +64,7 @@ def check_views(present: Present) -> None:
             _check_own_found(shard, number, view)
     _check_dead(shard)
     _check_trashes(shard)
+    _check_writers(shard)
 
 
 class _Shard:
@@ -375,3 +376,21 @@ def _check_trashes(shard: _Shard) -> None:
     rows = shard.present.own_scan(Family.META, keys.TRASH_OF_PREFIX, end)
     found = {key for key, _ in rows}
     assert found == wanted, f"the index of trashes: {found ^ wanted}"
+
+
+def _check_writers(shard: _Shard) -> None:
+    """Check that a holder cannot make an inode with a number that is in use or granted twice."""
+    unused = sorted(
+        (view.writer.next_inode, view.writer.end_inode, number)
+        for number, view in shard.views.items()
+        if view.writer is not None
+    )
+    before = 0
+    for first, end, number in unused:
+        assert number != ROOT_VIEW, "the live tree is delegated"
+        assert before <= first <= end <= shard.counters.next_inode, (
+            f"view {number} was granted the inodes [{first}, {end})"
+        )
+        used = shard.present.scan(Family.INODE, keys.inode(number, first), keys.inode(number, end))
+        assert next(iter(used), None) is None, f"view {number} has an inode from {first} on"
+        before = end

@@ -21,6 +21,7 @@ from nokv.state.store.records import Snapshot, View, Writer
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import need_root
 from nokv.state.tree.resolve import resolve
+from nokv.state.views.lifecycle import is_incomplete, is_live
 from nokv.types.commands import (
     INTERNAL_OPS,
     DelegateWrites,
@@ -106,16 +107,6 @@ def get_write_back(txn: Txn, caller: Caller, request: GetWriteBack) -> WriteBack
     is_root = bool(found.view) and found.ino == record.root
     is_held = record.writer is not None and is_live(source, record.writer)
     return WriteBackReply(is_root, is_held, is_incomplete(source, record))
-
-
-def is_live(source: Source, writer: Writer) -> bool:
-    """Whether the holder's session has not ended."""
-    return source.get(Family.META, keys.live(writer.session)) is not None
-
-
-def is_incomplete(source: Source, record: View) -> bool:
-    """Whether a view may lack changes that its holder has reported as done."""
-    return record.incomplete or (record.writer is not None and not is_live(source, record.writer))
 
 
 def is_reachable(source: Source, view: int) -> bool:

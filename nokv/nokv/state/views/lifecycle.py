@@ -32,7 +32,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.records import Dentry, Inode, Nested, Pin, View
+from nokv.state.store.records import Dentry, Inode, Nested, Pin, View, Writer
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX, PINS_MAX, VIEW_DEPTH_MAX
 from nokv.types.values import FileType
@@ -74,6 +74,16 @@ def origin_at(source: Source, view: int, version: int) -> tuple[int, int]:
         view, version = record.origin, record.origin_version
         record = view_of(source, view)
     return view, version
+
+
+def is_live(source: Source, writer: Writer) -> bool:
+    """Whether the holder's session has not ended."""
+    return source.get(Family.META, keys.live(writer.session)) is not None
+
+
+def is_incomplete(source: Source, record: View) -> bool:
+    """Whether a view may lack changes that its holder has reported as done."""
+    return record.incomplete or (record.writer is not None and not is_live(source, record.writer))
 
 
 def grafts_of(
@@ -272,7 +282,7 @@ def plan_copy(
     Call this before the command writes anything, because the pins must protect the state before it.
     Raises ResultTooLarge.
     """
-    number = _plan(ctx, shown.view, shown.version)
+    number, source = _plan(ctx, shown.view, shown.version), view_of(ctx.txn, shown.view)
     outer = View(
         shown.ino,
         ctx.version,
@@ -285,6 +295,7 @@ def plan_copy(
         maker=maker,
         moved=moved,
         restorer=restorer,
+        incomplete=moved and shown.ino == source.root and is_incomplete(ctx.txn, source),
     )
     copies = {shown.view: number}
     views = [(number, outer)]
@@ -302,6 +313,7 @@ def plan_copy(
             replaces=None,
             identity=(inner, source.root),
             maker=source.maker,
+            incomplete=moved and is_incomplete(ctx.txn, source),
         )
         views.append((inner, record))
     return Copy(number, tuple(views))
