@@ -1,0 +1,629 @@
+"""Each promise of write-back in one scene, and the rule without which the scene fails."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import Any, NamedTuple
+
+import pytest
+from tests.unit.client.loopback import Cluster, Fault, client
+from tests.unit.fuse.test_counts import Kernel
+from tests.unit.fuse.test_operations import ROOT
+from tests.unit.fuse.write_back.programs import Program, committed, delegation, mounted
+from tests.unit.fuse.write_back.test_random import run_seeds
+from tests.unit.rules import Rule
+
+from nokv.client import AsyncClient
+from nokv.errors import ObjectStoreDenied
+from nokv.mounts import PATH_XATTR
+from nokv.types.commands import Replay
+from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
+from nokv.types.locks import LockKind
+from nokv.types.reads import BodyMap
+from nokv.wire.rpc import Query, QueryReply
+from nokv_fuse.bindings import calls
+from nokv_fuse.files.file import File
+from nokv_fuse.files.memory import Memory
+from nokv_fuse.fs.logged.files import LoggedFiles
+from nokv_fuse.fs.logged.names import LoggedNames
+from nokv_fuse.fs.logged.routes import Routes
+from nokv_fuse.fs.logged.shown import Shown
+from nokv_fuse.kernel.protocol import Opcode
+from nokv_fuse.values import Changes, Lock
+from nokv_fuse.writeback import batch, image, journal, storing
+from nokv_fuse.writeback.batch import Batch
+from nokv_fuse.writeback.image import Image
+from nokv_fuse.writeback.journal import Journal
+
+pytestmark = pytest.mark.allow_logs("session .* has ended", "were lost", "nothing was lost")
+
+LONG_S = 600.0
+PATIENCE_S = 20.0
+DATA = Random(1).randbytes(50_000)
+LOCK = Lock(LockKind.FLOCK, 7)
+
+
+class Scene(NamedTuple):
+    """A workspace `/w` with a file `old`, its mount, and another client."""
+
+    cluster: Cluster
+    p: Program
+    other: AsyncClient
+    patch: pytest.MonkeyPatch
+
+    def names(self) -> set[str]:
+        return set(committed(self.cluster, "/w")) - {"", "old"}
+
+    def batches(self) -> list[Replay]:
+        return [one.op for one in self.cluster.commands if isinstance(one.op, Replay)]
+
+    @property
+    def state(self) -> Any:
+        return delegation(self.cluster, "/w")
+
+    async def end_session(self) -> None:
+        """Let the session end in the cluster, and the client notice it."""
+        core = self.p.fs.requests.core
+        session = core.session_now
+        self.cluster.expire(session.id)
+        session._lapsed = True
+
+    async def held_back(self, change: Awaitable[object]) -> asyncio.Future[object]:
+        """Start a change of the other client, and return when the cluster has refused it."""
+        task, before = asyncio.ensure_future(change), len(self.cluster.results)
+        while not any(one.code for one in self.cluster.results[before:]) and not task.done():
+            await asyncio.sleep(0)
+        return task
+
+
+def scene(**how: Any) -> Callable[[Callable[[Scene], Awaitable[None]]], Callable[[], None]]:
+    """Make a test in which no batch is sealed, and no delegation returned, by the clock."""
+
+    def make(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
+        async def main(patch: pytest.MonkeyPatch) -> None:
+            async with client(1) as (cluster, other), cluster.connect() as fs:
+                await other.workspaces.create("/w")
+                await other.write_bytes("/w/old", DATA)
+                options = {name: value() for name, value in how.items()}
+                async with mounted(fs, "/w", **options) as program:
+                    try:
+                        async with asyncio.timeout(PATIENCE_S):
+                            await test(Scene(cluster, program, other, patch))
+                    except (OSError, KeyError) as error:
+                        raise AssertionError from error
+
+        def run() -> None:
+            with pytest.MonkeyPatch.context() as patch:
+                for name in ("SEAL_S", "IDLE_S", "QUIET_S"):
+                    patch.setattr(journal, name, LONG_S)
+                asyncio.run(main(patch))
+
+        return run
+
+    return make
+
+
+async def fails(code: int, call: Awaitable[object]) -> None:
+    with pytest.raises(OSError) as caught:  # noqa: PT011
+        await call
+    assert caught.value.errno == code
+
+
+async def is_waiting(task: asyncio.Future[Any], s: Scene) -> bool:
+    """Return whether a task is still running after several round trips to the cluster."""
+    for _ in range(10):
+        await s.other.stat("/")
+    return not task.done()
+
+
+# ---------------------------------------------------------------- batches
+
+
+@scene()
+async def test_many_files_cost_one_commit_and_one_object(s: Scene) -> None:
+    objects = len(s.cluster.store.inner.names)
+    await s.p.mkdir("d")
+    for n in range(50):
+        await s.p.put(f"d/{n}", DATA[: n * 1000])
+        await s.p.set(f"d/{n}", Changes(mode=0o600))
+    assert not s.names()
+    await s.p.sync()
+    assert [len(one.steps) for one in s.batches()] == [1 + 1 + 50]
+    assert len(s.cluster.store.inner.names) == objects + 1
+    for n in range(50):
+        assert await s.other.read_bytes(f"/w/d/{n}") == DATA[: n * 1000]
+
+
+@scene()
+async def test_a_batch_has_the_bytes_of_open_files(s: Scene) -> None:
+    s.patch.setattr(batch, "STEPS_MAX", 2)
+    handle = await s.p.create("new")
+    await s.p.write(handle, 0, b"contents")
+    await s.p.rename("new", "old")
+    await s.p.journal._until(lambda: s.p.journal.batches_total)
+    assert await s.other.read_bytes("/w/old") == b"contents"
+
+
+@scene()
+async def test_later_changes_do_not_enter_a_sealed_batch(s: Scene) -> None:
+    s.patch.setattr(batch, "STEPS_MAX", 2)
+    first, second = s.cluster.store.hold("put"), s.cluster.store.hold("put", 2)
+    handle = await s.p.create("a")
+    await s.p.write(handle, 0, DATA)
+    await s.p.mkdir("b")
+    await first.reached.wait()
+    await s.p.mkdir("c")
+    await s.p.write(handle, 0, DATA[::-1])
+    await second.reached.wait()
+    assert not s.names()
+    first.release()
+    await s.p.journal._until(lambda: s.p.journal.batches_total)
+    assert (s.names(), await s.other.read_bytes("/w/a")) == ({"a", "b"}, DATA)
+    assert await s.p.read(handle) == DATA[::-1]
+    second.release()
+
+
+@scene()
+async def test_a_file_over_several_chunks(s: Scene) -> None:
+    for name, handle in (("new", await s.p.create("new")), ("old", await s.p.open("old"))):
+        for offset in (2 * CHUNK_BYTES - 100, 7):
+            await s.p.write(handle, offset, DATA)
+        await s.p.fs.fsync(handle)
+        for offset in (2 * CHUNK_BYTES - 100, 7):
+            assert await s.other.read_bytes(f"/w/{name}", offset=offset, length=len(DATA)) == DATA
+
+
+@scene()
+async def test_a_crowded_chunk_is_compacted(s: Scene) -> None:
+    s.patch.setattr(storing, "tidy", lambda *_: None)
+    handle, expected = await s.p.open("old"), bytearray(DATA)
+    for offset in range(0, 2 * EXTENTS_PER_CHUNK_MAX, 2):
+        await s.p.write(handle, offset, b"x")
+        expected[offset] = ord("x")
+    await s.p.sync()
+    assert await s.other.read_bytes("/w/old") == expected
+
+
+@scene()
+async def test_a_read_that_a_batch_crosses(s: Scene) -> None:
+    handle, node = await s.p.open("old", os.O_WRONLY), s.cluster.nodes[0]
+    await s.p.write(handle, 0, b"1")
+    await s.p.sync()
+    await s.p.write(handle, 1, b"2")
+    handle_request, replies = node.handle, asyncio.Queue[Any]()
+
+    def delay(call: Any, body: Any) -> None:
+        if isinstance(body, Query) and isinstance(body.read, BodyMap):
+            node.handle = handle_request
+            replies.put_nowait((call, QueryReply(*s.cluster.machine.read(body.caller, body.read))))
+        else:
+            handle_request(call, body)
+
+    node.handle = delay
+    reading = asyncio.ensure_future(s.p.read(handle))
+    call, reply = await replies.get()
+    await s.p.sync()
+    call.answer(reply)
+    assert await reading == b"12" + DATA[2:]
+
+
+@scene()
+async def test_a_removed_file_remains_readable(s: Scene) -> None:
+    handle = await s.p.open("old")
+    await s.p.write(handle, 0, b"1")
+    await s.p.sync()
+    await s.p.write(handle, 1, b"2")
+    await s.p.unlink("old")
+    await s.p.sync()
+    assert await s.p.read(handle) == b"12" + DATA[2:]
+
+
+# ---------------------------------------------------------------- barriers
+
+
+@scene()
+async def test_barriers(s: Scene) -> None:
+    fs, handle = s.p.fs, await s.p.open("old")
+    barriers = (
+        lambda: fs.fsync(handle),
+        lambda: fs.fsyncdir(0),
+        lambda: fs.lock(handle, LOCK, wait=False),
+        lambda: fs.unlock(handle, LOCK),
+        lambda: s.p.setxattr("old", b"user.a", b"b"),
+        lambda: fs.getxattr(ROOT, 1, PATH_XATTR.encode()),
+    )
+    for number, barrier in enumerate(barriers):
+        await s.p.put(str(number))
+        assert str(number) not in s.names()
+        await barrier()
+        assert str(number) in s.names()
+    assert not s.state.is_held
+
+
+@scene()
+async def test_the_end_commits_and_returns(s: Scene) -> None:
+    await s.p.put("a")
+    await s.p.fs.close()
+    assert (s.names(), s.state.is_held, s.state.is_incomplete) == ({"a"}, False, False)
+
+
+@scene()
+async def test_a_change_outside_follows_the_journal(s: Scene) -> None:
+    await s.other.workspaces.create("/w/nested")
+    await s.p.put("a")
+    handle = await s.p.create("nested/done")
+    assert "a" in s.names()
+    await s.p.put("b")
+    await s.p.write(handle, 0, b"b is there")
+    await s.p.close(handle)
+    assert "b" in s.names()
+
+
+@scene()
+async def test_a_nested_view_below_a_renamed_directory(s: Scene) -> None:
+    await s.other.mkdir("/w/d")
+    await s.other.workspaces.create("/w/d/nested")
+    await s.other.write_bytes("/w/d/nested/f", b"1")
+    nested = await s.p.find("d/nested")
+    await s.p.rename("d", "e")
+    await s.p.fs.lookup(ROOT, nested, b"f")
+
+
+@scene()
+async def test_no_change_is_logged_during_a_hard_one(s: Scene) -> None:
+    s.patch.setattr(journal, "PATIENCE_S", LONG_S)
+    await s.p.put("a")
+    await s.p.sync()
+    s.cluster.faults.append(Fault.HOLD)
+    s.cluster.arrived.clear()
+    hard = asyncio.ensure_future(s.p.mkfifo("x"))
+    await s.cluster.arrived.wait()
+    logged = asyncio.ensure_future(s.p.fs.mkdir(ROOT, 1, b"x", 0o755, 0))
+    is_held_back = await is_waiting(logged, s)
+    s.cluster.release()
+    await hard
+    assert is_held_back
+    await fails(errno.EEXIST, logged)
+
+
+@scene()
+async def test_requests_of_the_kernel(s: Scene) -> None:
+    kernel = Kernel(s.cluster, s.p.fs)
+    directory = await kernel.mkdir(1, b"d")
+    await kernel.close(*await kernel.create(directory, b"first"))
+    kernel.costs()
+    node, handle = await kernel.create(directory, b"f")
+    await kernel.capability(node)
+    await kernel.write(node, handle, 0, DATA)
+    await kernel.setattr(node, 1)
+    await kernel.close(node, handle)
+    await kernel.send(Opcode.RENAME, directory, 1, rest=b"f\0g\0")
+    await kernel.send(Opcode.UNLINK, directory, rest=b"first\0")
+    assert {cost.partition(": ")[2] for cost in kernel.costs()} == {"at once"}
+    await kernel.send(Opcode.FSYNCDIR, 1, 0, 0)
+    assert s.names() == {"d", "g"}
+    node, handle = await kernel.create(1, b"log")
+    await kernel.send(Opcode.WRITE, node, handle, 0, 1, 0, 0, os.O_APPEND | os.O_SYNC, rest=b"x")
+    assert "log" in s.names()
+
+
+# ---------------------------------------------------------------- other clients
+
+
+@scene()
+async def test_a_change_from_elsewhere_recalls(s: Scene) -> None:
+    await s.p.put("a")
+    assert await s.other.read_bytes("/w/old") == DATA
+    change = await s.held_back(s.other.mkdir("/w/b"))
+    await s.p.sync()
+    assert s.p.journal.recalls_total == 1
+    await change
+    assert await s.p.listdir("") == ["a", "b", "old"]
+    handle = await s.p.create("c")
+    await s.p.write(handle, 0, b"at once")
+    assert (await s.other.read_bytes("/w/c"), s.state.is_held) == (b"at once", False)
+
+
+@scene()
+async def test_an_idle_mount_commits_and_returns(s: Scene) -> None:
+    s.patch.setattr(journal, "SEAL_S", 0.0)
+    s.patch.setattr(journal, "IDLE_S", 0.01)
+    await s.p.put("a")
+    await s.p.journal._until(lambda: s.p.journal._task is None)
+    assert (s.names(), s.state.is_held) == ({"a"}, False)
+
+
+@scene()
+async def test_what_others_did_between_two_delegations(s: Scene) -> None:
+    handle = await s.p.open("old", os.O_WRONLY | os.O_APPEND)
+    await s.p.write(handle, 0, b"1", append=True)
+    await s.p.journal.give_back()
+    await s.other.append("/w/old", b"2")
+    await s.other.mkdir("/w/d")
+    await s.p.write(handle, 0, b"3", append=True)
+    await fails(errno.EEXIST, s.p.mkdir("d"))
+    await s.p.sync()
+    assert await s.other.read_bytes("/w/old") == DATA + b"123"
+
+
+@scene()
+async def test_a_name_that_the_kernel_had_before_the_delegation(s: Scene) -> None:
+    s.p.fs.table.cache.used_ns = int(LONG_S * 1e9)
+    for _ in range(3):
+        node = await s.p.find("old")
+    await s.other.rename("/w/old", "/w/older")
+    await s.other.write_bytes("/w/old", b"new")
+    await s.other.rename("/w/older", "/w/oldest")
+    await s.p.mkdir("d")
+    await s.p.attr(node)
+    await fails(errno.ESTALE, s.p.fs.open(ROOT, node, os.O_RDONLY))
+
+
+# ---------------------------------------------------------------- losses
+
+
+@scene()
+async def test_a_refused_batch_stops_the_view(s: Scene) -> None:
+    s.patch.setattr(batch, "STEPS_MAX", 2)
+    handle = await s.p.open("old")
+    s.cluster.store.fail("put", error=ObjectStoreDenied)
+    gate = s.cluster.store.hold("put")
+    await s.p.put("lost", DATA)
+    for name in "abcd":
+        await s.p.put(name)
+    gate.release()
+    await fails(errno.EIO, s.p.sync())
+    for call in (s.p.stat("old"), s.p.mkdir("e"), s.p.read(handle), s.p.close(handle)):
+        await fails(errno.EIO, call)
+    await s.p.fs.close()
+    assert (s.names(), s.state.is_held, s.state.is_incomplete) == (set(), False, True)
+    assert (s.p.fs.table.shared.losses, s.p.fs.memory.written_bytes) == (1, 0)
+
+
+@scene()
+async def test_a_full_quota_loses_nothing(s: Scene) -> None:
+    await s.other.set_quota("/", entries=12, size_bytes=4 * len(DATA))
+    for name in "abc":
+        await s.p.put(name, DATA)
+    handle = await s.p.create("d")
+    await fails(errno.EDQUOT, s.p.write(handle, 0, b"x"))
+    free = 12 - (await s.other.quota("/")).entries
+    for number in range(free):
+        await s.p.mkdir(str(number))
+    await fails(errno.EDQUOT, s.p.mkdir("e"))
+    await s.p.sync()
+    assert not s.state.is_incomplete
+
+
+@scene()
+async def test_a_new_session_goes_on(s: Scene) -> None:
+    s.patch.setattr(batch, "STEPS_MAX", 2)
+    gate = s.cluster.store.hold("put", after=True)
+    await s.p.put("a", DATA)
+    await s.p.put("b", DATA)
+    await gate.reached.wait()
+    await s.end_session()
+    gate.release()
+    await s.p.sync()
+    assert [await s.other.read_bytes(f"/w/{name}") for name in "ab"] == [DATA, DATA]
+    assert (s.state.is_held, s.state.is_incomplete) == (True, False)
+
+
+@scene()
+async def test_a_batch_whose_answer_ended_with_its_session(s: Scene) -> None:
+    handle = await s.p.create("a")
+    await s.p.write(handle, 0, DATA)
+    send = storing.Stored.send
+
+    async def unanswered(*args: Any) -> Any:
+        s.patch.setattr(storing.Stored, "send", send)
+        await send(*args)
+        await s.end_session()
+        args[0].session.check()
+
+    s.patch.setattr(storing.Stored, "send", unanswered)
+    await s.p.sync()
+    assert [one.number for one in s.batches()] == [1, 1]
+    assert await s.p.read(handle) == await s.other.read_bytes("/w/a") == DATA
+
+
+@scene()
+async def test_a_revoked_delegation(s: Scene) -> None:
+    await s.p.put("a")
+    await s.end_session()
+    await s.other.mkdir("/w/b")
+    await fails(errno.EIO, s.p.stat("a"))
+    assert (s.names(), s.state.is_incomplete) == ({"b"}, True)
+
+
+@scene()
+async def test_a_revocation_without_unsent_changes(s: Scene) -> None:
+    await s.p.put("a")
+    await s.p.sync()
+    await s.end_session()
+    await s.other.unlink("/w/a")
+    await fails(errno.ENOENT, s.p.stat("a"))
+    await s.p.put("b")
+    await s.p.sync()
+    assert s.names() == {"b"}
+
+
+@scene()
+async def test_changes_end_with_their_lock(s: Scene) -> None:
+    handle = await s.p.open("old")
+    await s.p.fs.lock(handle, LOCK, wait=False)
+    await s.p.write(handle, 0, b"too late")
+    await s.end_session()
+    await fails(errno.EIO, s.p.sync())
+    assert await s.other.read_bytes("/w/old") == DATA
+
+
+# ---------------------------------------------------------------- limits
+
+
+@scene(memory=lambda: Memory(4 * len(DATA)))
+async def test_writes_wait_for_memory(s: Scene) -> None:
+    gate, handle = s.cluster.store.hold("put"), await s.p.create("a")
+    for number in range(3):
+        await s.p.write(handle, number * len(DATA), DATA)
+    writing = asyncio.ensure_future(s.p.write(handle, 0, DATA))
+    waits = await is_waiting(writing, s)
+    gate.release()
+    assert (waits, s.p.journal.unsent_bytes) == (True, 3 * len(DATA))
+    await writing
+
+
+@scene()
+async def test_changes_wait_for_the_queue(s: Scene) -> None:
+    s.patch.setattr(batch, "STEPS_MAX", 1)
+    await s.p.mkdir("first")
+    await s.p.sync()
+    s.cluster.faults.append(Fault.HOLD)
+    for number in range(journal.QUEUED_MAX):
+        await s.p.mkdir(str(number))
+    making = asyncio.ensure_future(s.p.mkdir("last"))
+    waits = await is_waiting(making, s)
+    s.cluster.release()
+    assert waits
+    await making
+
+
+@scene(memory=lambda: Memory(100 * 4 * journal.ITEM_BYTES))
+async def test_only_committed_names_are_evicted(s: Scene) -> None:
+    names = sorted(map(str, range(300)))
+    for name in names:
+        await s.p.put(name)
+        assert s.p.journal.image.size <= 110
+    assert await s.p.listdir("") == [*names, "old"]
+
+
+def random_programs() -> None:
+    try:
+        run_seeds(range(8))
+    except OSError as error:
+        raise AssertionError from error
+
+
+J = Journal
+RULES = {
+    "the result of a batch recalls": Rule(
+        J._commit, "if done.is_wanted:", "if False:", test_a_change_from_elsewhere_recalls
+    ),
+    "quiet after a recall": Rule(
+        J._commit, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
+    ),
+    "a hard write is published": Rule(
+        Routes._in_order, "await file.publish()", "pass", test_a_change_from_elsewhere_recalls
+    ),
+    "an idle mount returns": Rule(
+        J._commit_all, "or not self._is_used", "", test_an_idle_mount_commits_and_returns
+    ),
+    "the image ends with the delegation": Rule(
+        J._run, "self._drop()", "pass", test_what_others_did_between_two_delegations
+    ),
+    "an open file may be behind": Rule(
+        Shown._is_current, "is_behind or ", "", test_what_others_did_between_two_delegations
+    ),
+    "the kernel's names may be old": Rule(
+        LoggedFiles.open,
+        "shown.check_path(image, found)",
+        "pass",
+        test_a_name_that_the_kernel_had_before_the_delegation,
+    ),
+    "times of new inodes": Rule(batch.new_inode, "attr.ctime_ns)", "0)", random_programs),
+    "batches keep their order": Rule(
+        J._seal, "append(sealed)", "appendleft(sealed)", random_programs
+    ),
+    "a batch has the bytes": Rule(
+        Batch.seal,
+        "in self.written.items()",
+        "in ()",
+        test_a_batch_has_the_bytes_of_open_files,
+    ),
+    "a sealed batch is closed": Rule(
+        Batch.seal,
+        "contents.seal()",
+        "contents.dirty",
+        test_later_changes_do_not_enter_a_sealed_batch,
+    ),
+    "crowded chunks": Rule(
+        storing.Stored.send,
+        "result.code != ResultTooLarge.code",
+        "True",
+        test_a_crowded_chunk_is_compacted,
+    ),
+    "a crossed map": Rule(
+        File.refresh, "and self._shared.drain", "and False", test_a_read_that_a_batch_crosses
+    ),
+    "the map before the last name": Rule(
+        LoggedNames._keep_readable,
+        "if file and",
+        "if False and",
+        test_a_removed_file_remains_readable,
+    ),
+    "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
+    "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
+    "hard changes drain": Rule(J.paused.__wrapped__, "await self.drain()", "pass", test_barriers),
+    "hard changes are forgotten": Rule(
+        J.paused.__wrapped__, "await self._forget(changed)", "pass", random_programs
+    ),
+    "hard changes exclude others": Rule(
+        J.changeable, " or self._hard:", ":", test_no_change_is_logged_during_a_hard_one
+    ),
+    "changes outside drain": Rule(
+        Routes.changing,
+        "await self._journal.drain()",
+        "pass",
+        test_a_change_outside_follows_the_journal,
+    ),
+    "publishes drain": Rule(
+        File.publish, "await shared.drain()", "pass", test_a_change_outside_follows_the_journal
+    ),
+    "paths of nested views": Rule(
+        J.drain_moves, "await self.drain()", "pass", test_a_nested_view_below_a_renamed_directory
+    ),
+    "locks drain": Rule(
+        Routes.after_drain, "await self._journal.drain(synced=synced)", "pass", test_barriers
+    ),
+    "a drain waits": Rule(J.drain, ">= last", ">= 0", test_barriers),
+    "synced appends": Rule(
+        calls._write, "if append and", "if False and", test_requests_of_the_kernel
+    ),
+    "the end waits": Rule(
+        J.close, "await self.give_back()", "pass", test_the_end_commits_and_returns
+    ),
+    "a loss stops the view": Rule(
+        J.check, "is not None", "is False", test_a_refused_batch_stops_the_view
+    ),
+    "a loss is marked": Rule(
+        J._return, "self.failure is not None", "False", test_a_refused_batch_stops_the_view
+    ),
+    "no answers without a session": Rule(
+        J.readable, "not self._session.valid", "False", test_a_revoked_delegation
+    ),
+    "a new session resumes": Rule(
+        J._commit,
+        "except SessionExpired:\n                pass",
+        "except SessionExpired:\n                raise",
+        test_a_new_session_goes_on,
+    ),
+    "a repeated batch has no values": Rule(
+        J._attributes, "not done.values", "False", test_a_batch_whose_answer_ended_with_its_session
+    ),
+    "lost locks": Rule(J._commit, "self._need_locks()", "pass", test_changes_end_with_their_lock),
+    "memory": Rule(J.changeable, "(n_bytes and", "(False and", test_writes_wait_for_memory),
+    "queue": Rule(J.changeable, ">= QUEUED_MAX", "< 0", test_changes_wait_for_the_queue),
+    "eviction": Rule(
+        J.changeable, "> self._size_max", "< 0", test_only_committed_names_are_evicted
+    ),
+}
+
+
+@pytest.mark.planted("write-back mount", "rule")
+@pytest.mark.parametrize("rule", RULES)
+def test_every_rule_is_needed(rule: str) -> None:
+    RULES[rule].check_is_needed()
