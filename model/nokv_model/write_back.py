@@ -107,7 +107,7 @@ def replay(
     predicates: tuple[c.Predicate, ...],
     run: Callable[[Step, c.InnerOp], Any],
 ) -> Replayed:
-    """Apply the next batch, or nothing for the last one. The sender becomes the holder."""
+    """Apply the next batch, or nothing for the last one. A newer session becomes the holder."""
     if len(op.steps) > STEPS_MAX:
         message = "a batch over its limit"
         raise TooLarge(message)
@@ -134,7 +134,7 @@ def replay(
             numbers = range(one.new.inode + 1, numbers.stop)
     step.events[:] = [structs.replace(event, wall_ns=step.wall_ns) for event in step.events]
     state.writers[view] = replace(
-        writer, session=step.session_number, numbers=numbers, batches=op.number
+        writer, session=max(writer.session, step.session_number), numbers=numbers, batches=op.number
     )
     is_shown = step.forest.is_shown(step.forest.inodes[state.root_of(view)])
     return Replayed(writer.is_wanted or not is_shown, tuple(values))

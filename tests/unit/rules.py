@@ -20,7 +20,7 @@ class Rule(NamedTuple):
     def check_is_needed(self) -> None:
         """Fail unless the test passes with the rule, and fails without it."""
         self.test()
-        function = getattr(self.function, "fget", self.function)
+        function = inspect.unwrap(getattr(self.function, "fget", self.function))
         source = inspect.getsource(function)
         assert source.count(self.old) == 1
         source = source.replace(self.old, self.new)
@@ -30,7 +30,7 @@ class Rule(NamedTuple):
             made = dict(vars(made["Owner"]))
         else:
             exec(source, function.__globals__, made)
-        changed = made[function.__name__]
+        changed = inspect.unwrap(made[function.__name__])
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(function, "__code__", getattr(changed, "fget", changed).__code__)
             with pytest.raises((AssertionError, pytest.fail.Exception)):

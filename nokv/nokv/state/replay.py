@@ -57,7 +57,7 @@ _READING_DIRECTORIES = frozenset({Link, Rename, Rmdir, SetAttr})
 
 
 def run(ctx: Context, op: Replay, predicates: tuple[Predicate, ...]) -> Replayed:
-    """Apply a batch unless it is a repetition, and make the session the holder."""
+    """Apply a batch unless it is a repetition, and make a newer session the holder."""
     txn, first = ctx.txn, ctx.version
     if len(op.steps) > STEPS_MAX:
         message = f"a batch of {len(op.steps)} steps; the limit is {STEPS_MAX}"
@@ -78,7 +78,8 @@ def run(ctx: Context, op: Replay, predicates: tuple[Predicate, ...]) -> Replayed
         message = f"batch {op.number} cannot follow batch {writer.batches}"
         raise InvalidArgument(message)
     txn.version = last
-    writer = replace(writer, session=ctx.session_id, batches=op.number)
+    # A batch of the holder's last session may arrive after one of its next session.
+    writer = replace(writer, session=max(writer.session, ctx.session_id), batches=op.number)
     ctx.store_view(view, replace(view_of(txn, view), writer=writer))
     return Replayed(writer.wanted or not is_reachable(txn, view), tuple(values))
 

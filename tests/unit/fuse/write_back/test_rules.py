@@ -174,7 +174,7 @@ async def test_a_file_over_several_chunks(s: Scene) -> None:
             await s.p.write(handle, offset, DATA)
         await s.p.fs.fsync(handle)
         for offset in (2 * CHUNK_BYTES - 100, 7):
-            assert await s.other.read_bytes(f"/w/{name}", offset=offset, length=len(DATA)) == DATA
+            assert await s.other.read(f"/w/{name}", offset, len(DATA)) == DATA
 
 
 @scene()
@@ -245,6 +245,13 @@ async def test_barriers(s: Scene) -> None:
 
 
 @scene()
+async def test_a_lock_of_a_new_file_excludes_other_machines(s: Scene) -> None:
+    await s.p.fs.lock(await s.p.create("new"), LOCK, wait=False)
+    async with mounted(s.other, "/w", write_back=False) as second:
+        await fails(errno.EAGAIN, second.fs.lock(await second.open("new"), LOCK, wait=False))
+
+
+@scene()
 async def test_the_end_commits_and_returns(s: Scene) -> None:
     await s.p.put("a")
     await s.p.fs.close()
@@ -254,8 +261,9 @@ async def test_the_end_commits_and_returns(s: Scene) -> None:
 @scene()
 async def test_a_change_outside_follows_the_journal(s: Scene) -> None:
     await s.other.workspaces.create("/w/nested")
+    nested = await s.p.find("nested")
     await s.p.put("a")
-    handle = await s.p.create("nested/done")
+    handle = (await s.p.fs.create(ROOT, nested, b"done", 0o644, 0, os.O_WRONLY))[1].handle
     assert "a" in s.names()
     await s.p.put("b")
     await s.p.write(handle, 0, b"b is there")
@@ -267,10 +275,9 @@ async def test_a_change_outside_follows_the_journal(s: Scene) -> None:
 async def test_a_nested_view_below_a_renamed_directory(s: Scene) -> None:
     await s.other.mkdir("/w/d")
     await s.other.workspaces.create("/w/d/nested")
-    await s.other.write_bytes("/w/d/nested/f", b"1")
     nested = await s.p.find("d/nested")
     await s.p.rename("d", "e")
-    await s.p.fs.lookup(ROOT, nested, b"f")
+    await s.p.fs.opendir(ROOT, nested)
 
 
 @scene()
@@ -567,9 +574,9 @@ RULES = {
     ),
     "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
     "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
-    "hard changes drain": Rule(J.paused.__wrapped__, "await self.drain()", "pass", test_barriers),
+    "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
     "hard changes are forgotten": Rule(
-        J.paused.__wrapped__, "await self._forget(changed)", "pass", random_programs
+        J.paused, "await self._forget(changed)", "pass", random_programs
     ),
     "hard changes exclude others": Rule(
         J.changeable, " or self._hard:", ":", test_no_change_is_logged_during_a_hard_one
@@ -587,7 +594,10 @@ RULES = {
         J.drain_moves, "await self.drain()", "pass", test_a_nested_view_below_a_renamed_directory
     ),
     "locks drain": Rule(
-        Routes.after_drain, "await self._journal.drain(synced=synced)", "pass", test_barriers
+        Routes.after_drain,
+        "await self._journal.drain(synced=synced)",
+        "pass",
+        test_a_lock_of_a_new_file_excludes_other_machines,
     ),
     "a drain waits": Rule(J.drain, ">= last", ">= 0", test_barriers),
     "synced appends": Rule(

@@ -175,6 +175,13 @@ def test_a_new_session_resumes_also_after_a_restart_and_the_tombstone(held: Held
     assert held.state() == WriteBackReply(is_root=True, is_held=True, is_incomplete=False)
 
 
+def test_a_late_batch_of_the_last_session_does_not_take_the_view_back(held: Held) -> None:
+    held.do(held.batch(1), session=held.other)
+    held.do(held.batch(1))
+    held.end_holder()
+    assert held.state() == WriteBackReply(is_root=True, is_held=True, is_incomplete=False)
+
+
 def test_a_view_in_the_trash_takes_batches_until_it_expires(held: Held) -> None:
     held.do(Trash(at(), b"top"), session=held.other)
     assert held.do(held.batch(1, held.making(0, c.Create(held.root, b"a", 0o644)))).is_wanted
