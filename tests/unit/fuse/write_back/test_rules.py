@@ -18,7 +18,7 @@ from tests.unit.fuse.write_back.test_random import run_seeds
 from tests.unit.rules import Rule
 
 from nokv.client import AsyncClient
-from nokv.errors import ObjectStoreDenied
+from nokv.errors import Delegated, ObjectStoreDenied
 from nokv.mounts import PATH_XATTR
 from nokv.types.commands import Replay
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
@@ -74,9 +74,9 @@ class Scene(NamedTuple):
 
     async def held_back(self, change: Awaitable[object]) -> asyncio.Future[object]:
         """Start a change of the other client, and return when the cluster has refused it."""
-        task, before = asyncio.ensure_future(change), len(self.cluster.results)
-        while not any(one.code for one in self.cluster.results[before:]) and not task.done():
-            await asyncio.sleep(0)
+        task = asyncio.ensure_future(change)
+        while self.cluster.results[-1].code != Delegated.code:
+            await self.other.stat("/")
         return task
 
 
