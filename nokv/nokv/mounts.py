@@ -48,6 +48,10 @@ attributes, so that programs see what a command has just changed."""
 DIED: Final = frozenset({errno.ENOTCONN, errno.ECONNABORTED})
 """Errors of a mount whose process has ended, or ended while it was asked."""
 
+WRITTEN: Final = "#write-back="
+"""Follows the source of a write-back mount, before view:inode of its root. The mount table has it
+even after the mount's process has died."""
+
 NOT_SHARED: Final = "other users do not see the mount: add user_allow_other to /etc/fuse.conf"
 
 MS_RDONLY: Final = 1
@@ -67,6 +71,8 @@ class Mounted(NamedTuple):
     filesystem: str
     source: str
     is_read_only: bool = False
+    written: tuple[int, int] | None = None
+    """View and inode of the root of a write-back mount."""
 
 
 def find_mount(directory: str) -> Mounted | None:
@@ -81,11 +87,14 @@ def mount_table() -> dict[str, Mounted]:
         for line in file:
             _, _, device, _, point, flags, *rest = line.rstrip(b"\n").split(b" ")
             kind, source = rest[rest.index(b"-") + 1 :][:2]
+            name = os.fsdecode(_unescape(source))
+            root = re.search(rf"{WRITTEN}([0-9]+):([0-9]+)\Z", name)
             found[os.fsdecode(_unescape(point))] = Mounted(
                 device.decode(),
                 os.fsdecode(kind),
-                os.fsdecode(_unescape(source)),
+                name[: root.start()] if root else name,
                 is_read_only=b"ro" in flags.split(b","),
+                written=(int(root[1]), int(root[2])) if root else None,
             )
     return found
 

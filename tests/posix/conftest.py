@@ -51,6 +51,7 @@ DIRECT_MODULES: Final = {
     "test_sessions",
     "test_unit",
     "test_users",
+    "test_write_back_commands",
 }
 """Modules without pyfuse3. Other programs choose the options of `nokv mount`, or the tests need
 what it lacks: locks between machines, and mappings of files that are open for appending."""

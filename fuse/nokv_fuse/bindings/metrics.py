@@ -48,6 +48,20 @@ class CacheStats(Struct):
     """Why the last write failed; empty if it succeeded."""
 
 
+class WriteBackStats(Struct):
+    """The journal of a mount with write-back."""
+
+    unsent_changes: int
+    unsent_bytes: int
+    """A part of `Stats.unpublished_bytes`."""
+    batches: int
+    recalls: int
+    """How often another client had to wait for the delegation."""
+    is_held: bool
+    failure: str
+    """Why changes were lost; empty without a loss."""
+
+
 class Stats(Struct):
     """The state of a mount, and what it did since its start."""
 
@@ -85,6 +99,7 @@ class Stats(Struct):
     """Directories that are kept in memory; None without `--cache-metadata`."""
     metadata_hits: int = 0
     """Reads that this memory answered."""
+    write_back: WriteBackStats | None = None
 
 
 class Metrics:
@@ -129,6 +144,12 @@ class Metrics:
         requests, delegations, hits = operations.requests, None, 0
         if isinstance(requests, DelegatedRequests):
             delegations, hits = len(requests.delegations), requests.hits
+        write_back = None
+        if (journal := operations.journal) is not None:
+            unsent = journal.unsent_steps, journal.unsent_bytes
+            totals = journal.batches_total, journal.recalls_total
+            failure = "" if journal.failure is None else str(journal.failure.strerror)
+            write_back = WriteBackStats(*unsent, *totals, journal.is_held, failure)
         return Stats(
             process=os.getpid(),
             started_s=self._started_s,
@@ -155,6 +176,7 @@ class Metrics:
             cache=cache,
             delegations=delegations,
             metadata_hits=hits,
+            write_back=write_back,
         )
 
     def page(self, operations: Operations) -> Answer:
@@ -170,6 +192,7 @@ class Metrics:
         errors = now.errors.items()
         out.counters("nokv_mount_errors_total", "Failed requests.", "errno", errors)
         cache = now.cache or CacheStats("", 0, 0, 0, 0, 0, "")
+        journal = now.write_back or WriteBackStats(0, 0, 0, 0, is_held=False, failure="")
         for name, text, total in (
             ("read_bytes", "Bytes sent to the kernel.", now.read_bytes),
             ("written_bytes", "Bytes received from the kernel.", now.written_bytes),
@@ -180,6 +203,8 @@ class Metrics:
             ("cache_hit_bytes", "Bytes of those reads.", cache.hit_bytes),
             ("cache_misses", "Reads that the disk cache could not answer.", cache.misses),
             ("metadata_hits", "Reads that delegated directories answered.", now.metadata_hits),
+            ("write_back_batches", "Batches that write-back has committed.", journal.batches),
+            ("write_back_recalls", "Recalls of the write delegation.", journal.recalls),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (
@@ -192,6 +217,14 @@ class Metrics:
             ("cache_bytes", "Size of the disk cache, for all processes.", cache.used_bytes),
             ("cache_limit_bytes", "Its limit; 0 without a cache.", cache.limit_bytes),
             ("delegations", "Directories that are kept in memory.", now.delegations or 0),
+            (
+                "unsent_changes",
+                "Changes that write-back has yet to commit.",
+                journal.unsent_changes,
+            ),
+            ("unsent_bytes", "Bytes of those changes.", journal.unsent_bytes),
+            ("write_back_held", "1 while it has the write delegation.", int(journal.is_held)),
+            ("write_back_failed", "1 after write-back lost changes.", int(bool(journal.failure))),
         ):
             out.gauge(f"nokv_mount_{name}", text, value)
         connected = ((address, int(live)) for address, live in now.nodes.items())

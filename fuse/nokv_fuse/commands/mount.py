@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import errno
 import logging
 import os
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import (
@@ -26,11 +27,16 @@ from nokv.cli.arguments import (
     seconds,
     size_bytes,
 )
+from nokv.cli.complaints import complain
 from nokv.cli.connection import connect_to, find_cluster, show_waiting
+from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import new_path
-from nokv.errors import ConfigError, UsageError, quoted
-from nokv.types.values import Caller
+from nokv.errors import ConfigError, NotFound, Stale, UsageError, quoted
+from nokv.types.values import At, Caller
 from nokv.user_folders import home
+
+if TYPE_CHECKING:
+    from nokv.mounts import Mounted
 
 HELD_S: Final = 2.0
 """After this time, `nokv umount` says why a mount does not end."""
@@ -94,13 +100,8 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     add_cache_options(parser)
     add_metadata_cache(parser)
     add_flag(parser, "--daemon", "return when the mount is ready, and continue in the background")
-    parser.add_argument(
-        "--environment",
-        type=Path,
-        metavar="FILE",
-        help="a file with variables such as AWS_ACCESS_KEY_ID, one NAME=VALUE per line; those that"
-        " are set already have priority",
-    )
+    _add_environment(parser, "AWS_ACCESS_KEY_ID")
+    add_flag(parser, "--force", "with --write-back: clear the mark of an incomplete workspace")
     parser.add_argument(
         "--log",
         default="",
@@ -153,7 +154,22 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         help="how long programs wait for a cluster or store that does not answer, before they get"
         f" an error; 0: for ever (default: {WAIT_S:g})",
     )
+    add_flag(
+        parser, "--write-back",
+        "answer changes from memory and commit them in batches; as on a local disk, only what was"
+        " synced survives a crash; --subdir must be a workspace",
+    )  # fmt: skip
     parser.set_defaults(run=_mount)
+
+
+def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
+    parser.add_argument(
+        "--environment",
+        type=Path,
+        metavar="FILE",
+        help=f"a file with variables such as {example}, one NAME=VALUE per line; those that are set"
+        " already have priority",
+    )
 
 
 def add_metadata_cache(parser: argparse.ArgumentParser) -> None:
@@ -167,15 +183,39 @@ def add_metadata_cache(parser: argparse.ArgumentParser) -> None:
 
 def caches_metadata(options: argparse.Namespace) -> bool:
     """Return whether the option or its variable turns delegations on."""
-    value = os.environ.get(CACHE_METADATA_ENV, "").strip().lower()
-    is_on = value in {"1", "true", "yes", "on"}
-    if not is_on and value not in {"", "0", "false", "no", "off"}:
-        message = f"{CACHE_METADATA_ENV}={value} is neither on nor off"
+    return is_on(CACHE_METADATA_ENV) or bool(options.cache_metadata)
+
+
+def is_on(variable: str) -> bool:
+    """Return whether an environment variable is on. Raise ConfigError for an unknown word."""
+    value = os.environ.get(variable, "").strip().lower()
+    if value in {"1", "true", "yes", "on"}:
+        return True
+    if value not in {"", "0", "false", "no", "off"}:
+        message = f"{variable}={value} is neither on nor off"
         raise ConfigError(message, hint="write 1 or 0")
-    return bool(options.cache_metadata) or is_on
+    return False
+
+
+def limits_of(wait_s: float, *, write_back: bool) -> dict[str, object]:
+    """Return the fields of `ClientConfig` for the client that serves a mount."""
+    from nokv_fuse.process.workspace import SESSION_S
+
+    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
+
+
+def _check_write_back(options: argparse.Namespace) -> None:
+    if options.force and not options.write_back:
+        raise UsageError("--force needs --write-back", hint="other mounts ignore the mark")
+    if options.write_back and (options.snapshot or options.read_only):
+        other = "--snapshot" if options.snapshot else "--read-only"
+        message = f"a mount with {other} has no changes to write back"
+        raise UsageError(message, hint="leave out --write-back")
 
 
 def _mount(options: argparse.Namespace) -> int:
+    _check_write_back(options)
     extra = "mount" if options.binding == "direct" else "fuse"
     try:
         import uvloop
@@ -211,9 +251,11 @@ def _mount(options: argparse.Namespace) -> int:
     options.cluster = options.addresses or options.cluster
     # Each request names its own caller. This one publishes what programs have written.
     wait_s = options.wait or FOREVER_S
-    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    limits = limits_of(wait_s, write_back=options.write_back)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
-    source = options.source or f"nokv:{find_cluster(options)[0]}{options.subdir.rstrip('/')}"
+    source = options.source
+    if not source or options.write_back:  # `nokv umount` needs the path
+        source = f"nokv:{find_cluster(options)[0]}{options.subdir.rstrip('/')}"
     started = _start_daemon(options.log, directory) if options.daemon else _in_foreground
     if started is None:
         return 0
@@ -239,8 +281,12 @@ def _mount(options: argparse.Namespace) -> int:
         metrics=options.metrics,
         binding=options.binding,
         cache_metadata=caches_metadata(options) and not options.uncached,
+        write_back=options.write_back,
+        force=options.force,
     )
-    uvloop.run(run(connecting, source, directory, ready, how))
+    if uvloop.run(run(connecting, source, directory, ready, how)) and options.write_back:
+        sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
+        return EXIT_FAILED
     return 0
 
 
@@ -374,25 +420,32 @@ def add_umount(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "directory", type=filled, metavar="DIR", help="the directory given to nokv mount"
     )
+    _add_environment(parser, "NOKV_TLS_CA")
+    parser.epilog = (
+        "After a mount with --write-back, this asks the cluster whether all changes were stored,"
+        " and exits with 1 if some may be missing."
+    )
     parser.set_defaults(run=_umount)
 
 
 def _umount(options: argparse.Namespace) -> int:
-    from nokv.mounts import (
-        PATH_XATTR,
-        device_of,
-        find_holder,
-        pidfd_open,
-        process_of,
-        real_path,
-        seen_here,
-        unmount,
-    )
+    from nokv.mounts import find_mount, process_of, real_path
 
+    if options.environment is not None:
+        _read_environment(options.environment)
     path = real_path(options.directory)
-    process = process_of(path)
-    if process is None:
+    mounted, process = find_mount(path), process_of(path)
+    if mounted is None or process is None:
         raise UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+    cause = _failure_of(path) if mounted.written and process else ""
+    _end(path, process)
+    return _report_loss(options, mounted, cause) if mounted.written else 0
+
+
+def _end(path: str, process: int) -> None:
+    """Unmount a directory, and wait until its process has stored everything."""
+    from nokv.mounts import PATH_XATTR, device_of, find_holder, pidfd_open, seen_here, unmount
+
     is_dead, process = not process, process and seen_here(path, process)
     if not is_dead and not process:
         with suppress(OSError):  # its end cannot be seen, so let it store everything now
@@ -416,4 +469,44 @@ def _umount(options: argparse.Namespace) -> int:
                 print(f"nokv: unmounted, and waiting: {text}", file=sys.stderr, flush=True)
                 select.select([ended], [], [])
         os.close(ended)
-    return 0
+
+
+def _failure_of(path: str) -> str:
+    """Return why a write-back mount has lost changes so far; or an empty string."""
+    from nokv_fuse.commands.stats import read
+
+    with suppress(OSError):  # the cluster knows of the loss too
+        if (found := read(path).write_back) is not None:
+            return found.failure
+    return ""
+
+
+def _report_loss(options: argparse.Namespace, mounted: Mounted, cause: str) -> int:
+    """Print whether the workspace of a mount that has ended lacks changes. Return the exit code."""
+    options.cluster, _, below = mounted.source.removeprefix("nokv:").partition("/")
+    path = f"/{below}"
+    show_waiting()
+    try:
+        if not (cause or asyncio.run(_is_incomplete(options, mounted, path))):
+            return 0
+    except OSError as error:
+        complain(error)
+        text = f"changes of {path} may be missing: the cluster could not be asked"
+        hint = "later, see whether it is marked as incomplete: nokv workspace list"
+    else:
+        text = f"{path} is incomplete: {cause or 'the mount ended before all changes were stored'}"
+        hint = "check its files; nokv mount --write-back --force clears the mark"
+    sys.stderr.write(f"nokv: unmounted, but {output.shown(text)}\nhint: {hint}\n")
+    return EXIT_FAILED
+
+
+async def _is_incomplete(options: argparse.Namespace, mounted: Mounted, path: str) -> bool:
+    from nokv.client.inner import at
+    from nokv_fuse.process.workspace import is_incomplete
+
+    assert mounted.written is not None
+    async with connect_to(options, options.timeout, caller=Caller()) as fs:
+        for root in At(*mounted.written), at(path):  # a rollback puts another view at the path
+            with suppress(NotFound, Stale):
+                return await is_incomplete(fs.core, fs.core.options, root)
+    return False  # it was deleted

@@ -35,16 +35,19 @@ from nokv.errors import (
     LockHeld,
     NokvError,
     NotFound,
+    NotPermitted,
     PredicateFailed,
     UsageError,
     quoted,
 )
+from nokv.types.formats import WRITE_BACK_FORMAT
 from nokv.types.values import At, Caller
 from nokv_fuse.commands.mount import (
-    SMALL_OBJECTS_BYTES,
     WAIT_S,
     add_metadata_cache,
     caches_metadata,
+    is_on,
+    limits_of,
 )
 
 if TYPE_CHECKING:
@@ -53,6 +56,8 @@ if TYPE_CHECKING:
     from nokv.client import AsyncClient, Difference
     from nokv.client.inner import Run
     from nokv_fuse.process.private import Program
+
+WRITE_BACK_ENV: Final = "NOKV_WRITE_BACK"
 
 SHOWN_MAX: Final = 30
 """Changes that are printed after a command."""
@@ -102,6 +107,12 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         " the mount that you are in)",
     )
     add_flag(parser, "--accept-if-ok", "accept the copy if the command exits with 0")
+    add_flag(parser, "--force", "with --accept: accept the copy even if it is incomplete")
+    add_flag(
+        parser, "--write-back",
+        "answer changes of the copy from memory and commit them in batches; after a crash the copy"
+        f" is incomplete (default: on if {WRITE_BACK_ENV}=1)",
+    )  # fmt: skip
     add_cache_options(parser)
     add_metadata_cache(parser)
     parser.add_argument(
@@ -115,6 +126,9 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
+    if options.force and not options.accept:
+        hint = "check the copy first, then: nokv run --accept NAME --force"
+        raise UsageError("--force needs --accept", hint=hint)
     options.printed = argparse.Namespace(cluster=options.cluster)
     relative.await_mount(options)
     for decision in (_list, _diff, _accept, _discard):
@@ -147,12 +161,17 @@ def _refuse_command(options: argparse.Namespace) -> None:
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
     for run in await fs.runs.list():
+        try:
+            is_incomplete = await fs.runs.is_incomplete(run.name)
+        except NotFound:  # it was just accepted or discarded
+            continue
         if options.json:
             fields = {"name": run.name, **output.named("path", run.path), "copy": run.copy}
-            output.line({**fields, "created_ns": run.created_ns, "left_s": run.left_s})
+            times = {"created_ns": run.created_ns, "left_s": run.left_s}
+            output.line({**fields, **times, "incomplete": is_incomplete})
             continue
         left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
-        print(f"{run.name}  {output.shown(run.path)}  {left}")
+        print(f"{run.name}  {output.shown(run.path)}  {left}{'  incomplete' * is_incomplete}")
     return 0
 
 
@@ -162,7 +181,14 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
             output.line(fields_of(change))
         else:
             print(line_of(change, sizes=True))
+    if await fs.runs.is_incomplete(options.diff):
+        sys.stdout.flush()
+        output.warn(_incomplete(options.diff))
     return 0
+
+
+def _incomplete(name: str) -> str:
+    return f"copy {name} is incomplete: some of what a command wrote was not stored"
 
 
 async def _accept(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -175,7 +201,7 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
     path = path or run.path
     try:
         async with relative.awaiting_change(path):
-            undo = await fs.runs.accept(name, path)
+            undo = await fs.runs.accept(name, path, force=options.force)
     except NokvError as error:
         if error.hint and (cluster := options.printed.cluster):
             error.hint = f"{hint_of(error)}; to a nokv command, add --cluster {quoted(cluster)}"
@@ -186,7 +212,8 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
         if isinstance(error, NotFound):
             _say(f"if {output.shown(path)} was renamed, add --from and its new path")
         _say(f"copy {name} remains:")
-        _say_next(name, options)
+        is_refused = isinstance(error, NotPermitted) and await fs.runs.is_incomplete(name)
+        _say_next(name, options, force=options.force or is_refused)
         return EXIT_FAILED
     _say(f"{output.shown(path)} has the contents of copy {name}")
     _say(f"undo: {output.command(options.printed, 'rollback', path, undo)}")
@@ -198,10 +225,11 @@ async def _discard(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each(options.discard, fs.runs.discard)
 
 
-def _say_next(name: str, options: argparse.Namespace) -> None:
+def _say_next(name: str, options: argparse.Namespace, *, force: bool = False) -> None:
     """Print the commands that decide about a copy."""
-    for action in ("accept", "discard"):
-        _say(f"{action}: {output.command(options.printed, 'run', f'--{action}', name)}")
+    accept = ("--accept", name, "--force") if force else ("--accept", name)
+    _say(f"accept: {output.command(options.printed, 'run', *accept)}")
+    _say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
 
 
 def _say(text: str) -> None:
@@ -256,6 +284,7 @@ def _begin(options: argparse.Namespace) -> int:
     from nokv_fuse.process.private import Program
 
     options.cache_metadata = caches_metadata(options)
+    options.wants_write_back = is_on(WRITE_BACK_ENV) or options.write_back
     here: relative.Place | None = options.here
     copies_here = not options.original and not options.shell
     if copies_here:
@@ -332,12 +361,13 @@ def _place(on: str, here: relative.Place | None) -> Place:
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
     limits = {"umask": own_umask()}
-    serving = {"store_deadline_s": WAIT_S, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    serving = limits_of(WAIT_S, write_back=options.wants_write_back)
     async with (
         connect_to(options, options.timeout, limits=limits) as fs,
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,
     ):
         await mount.core.object_store()  # or the copy would be of no use
+        options.write_back = await _writes_back(mount, options)
         await note_mounted(fs, options.original or "")
         if options.shell:
             run = await fs.runs.get(options.shell)
@@ -346,8 +376,17 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             below = _below(place, options.original)
             run = await fs.runs.start(options.original, options.name, at=options.at)
         async with fs.lock(run.copy, shared=True):
-            code = await _serve(program, fs, mount, run, place, below, options)
+            code, is_lost = await _serve(program, fs, mount, run, place, below, options)
+            if is_lost:  # shells, for example, ignore the errors of close(2)
+                _say(_incomplete(run.name))
         count = await _show(fs.runs.diff(run.name))
+        is_marked = await fs.runs.is_incomplete(run.name)
+        if is_lost or is_marked:
+            if not is_lost:
+                _say(_incomplete(run.name))
+            needs_force = is_marked or options.write_back
+            _say_next(run.name, options, force=needs_force)
+            return EXIT_FAILED if needs_force else code or EXIT_FAILED
         accepted = options.accept_if_ok and not code
         if not count and await fs.runs.is_changed(run.name):
             _say("directories of the copy were made anew, with the same contents")
@@ -361,6 +400,18 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             return await _accepted(fs, run.name, "", options)
         _say_next(run.name, options)
         return code
+
+
+async def _writes_back(mount: AsyncClient, options: argparse.Namespace) -> bool:
+    """Return whether the mount writes back. Only the option insists on it, not the variable."""
+    from nokv_fuse.process.workspace import too_old
+
+    if options.wants_write_back and not await mount.core.speaks(WRITE_BACK_FORMAT):
+        if options.write_back:
+            raise too_old()
+        output.note(f"{too_old().message}, so {WRITE_BACK_ENV} has no effect")
+        return False
+    return bool(options.wants_write_back)
 
 
 def _below(place: Place, path: str) -> tuple[bytes, ...]:
@@ -389,8 +440,11 @@ async def _serve(
     place: Place,
     below: tuple[bytes, ...],
     options: argparse.Namespace,
-) -> int:
-    """Show the copy in the place of the original until the program ends. Return its exit code."""
+) -> tuple[int, bool]:
+    """Show the copy in the place of the original until the program ends.
+
+    Return its exit code, and whether changes were lost.
+    """
     from nokv.client.inner import Options, components
     from nokv_fuse.cluster import Requests
     from nokv_fuse.fs.top import Cover, find_top
@@ -415,7 +469,7 @@ async def _serve(
     answering = asyncio.create_task(
         answer(
             *(mount, device, top, lambda: program.start(there)),
-            Settings(WAIT_S, cache_metadata=options.cache_metadata),
+            Settings(WAIT_S, cache_metadata=options.cache_metadata, write_back=options.write_back),
             cover=cover,
             owner=(uid, os.getegid()) if uid else None,
         )
@@ -434,14 +488,11 @@ async def _serve(
         if not answering.done():
             _say("processes of the command go on without the copy")
             device.stop()
-        if await answering:  # shells, for example, ignore the errors of close(2)
-            _say("some of what the command wrote could not be stored, so the copy is incomplete")
-            code = code or EXIT_FAILED
+        return code, bool(await answering)
     finally:
         renewing.cancel()
         for number in SIGNALS:
             loop.remove_signal_handler(number)
-    return code
 
 
 def _pass_on(program: Program, number: int) -> None:

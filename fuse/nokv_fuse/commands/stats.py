@@ -18,7 +18,7 @@ from nokv.cli.arguments import add_flag, filled
 from nokv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
-    from nokv_fuse.bindings.metrics import Stats
+    from nokv_fuse.bindings.metrics import Stats, WriteBackStats
 
 ANSWER_S: Final = 5.0
 """A mount that does not answer for this long hangs."""
@@ -154,6 +154,16 @@ def _activity(before: Stats, now: Stats, passed_s: float) -> tuple[str, ...]:
     )
 
 
+def _write_back_text(journal: WriteBackStats | None) -> str:
+    if journal is None:
+        return "off"
+    changes, size = output.plural(journal.unsent_changes, "change"), journal.unsent_bytes
+    batches = output.plural(journal.batches, "batch", "batches")
+    recalls = output.plural(journal.recalls, "recall")
+    text = f"{changes} with {output.size(size)} unsent; {batches}, {recalls}"
+    return f"{text}; FAILED: {output.shown(journal.failure)}" if journal.failure else text
+
+
 def _report(before: Stats, now: Stats, passed_s: float) -> None:
     from nokv.cli.cache import hits_text
     from nokv.cli.status import table
@@ -188,6 +198,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
         ("object store", store),
         ("disk cache", cached),
         ("metadata cache", metadata),
+        ("write-back", _write_back_text(now.write_back)),
         ("programs", f"{output.plural(now.open_files, 'open file')}, {waiting}"),
         ("waits for locks", str(now.waiting_locks)),
         ("read", output.size(now.read_bytes)),

@@ -21,7 +21,7 @@ from nokv.client import AsyncClient
 from nokv.client.inner import AnyPath, Connecting, Core, Options, components, expect, join
 from nokv.errors import ConfigError
 from nokv.monitoring.http import Answer, HttpServer
-from nokv.mounts import MS_NOEXEC, MS_RDONLY, device_of, find_mount, unmount
+from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, device_of, find_mount, unmount
 from nokv.wire.rpc import Status, StatusReply
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
 from nokv_fuse.bindings.direct import Binding
@@ -35,6 +35,7 @@ from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
 from nokv_fuse.process.audience import is_open_to_all, watch
 from nokv_fuse.process.lease import kept
+from nokv_fuse.process.workspace import check_workspace
 
 if TYPE_CHECKING:
     from nokv_fuse.bindings.pyfuse import Pyfuse
@@ -71,6 +72,8 @@ class Settings(NamedTuple):
     memory_bytes: int = MEMORY_BYTES
     """Limit for what was written and not stored yet, and for what was read ahead."""
     read_only: bool = False
+    force: bool = False
+    """With `write_back`: clear the mark of an incomplete workspace."""
     noexec: bool = False
     """Refuse to run programs that are in the mount."""
     metrics: str = ""
@@ -89,8 +92,8 @@ async def run(
     directory: str,
     ready: Callable[[list[str]], None],
     how: Settings,
-) -> None:
-    """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT.
+) -> int:
+    """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT. Return as `answer`.
 
     Args:
         connecting: the cluster; its caller must be root.
@@ -112,6 +115,9 @@ async def run(
                 top = await find_in_snapshot(fs, how.snapshot, how.subdir)
             else:
                 top = await find_top(Requests(fs.core, Options(how.wait_s)), components(how.subdir))
+            if how.write_back:
+                await check_workspace(fs.core, Options(how.wait_s), top, force=how.force)
+                source += f"{WRITTEN}{top.at.view}:{top.at.inode}"
             async with kept(fs, top.snapshot), _pages(how.metrics) as pages:
                 flags = MS_RDONLY * read_only | MS_NOEXEC * how.noexec
                 frozen = False
@@ -122,7 +128,7 @@ async def run(
                     device.consequences.append(NOT_OPEN)
                 _unmount_on_signals(directory, device)
                 mounted = partial(ready, device.consequences)
-                await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
+                return await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
 
 
 async def answer(

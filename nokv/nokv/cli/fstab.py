@@ -45,16 +45,29 @@ def mount() -> int:
         sys.stderr.write("mount.fuse.nokv: cannot remount: unmount the directory, then mount it\n")
         return EXIT_USAGE
     arguments = arguments_of(names)
-    is_named = any(one.startswith("--environment=") for one in arguments)
-    if not is_named and os.access(ENVIRONMENT, os.R_OK):
-        arguments.append(f"--environment={ENVIRONMENT}")
-    if asked.fake:
+    if not any(one.startswith("--environment=") for one in arguments):
+        arguments += _environment()
+    if asked.fake or ("write-back" in names and _is_mounted(asked.source, asked.directory, names)):
         return 0
     if not asked.v:
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
     # `mount -a` compares the source to the one in fstab to see what is mounted.
     source = f"--source={asked.source}"
     return main(["mount", "--daemon", source, *arguments, "--", asked.source, asked.directory])
+
+
+def _environment() -> list[str]:
+    return [f"--environment={ENVIRONMENT}"] if os.access(ENVIRONMENT, os.R_OK) else []
+
+
+def _is_mounted(addresses: str, directory: str, options: list[str]) -> bool:
+    """Return whether a line with write-back is mounted. Its source differs, so mount(8) asks."""
+    from nokv.mounts import find_mount, process_of, real_path
+
+    path = real_path(directory)
+    subdirs = [one.removeprefix("subdir=") for one in options if one.startswith("subdir=")]
+    found, source = find_mount(path), f"nokv:{addresses}{''.join(subdirs[-1:]).rstrip('/')}"
+    return bool(found and found.written and found.source == source and process_of(path))
 
 
 def arguments_of(options: list[str]) -> list[str]:
@@ -83,4 +96,4 @@ def umount() -> int:
     if asked.f or asked.l:
         internal = ["umount", "--internal-only", *sys.argv[1:]]
         return subprocess.run(internal, check=False).returncode
-    return main(["umount", "--", asked.directory])
+    return main(["umount", *_environment(), "--", asked.directory])

@@ -70,3 +70,11 @@ def test_lines_without_a_variable_are_reported(
     assert [f"line {number} " in done.err for number in range(1, 6)] == [True] * 4 + [False]
     assert "secret" not in done.err
     assert os.environ == before | {"GOOD": "1"}
+
+
+@pytest.mark.parametrize(
+    "options", [["--force"], ["--write-back", "--read-only"], ["--write-back", "--snapshot=s"]]
+)
+def test_options_that_contradict_write_back(nokv, options: list[str]) -> None:
+    done = nokv("mount", "/nonexistent", *options)
+    assert (done.code, options[-1].partition("=")[0] in done.err) == (2, True)

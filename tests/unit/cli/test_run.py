@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 
 import pytest
 from tests.unit.cli.conftest import Done
 
-from nokv import Client, connect_sync
+from nokv import Client, connect, connect_sync
 from nokv.cli.main import main
+from nokv.client.paths import at
+from nokv.types.commands import DelegateWrites
+from nokv.types.values import Caller
 from nokv_fuse.commands import run
 
 
@@ -77,3 +81,30 @@ def test_hidden_directories_do_not_displace_other_changes(nokv, fs: Client) -> N
     fs.create("/busy/main.c")
     assert "main.c" in nokv("run", "--accept", copy.name).err
     fs.runs.discard(copy.name)
+
+
+def test_an_incomplete_copy_is_shown_and_needs_force(nokv, fs: Client) -> None:
+    async def die_as_holder() -> None:
+        async with connect(caller=Caller()) as holder:
+            await holder.core.propose(DelegateWrites(at(copy.copy), 0), (), 20)
+
+    def marks() -> list[bool]:
+        runs, views = nokv("run", "--list", "--json"), nokv("workspace", "list", "--json")
+        return [
+            *(row["incomplete"] for row in runs.json() if row["name"] == "cut"),
+            *(row["incomplete"] for row in views.json() if row["path"] == copy.copy),
+            "incomplete" in nokv("run", "--list").out,
+            "incomplete" in nokv("run", "--diff", "cut").err,
+        ]
+
+    fs.mkdir("/cut")
+    copy = fs.runs.start("/cut", "cut")
+    fs.create(f"{copy.copy}/new")
+    assert marks() == [False] * 4
+    asyncio.run(die_as_holder())
+    assert marks() == [True] * 4
+    done = nokv("run", "--accept", "cut")
+    assert (done.code, "--accept cut --force" in done.err, fs.listdir("/cut")) == (1, True, [])
+    assert nokv("run", "--force", "--accept-if-ok", "true").code == 2
+    assert nokv("run", "--accept", "cut", "--force").code == 0
+    assert fs.listdir("/cut") == ["new"]

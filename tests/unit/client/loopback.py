@@ -413,14 +413,14 @@ async def client(
 
 
 @contextmanager
-def serving(bucket: Path) -> Iterator[tuple[Cluster, Callable[[Callable[[], object]], object]]]:
+def serving(bucket: Path, state_format: int = STATE_FORMAT) -> Iterator[tuple[Cluster, Callable[[Callable[[], object]], object]]]:
     """Run a cluster in a thread. Yield it, and what calls a function in that thread."""
     started: queue.Queue[tuple[Cluster, asyncio.AbstractEventLoop, asyncio.Event]] = queue.Queue()
 
     async def run() -> None:
         cluster = Cluster(FaultyStore(LocalStore(str(bucket))), 4096)
         cluster.volume = Volume(VOLUME, "local", bucket=str(bucket))
-        await cluster.start(1)
+        await cluster.start(1, state_format)
         end = asyncio.Event()
         started.put((cluster, asyncio.get_running_loop(), end))
         await end.wait()
