@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Callable
+from functools import partial
+from itertools import count
 
 import pytest
 from tests.unit.server.nodes import Caller1, Nodes, leader
@@ -12,8 +14,11 @@ from tests.unit.server.test_node import S, count_files, make_nodes, pytestmark, 
 
 import nokv
 from nokv.errors import NokvError
+from nokv.types.commands import DelegateWrites, Replay, ReturnWrites
 from nokv.types.delegations import Delegate
-from nokv.types.values import Caller
+from nokv.types.results import Replayed, WritesDelegated
+from nokv.types.values import At, Caller
+from nokv.wire.codec import expect
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
 __all__ = ["make_nodes", "pytestmark"]
@@ -51,5 +56,42 @@ def test_recalls(make_nodes: Callable[..., Nodes]) -> None:
         with pytest.raises(NokvError):
             await connection.call(PollRecalls(1, 2, reply.version), timeout_s=2)
         await connection.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.long
+def test_the_next_leader_waits_for_a_writer_too(make_nodes: Callable[..., Nodes]) -> None:
+    nodes = make_nodes(3)
+    nodes.start()
+
+    async def main() -> None:
+        address, connection = await leader(nodes.addresses)
+        await count_files(Caller1(connection))
+        await connection.close()
+        connect = partial(nokv.connect, ",".join(nodes.addresses), caller=Caller())
+        async with connect() as fs, connect() as holder:
+            made = await fs.workspaces.create("/w")
+            root = At(made.view, made.inode)
+            granted = (await holder.core.propose(DelegateWrites(root, 0), (), 60)).value
+            assert isinstance(granted, WritesDelegated)
+            numbers = count(1)
+
+            async def is_wanted() -> bool:
+                op = Replay(root, granted.token, next(numbers), ())
+                return expect((await holder.core.propose(op, (), 60)).value, Replayed).is_wanted
+
+            making = asyncio.create_task(fs.mkdir("/w/a/b/c", parents=True))
+            while not await is_wanted():
+                pass
+            nodes.kill(nodes.addresses.index(address) + 1)
+            assert await is_wanted()
+            _, connection = await leader(nodes.addresses)
+            while not (await status_of(connection)).counters["commands_held"]:
+                assert not making.done()
+            await connection.close()
+            await holder.core.propose(ReturnWrites(root, granted.token), (), 60)
+            await making
+            assert not await fs.workspaces.is_incomplete("/w")
 
     asyncio.run(main())
