@@ -75,7 +75,9 @@ def patient(tmp_path: Path) -> str:
     return f"PYTHONPATH={tmp_path}/site"
 
 
-def mount(space: Namespace, path: str, *more: str, env: str = "A=") -> subprocess.CompletedProcess[str]:
+def mount(
+    space: Namespace, path: str, *more: str, env: str = "A="
+) -> subprocess.CompletedProcess[str]:
     options = "--daemon", "--log", str(space.log), "--write-back", "--subdir", path, *more
     return space.run("env", env, *NOKV, "mount", str(space.directory), *options)
 
@@ -133,7 +135,9 @@ def test_the_variable_is_for_runs_only(namespace: Namespace, fs: Client) -> None
         shown = namespace.shell(f"cd $M/variable; {how} --accept-if-ok -- sh -ec '{script}'")
         assert json.loads(shown)["write_back"] is not None
         assert fs.read_bytes("/variable/f") == b"new"
-    assert namespace.run("sh", "-c", f"cd $M/variable; NOKV_WRITE_BACK=2 {RUN} true").returncode == 2
+    assert (
+        namespace.run("sh", "-c", f"cd $M/variable; NOKV_WRITE_BACK=2 {RUN} true").returncode == 2
+    )
     namespace.unmount()
 
 
@@ -235,8 +239,10 @@ def test_a_run_that_loses_changes(namespace: Namespace, fs: Client, patient: str
     fs.publish("/lossy", {"f": b"old"})
     quota = f"{' '.join(NOKV)} quota set /.nokv/run-0 --entries"
     script = f"rm f; touch a b c; cd /; {quota} 1"
-    on = f"--on $M --write-back --accept-if-ok"
-    done = namespace.run("sh", "-c", f"{patient} {RUN} --from /lossy --name lossy {on} -- sh -ec '{script}'")
+    on = "--on $M --write-back --accept-if-ok"
+    done = namespace.run(
+        "sh", "-c", f"{patient} {RUN} --from /lossy --name lossy {on} -- sh -ec '{script}'"
+    )
     namespace.shell(f"{quota} 1000000")
     assert (done.returncode, "--accept lossy --force" in done.stderr) == (1, True), done.stderr
     assert fs.runs.is_incomplete("lossy")

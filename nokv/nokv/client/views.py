@@ -333,7 +333,7 @@ class Workspaces(Part):
         """Return whether the workspace that a path lies in may lack changes.
 
         This happens if a mount with write-back dies, or cannot store them. A dead mount is noticed
-        when its session ends.
+        when its session ends. `nokv mount --write-back --force` clears the mark.
         """
         found = await write_back_of(self._core, self._options, address(path))
         return found is not None and found.is_incomplete

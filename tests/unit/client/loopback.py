@@ -413,7 +413,9 @@ async def client(
 
 
 @contextmanager
-def serving(bucket: Path, state_format: int = STATE_FORMAT) -> Iterator[tuple[Cluster, Callable[[Callable[[], object]], object]]]:
+def serving(
+    bucket: Path, state_format: int = STATE_FORMAT
+) -> Iterator[tuple[Cluster, Callable[[Callable[[], object]], object]]]:
     """Run a cluster in a thread. Yield it, and what calls a function in that thread."""
     started: queue.Queue[tuple[Cluster, asyncio.AbstractEventLoop, asyncio.Event]] = queue.Queue()
 
