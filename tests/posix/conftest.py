@@ -52,6 +52,7 @@ DIRECT_MODULES: Final = {
     "test_unit",
     "test_users",
     "test_write_back_commands",
+    "test_write_back_kills",
 }
 """Modules without pyfuse3. Other programs choose the options of `nokv mount`, or the tests need
 what it lacks: locks between machines, and mappings of files that are open for appending."""
