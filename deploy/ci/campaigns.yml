@@ -34,7 +34,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        workload: [registers, publish, bank, snapshots, collector, locks, appends, opens]
+        workload: [registers, publish, bank, snapshots, collector, locks, appends, opens, write-back]
         nemesis: ["kill,partition", "pause,one-way,store-errors", "restart,slow,store-outage"]
     env:
       SECONDS_OF_FAULTS: 3600

@@ -29,8 +29,8 @@ from nokv.local.ports import free_ports
 from nokv.types.commands import PublishMode
 from nokv_campaign import runs
 from nokv_campaign.campaign import play
-from nokv_campaign.clients import Clients
-from nokv_campaign.mounts import check_mounts, mounted
+from nokv_campaign.clients import Clients, start_mounts
+from nokv_campaign.mounts import check_mounts
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.runs import Options
 from nokv_campaign.workloads import WORKLOADS
@@ -152,7 +152,7 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
     run = runs.create(folder, Options(name, (), 1.0, 7))
     recorder = Recorder(run.history)
 
-    caches = WORKLOADS[name].caches_metadata
+    caches = "--cache-metadata" in WORKLOADS[name].mount_options
 
     def has_enough() -> bool:
         lines = [one for one in run.history.read_text().splitlines() if '"ok"' in one]
@@ -167,13 +167,7 @@ def work_on_mounts(name: str, address: str, folder: Path) -> list[Finding]:
 
     with ExitStack() as stack:
         stack.callback(recorder.close)
-        mounts = [
-            stack.enter_context(
-                mounted(run.cluster / f"mount-{number}", address, caches_metadata=caches)
-            )
-            for number in (1, 2)
-        ]
-        clients = Clients(run, address, recorder, mounts)
+        clients = Clients(run, address, recorder, start_mounts(run, address, recorder, stack))
         stack.callback(clients.close)
         assert asyncio.run(clients.play(wait)) == []
     for log in run.cluster.glob("client-*/log"):

@@ -17,18 +17,18 @@ from nokv.client.fs import AsyncClient
 from nokv.errors import ConfigError, NokvError, NoSpace
 from nokv.testing.evidence import compare_digests
 from nokv_campaign import cluster
-from nokv_campaign.clients import DEADLINES_S, Clients, use
+from nokv_campaign.clients import DEADLINES_S, PATIENT, Clients, start_mounts, use
 from nokv_campaign.cluster import Cluster
 from nokv_campaign.disks import small_disks
 from nokv_campaign.histories import HistoryError
 from nokv_campaign.junit import write_junit
-from nokv_campaign.mounts import check_mounts, mounted
+from nokv_campaign.mounts import check_mounts
 from nokv_campaign.nemeses import NEMESES, Planned, plan_all
 from nokv_campaign.page import write_page
 from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_campaign.runs import Fault, Outcome, Run, Verdict
 from nokv_campaign.workloads import WORKLOADS
-from nokv_campaign.workloads.workload import Finding, Unknown, Workload, check
+from nokv_campaign.workloads.workload import Finding, Unknown, Workload
 
 T = TypeVar("T")
 
@@ -69,19 +69,15 @@ def run_campaign(run: Run) -> Verdict:
 
 def harm_cluster(run: Run, nodes: Cluster) -> None:
     """Harm a cluster while clients use it, and save what happened in the folder of the run."""
-    workload = WORKLOADS[run.options.workload]
-    folders = [run.cluster / f"mount-{number + 1}" for number in range(workload.mounts)]
+    if run.options.shards > 1:
+        token = nodes.local.folder.token
+        with nokv.connect_sync(nodes.addresses, config=PATIENT, token=token) as fs:
+            fs.shards.mkdir(WORKLOADS[run.options.workload].top, fs.shards.add())
     with ExitStack() as stack:
-        nodes.mounts = [
-            stack.enter_context(
-                mounted(folder, nodes.addresses, caches_metadata=workload.caches_metadata)
-            )
-            for folder in folders
-        ]
         recorder = Recorder(run.history)
         stack.callback(recorder.close)
-        token = nodes.local.folder.token
-        nodes.clients = Clients(run, nodes.addresses, recorder, nodes.mounts, token)
+        nodes.mounts = start_mounts(run, nodes.addresses, recorder, stack)
+        nodes.clients = Clients(run, nodes.addresses, recorder, nodes.mounts)
         stack.callback(nodes.clients.close)
         recovery = asyncio.run(_run(run, nodes, recorder))
     run.save("recovery.json", [*recovery, *_alarms(run)])
@@ -99,8 +95,7 @@ def judge(run: Run) -> Verdict:
         (run.path / old).unlink(missing_ok=True)
     _drop_partial(run.history)
     try:
-        promise = WORKLOADS[run.options.workload].__doc__ or ""
-        findings = check(run.history, promise)
+        findings = WORKLOADS[run.options.workload].check(run.history)
     except Unknown:
         outcome = Outcome.UNKNOWN
     except HistoryError as error:

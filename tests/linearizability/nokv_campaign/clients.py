@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ import msgspec
 
 import nokv
 from nokv.errors import NokvError
-from nokv_campaign.mounts import Mount
+from nokv_campaign.mounts import Mount, mounted
 from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_campaign.runs import Run
 from nokv_campaign.workloads import WORKLOADS
@@ -51,6 +51,23 @@ class Spec(msgspec.Struct, frozen=True):
     mount: str
 
 
+def start_mounts(run: Run, cluster: str, recorder: Recorder, stack: ExitStack) -> list[Mount]:
+    """Start the mounts of a run's workload. The stack ends them."""
+    workload = WORKLOADS[run.options.workload]()
+
+    async def before_mount() -> None:
+        async with nokv.connect(cluster, config=PATIENT) as fs:
+            await workload.before_mount(Client("c0", cluster, fs, random.Random(0), recorder))
+
+    def prepare() -> None:
+        if type(workload).before_mount is not Workload.before_mount:  # Others need no connection.
+            asyncio.run(before_mount())
+
+    folders = [run.cluster / f"mount-{number + 1}" for number in range(workload.mounts)]
+    options = workload.mount_options
+    return [stack.enter_context(mounted(folder, cluster, options, prepare)) for folder in folders]
+
+
 class Clients:
     """The processes of all clients. Methods block, and may be called from any thread."""
 
@@ -60,14 +77,11 @@ class Clients:
         cluster: str,
         recorder: Recorder,
         mounts: Sequence[Mount],
-        token: str = "",
     ) -> None:
-        """`token`: the cluster's, to add a shard."""
         self.numbers: Final = tuple(range(1, len(DEADLINES_S) + 1))
         self._folder = run.cluster
         self._options = run.options
         self._cluster = cluster
-        self._token = token
         self._recorder = recorder
         self._mounts = mounts
         self._started = 0
@@ -79,9 +93,7 @@ class Clients:
         Return what did not work when everything was read at the end.
         """
         workload = WORKLOADS[self._options.workload]()
-        async with nokv.connect(self._cluster, config=PATIENT, token=self._token) as fs:
-            if self._options.shards > 1:
-                await fs.shards.mkdir(workload.top, await fs.shards.add())
+        async with nokv.connect(self._cluster, config=PATIENT) as fs:
             rng = random.Random(self._options.seed)
             client = Client("c0", self._cluster, fs, rng, self._recorder)
             await workload.begin(client)

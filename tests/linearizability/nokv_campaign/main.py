@@ -122,7 +122,8 @@ def _run(given: argparse.Namespace) -> int:
     for name in [name for name in os.environ if name.startswith("NOKV_")]:
         del os.environ[name]  # They are meant for another cluster.
     seed = random.randrange(1 << 32) if given.seed is None else given.seed
-    shards = (1,) if WORKLOADS[given.workload].caches_metadata else (1, 2)
+    # The metadata cache has no effect on further shards.
+    shards = (1,) if "--cache-metadata" in WORKLOADS[given.workload].mount_options else (1, 2)
     # Refuse a time that is too short for the faults before anything starts.
     plan_all(nemesis, given.nodes, given.time, random.Random(seed))
     if given.hosts == "containers":

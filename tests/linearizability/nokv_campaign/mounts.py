@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -39,12 +39,20 @@ def check_mounts() -> None:
 class Mount:
     """A directory that shows the cluster's namespace to the programs started with `enter`."""
 
-    def __init__(self, folder: Path, cluster: str, *, caches_metadata: bool = False) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        cluster: str,
+        options: Sequence[str] = (),
+        prepare: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`prepare` runs before each start."""
         self.directory: Final = folder / "mount"
         self.directory.mkdir(parents=True)
         self._log = folder / "log"
         self._cluster = cluster
-        self._options = ["--wait", str(WAIT_S)] + ["--cache-metadata"] * caches_metadata
+        self._options = ["--wait", str(WAIT_S), *options]
+        self._prepare = prepare
         self._process: subprocess.Popen[bytes] | None = None
         self._keeper = subprocess.Popen(
             [*TIED, "unshare", "--mount", "sh", "-c", "echo ready; exec cat"],
@@ -66,6 +74,7 @@ class Mount:
         Raises:
             Unavailable: this did not succeed in time.
         """
+        self._prepare()
         end_s = time.monotonic() + START_S
         command = [sys.executable, "-m", "nokv", "mount", self._cluster, str(self.directory)]
         while time.monotonic() < end_s:
@@ -121,9 +130,11 @@ class Mount:
 
 
 @contextmanager
-def mounted(folder: Path, cluster: str, *, caches_metadata: bool = False) -> Iterator[Mount]:
+def mounted(
+    folder: Path, cluster: str, options: Sequence[str], prepare: Callable[[], None]
+) -> Iterator[Mount]:
     """Mount a cluster, and end everything on the mount after the block."""
-    mount = Mount(folder, cluster, caches_metadata=caches_metadata)
+    mount = Mount(folder, cluster, options, prepare)
     try:
         mount.start()
         yield mount

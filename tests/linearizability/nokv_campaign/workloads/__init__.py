@@ -13,6 +13,7 @@ from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.snapshots import Snapshots
 from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.write_back import WriteBack
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     "registers": Registers,
@@ -23,4 +24,5 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "locks": Locks,
     "appends": Appends,
     "opens": Opens,
+    "write-back": WriteBack,
 }

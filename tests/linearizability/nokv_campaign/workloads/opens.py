@@ -50,7 +50,7 @@ class Opens(Workload):
 
     mounts = 2
 
-    caches_metadata = True
+    mount_options = ("--cache-metadata",)
 
     def __init__(self) -> None:
         self._writers: dict[str, list[Client]] = {}

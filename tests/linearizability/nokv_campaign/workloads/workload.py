@@ -2,7 +2,8 @@
 
 Each workload is recorded as reads and writes of registers, so one checker judges all of them, and
 so does `nokv-check --object kv`. For example, a reader of many files records which generation it
-saw. If it saw a mixture, it records that, and no write explains it.
+saw. If it saw a mixture, it records that, and no write explains it. Only `write-back` may lose
+acknowledged writes, so it has a checker of its own.
 """
 
 from __future__ import annotations
@@ -44,8 +45,11 @@ class Workload(ABC):
     """The directory with all that it uses. It may exist already, on another shard."""
     mounts: ClassVar[int] = 0
     """How many mounts a campaign starts for it. Most clients then have `client.mount`."""
-    caches_metadata: ClassVar[bool] = False
-    """Whether its mounts have `--cache-metadata`, which has no effect on further shards."""
+    mount_options: ClassVar[tuple[str, ...]] = ()
+    """Of `nokv mount`."""
+
+    async def before_mount(self, client: Client) -> None:  # noqa: B027  most need nothing
+        """Prepare the start of a mount, also after a fault."""
 
     @abstractmethod
     async def begin(self, client: Client) -> None:
@@ -58,6 +62,11 @@ class Workload(ABC):
     @abstractmethod
     async def finish(self, client: Client) -> None:
         """Read everything, after the faults have ended and all clients have stopped."""
+
+    @classmethod
+    def check(cls, history: Path) -> list[Finding]:
+        """Return the violations in a recorded history. Raises Unknown if it cannot be judged."""
+        return check(history, cls.__doc__ or "")
 
     @classmethod
     def is_void(cls, history: Path) -> bool:
