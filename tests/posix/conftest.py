@@ -7,6 +7,7 @@ them, and the mount with them, when the test process ends or closes a pipe.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -25,6 +26,20 @@ PREPARE = "mount -t tmpfs tests /mnt; mkdir /mnt/nokv; echo ready; exec cat"
 
 WITH_CACHES: Final = bool(os.environ.get("NOKV_TEST_CACHES"))
 """Whether all mounts and commands of a namespace use the disk cache and that of metadata."""
+
+WITH_WRITE_BACK: Final = bool(os.environ.get("NOKV_TEST_WRITE_BACK"))
+"""Whether the tests of WRITE_BACK_MODULES mount a workspace with write-back, and runs use it."""
+
+WRITE_BACK_MODULES: Final = {
+    *("calls", "test_comparing", "test_comparing_faults", "test_failures", "test_loads"),
+    *("test_machines", "test_programs", "test_suite_scripts", "test_suites"),
+}
+"""The others test options of their own, which choose what is mounted."""
+
+STORED_AT_CLOSE: Final = {
+    'x',
+}
+"""Tests of what write-back does not promise. They keep the plain mount."""
 
 NOKV = (sys.executable, "-m", "nokv")
 
@@ -127,6 +142,18 @@ class Namespace:
             self.shell(f"mkdir /mnt/cache; mount --bind {cache} /mnt/cache; chmod 1777 /mnt/cache")
             self._environment |= {"NOKV_CACHE_DIR": "/mnt/cache", "NOKV_CACHE_SIZE": "256MiB"}
             self._environment["NOKV_CACHE_METADATA"] = "1"
+        self.top = ""
+        """The mounted directory, as the beginning of paths; $TOP in scripts."""
+        self.options: tuple[str, ...] = ()
+        """What chooses it, and how it is written; $OPTIONS in scripts."""
+        test = set(re.split(r"\W+", os.environ["PYTEST_CURRENT_TEST"].partition("[")[0]))
+        if WITH_WRITE_BACK and "test_runs" in test:
+            self._environment["NOKV_WRITE_BACK"] = "1"
+        elif WITH_WRITE_BACK and test & WRITE_BACK_MODULES and not test & STORED_AT_CLOSE:
+            self.top = f"/{folder.name}"
+            self.options = ("--write-back", "--force", "--subdir", self.top)
+            self.nokv("workspace", "create", self.top)
+        self._environment |= {"TOP": self.top, "OPTIONS": " ".join(self.options)}
 
     def __enter__(self) -> Self:
         return self
@@ -171,7 +198,7 @@ class Namespace:
     def mount(self, *options: str) -> None:
         """Mount the directory in the background."""
         arguments = (str(self.directory), "--daemon", "--log", str(self.log), *self.binding)
-        self.nokv("mount", *arguments, *options)
+        self.nokv("mount", *arguments, *self.options, *options)
 
     def unmount(self) -> None:
         """Unmount the directory."""

@@ -150,7 +150,7 @@ def test_two_machines(
     other, log = "/mnt/other", Path(f"{mount.log}.2")
     check_log(log)
     mount.shell(f"mkdir {other}")
-    mount.nokv("mount", other, "--daemon", "--log", str(log), *mount.binding)
+    mount.nokv("mount", other, "--daemon", "--log", str(log), *mount.binding, *mount.options)
     with Processes(mount, str(mount.directory), str(mount.directory), other) as both:
 
         def run(turns: list[Program]) -> None:

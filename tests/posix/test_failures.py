@@ -99,7 +99,7 @@ def test_a_mount_that_was_paused_for_longer_than_its_session(
             namespace.shell(f"kill -STOP {pid}")
             run(lambda: expire_all(cluster))
             namespace.shell(f"""mkdir {other}
-                {" ".join(NOKV)} mount {other} --daemon --log {namespace.log}.2
+                {" ".join(NOKV)} mount {other} $OPTIONS --daemon --log {namespace.log}.2
                 flock -w 30 {other}/locked true""")
             namespace.shell(f"kill -CONT {pid}")
             assert program.communicate("\n", timeout=60)[0] == "Input/output error\n"
@@ -271,7 +271,7 @@ def test_a_full_store(tmp_path: Path, binding: str, check_log: Callable[..., Non
 
 @LOST
 def test_a_quota(mount: Namespace) -> None:
-    mount.shell(f"mkdir $M/small; {' '.join(NOKV)} quota set --bytes 1M --entries 5 /small")
+    mount.shell(f"mkdir $M/small; {' '.join(NOKV)} quota set --bytes 1M --entries 5 $TOP/small")
     done = mount.run("dd", "if=/dev/zero", f"of={mount.directory}/small/f", "bs=2M", "count=1")
     assert "Disk quota exceeded" in done.stderr
     done = mount.run("sh", "-c", "for i in 1 2 3 4 5 6; do mkdir $M/small/$i || exit; done")
@@ -279,7 +279,7 @@ def test_a_quota(mount: Namespace) -> None:
     done = mount.run("fallocate", "-l", "2M", f"{mount.directory}/small/f")
     assert "Disk quota exceeded" in done.stderr
     # Shells ignore the errors of close(2), but not those of write(2).
-    mount.shell(f"mkdir $M/text; {' '.join(NOKV)} quota set --bytes 100 /text")
+    mount.shell(f"mkdir $M/text; {' '.join(NOKV)} quota set --bytes 100 $TOP/text")
     write = "for i in 1 2 3 4 5 6 7; do echo 17 bytes of text >> $M/text/f || exit; done"
     done = mount.run("sh", "-c", write)
     assert done.returncode

@@ -69,11 +69,11 @@ print(next(line.split()[1] for line in open(f"/proc/{pid}/status") if line.start
 def test_a_directory_of_many_entries(address: str, mount: Namespace, count: int) -> None:
     async def fill() -> None:
         async with nokv.connect(address) as fs:
-            await fs.mkdir(f"/many-{count}")
+            await fs.mkdir(f"{mount.top}/many-{count}")
             for start in range(0, count, 1000):
                 names = range(start, min(start + 1000, count))
                 await asyncio.gather(
-                    *(fs.symlink("t", f"/many-{count}/{name:07}") for name in names)
+                    *(fs.symlink("t", f"{mount.top}/many-{count}/{name:07}") for name in names)
                 )
 
     asyncio.run(fill())

@@ -242,7 +242,7 @@ def test_an_open_file_shows_what_another_machine_writes(mount: Namespace) -> Non
     """Also if the size remains the same, so that the kernel notices nothing by itself."""
     nokv = " ".join(NOKV)
     mount.shell(f"""printf old > $M/f; mkdir /mnt/other
-        {nokv} mount /mnt/other --daemon --log {mount.log}.2""")
+        {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2""")
     command = (sys.executable, "-c", READER, f"{mount.directory}/f")
     with mount.start(*command, stdout=subprocess.PIPE) as reader:
         assert reader.stdout is not None
@@ -262,7 +262,7 @@ def test_readers_keep_a_file_that_a_publish_replaces(mount: Namespace) -> None:
 def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
     """Also if the kernel still knows the old size, or the name was missing just before."""
     nokv = " ".join(NOKV)
-    mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other --daemon --log {mount.log}.2")
+    mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
     done = mount.run(sys.executable, "-c", GROWING, str(mount.directory), "/mnt/other")
     assert done.stdout.split() == ["[7000]", "[7000]", "[7000]", "[3]"], done.stderr
     done = mount.run(sys.executable, "-c", SENT, str(mount.directory), "/mnt/other")
@@ -274,7 +274,7 @@ def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
 def test_replaced_links_and_directories_are_seen_at_once(mount: Namespace) -> None:
     """Although the kernel still knows what was there before."""
     nokv = " ".join(NOKV)
-    mount.shell(f"mkdir -p $M/r /mnt/other; {nokv} mount /mnt/other --daemon --log {mount.log}.2")
+    mount.shell(f"mkdir -p $M/r /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
     places = (f"{mount.directory}/r", "/mnt/other/r")
     done = mount.run(sys.executable, "-c", REPLACING, *places)
     assert done.stdout == "right\n", done.stderr
@@ -285,7 +285,7 @@ def test_replaced_links_and_directories_are_seen_at_once(mount: Namespace) -> No
 def test_a_mount_that_stood_still_opens_the_present_file(mount: Namespace) -> None:
     """Although the name in its oldest request is not valid any more."""
     nokv = " ".join(NOKV)
-    mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other --daemon --log {mount.log}.2")
+    mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
     places = (str(mount.directory), "/mnt/other")
     done = mount.run(sys.executable, "-c", PAUSED, *places, PROCESS_XATTR)
     assert done.stdout == "new", done.stderr
@@ -301,7 +301,7 @@ def test_two_machines_count_under_locks(mount: Namespace) -> None:
         {sys.executable} -c 'import sqlite3
 database = sqlite3.connect("db", isolation_level=None)
 database.execute("create table t(a)"); database.execute("insert into t values (0)")'
-        {nokv} mount /mnt/other --daemon --log {mount.log}.2""")
+        {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2""")
     places = (f"{mount.directory}/locks", "/mnt/other/locks")
     counting = [mount.start(sys.executable, "-c", COUNTER, place) for place in places]
     assert [one.wait(timeout=200) for one in counting] == [0, 0]
@@ -316,7 +316,7 @@ print(*database.execute("select a from t"), *database.execute("pragma integrity_
 def test_a_lock_shows_the_present_file_and_path(mount: Namespace) -> None:
     nokv = " ".join(NOKV)
     mount.shell(
-        f"mkdir /mnt/other; {nokv} mount /mnt/other --daemon --uncached --log {mount.log}.2"
+        f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --uncached --log {mount.log}.2"
     )
     done = mount.run(sys.executable, "-c", LOCKED, str(mount.directory), "/mnt/other")
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
@@ -335,7 +335,7 @@ def test_tail_follows_the_log_of_another_machine(mount: Namespace) -> None:
     """Line by line, and also to the next file after the log was rotated."""
     nokv = " ".join(NOKV)
     mount.shell(f"""mkdir /mnt/other; echo 1 > $M/log
-        {nokv} mount /mnt/other --daemon --log {mount.log}.2""")
+        {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2""")
     # nsenter(1), which starts it, does not pass on signals.
     tail = ("setpriv", "--pdeathsig", "TERM", "tail", "--lines=+1", "--follow=name")
     tail += ("--max-unchanged-stats=1",)
@@ -355,7 +355,7 @@ def test_vim_asks_before_it_overwrites_what_another_machine_has_saved(mount: Nam
     """If that was a second ago: the kernel may use attributes for so long."""
     nokv = " ".join(NOKV)
     mount.shell(f"""mkdir /mnt/other; echo old > $M/text
-        {nokv} mount /mnt/other --daemon --log {mount.log}.2""")
+        {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2""")
     edit = """vim -N -u NONE -i NONE -es -c 'normal Gomine' \
         -c 'call system("sleep 1; echo theirs >> /mnt/other/text")' -c w -c q! text"""
     for answer, text in ("n", "old\ntheirs\n"), ("y", "old\ntheirs\nmine\n"):
@@ -369,7 +369,7 @@ def test_new_names_in_a_directory_that_another_machine_has_replaced(mount: Names
     """The kernel of the second one still knows the old directory."""
     nokv = " ".join(NOKV)
     script = f"""mkdir /mnt/other $M/out; touch $M/file
-        {nokv} mount /mnt/other --daemon --log {mount.log}.2 {" ".join(mount.binding)} >&2
+        {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2 {" ".join(mount.binding)} >&2
         cd /mnt/other; n=0
         for remove in "rm -r $M/out" "mv --backup=t -T $M/out $M/old"; do
             for make in mkdir mkfifo touch "ln -s file" "ln file"; do

@@ -31,8 +31,9 @@ def mounted(
     """A mount that the programs share, open to all users."""
     folder = tmp_path_factory.mktemp("programs")
     with Namespace(nokv_cluster.addresses, folder, binding) as namespace:
-        namespace.nokv("mkdir", f"/{binding}")
-        namespace.mount("--subdir", f"/{binding}")
+        if not namespace.top:
+            namespace.nokv("mkdir", f"/{binding}")
+        namespace.mount("--subdir", namespace.top or f"/{binding}")
         namespace.shell("chmod 1777 $M")
         yield namespace
         namespace.unmount()

@@ -69,7 +69,8 @@ def other(shared: Namespace) -> Iterator[str]:
     pytest.importorskip("pyfuse3", exc_type=ImportError)
     own = "/mnt/pyfuse3"
     shared.shell(f"mkdir {own}")
-    shared.nokv("mount", own, "--daemon", "--log", f"{shared.log}.2", "--binding", "pyfuse3")
+    log = ("--log", f"{shared.log}.2")
+    shared.nokv("mount", own, "--daemon", *log, "--binding", "pyfuse3", *shared.options)
     yield own
     shared.nokv("umount", own)
 
