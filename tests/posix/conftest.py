@@ -36,10 +36,14 @@ WRITE_BACK_MODULES: Final = {
 }
 """The others test options of their own, which choose what is mounted."""
 
-STORED_AT_CLOSE: Final = {
-    'x',
+ONLY_PLAIN: Final = {
+    "test_synced_bytes_survive_a_killed_mount": "its cluster never ends the dead holder's session",
+    "test_without_a_majority_programs_wait_and_then_fail": "mkdir(2) does not wait",
+    "test_a_full_store": "close(2) does not wait, and a refused batch stops the mount",
+    "test_a_mount_that_was_paused_for_longer_than_its_session": "a lost lock stops the mount",
+    "test_vim_asks_before_it_overwrites_what_another_machine_has_saved": "nobody syncs",
 }
-"""Tests of what write-back does not promise. They keep the plain mount."""
+"""The tests of these modules that keep the plain mount, and why."""
 
 NOKV = (sys.executable, "-m", "nokv")
 
@@ -149,7 +153,7 @@ class Namespace:
         test = set(re.split(r"\W+", os.environ["PYTEST_CURRENT_TEST"].partition("[")[0]))
         if WITH_WRITE_BACK and "test_runs" in test:
             self._environment["NOKV_WRITE_BACK"] = "1"
-        elif WITH_WRITE_BACK and test & WRITE_BACK_MODULES and not test & STORED_AT_CLOSE:
+        elif WITH_WRITE_BACK and test & WRITE_BACK_MODULES and not test & ONLY_PLAIN.keys():
             self.top = f"/{folder.name}"
             self.options = ("--write-back", "--force", "--subdir", self.top)
             self.nokv("workspace", "create", self.top)

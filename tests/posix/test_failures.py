@@ -237,7 +237,7 @@ def test_a_damaged_object_is_an_error(
     with served(bucket) as address, Namespace(address, tmp_path, binding) as namespace:
         check_log(namespace.log)
         namespace.mount()
-        namespace.shell("head -c 100000 /dev/zero > $M/f; echo fine > $M/g")
+        namespace.shell("head -c 100000 /dev/zero > $M/f; echo fine > $M/g; sync $M")
         (stored,) = [path for path in (bucket / "blocks").rglob("*") if path.is_file()]
         stored.write_bytes(b"x" + stored.read_bytes()[1:])
         namespace.unmount()
@@ -271,7 +271,9 @@ def test_a_full_store(tmp_path: Path, binding: str, check_log: Callable[..., Non
 
 @LOST
 def test_a_quota(mount: Namespace) -> None:
-    mount.shell(f"mkdir $M/small; {' '.join(NOKV)} quota set --bytes 1M --entries 5 $TOP/small")
+    mount.shell(
+        f"mkdir $M/small; sync $M; {' '.join(NOKV)} quota set --bytes 1M --entries 5 $TOP/small"
+    )
     done = mount.run("dd", "if=/dev/zero", f"of={mount.directory}/small/f", "bs=2M", "count=1")
     assert "Disk quota exceeded" in done.stderr
     done = mount.run("sh", "-c", "for i in 1 2 3 4 5 6; do mkdir $M/small/$i || exit; done")
@@ -279,7 +281,7 @@ def test_a_quota(mount: Namespace) -> None:
     done = mount.run("fallocate", "-l", "2M", f"{mount.directory}/small/f")
     assert "Disk quota exceeded" in done.stderr
     # Shells ignore the errors of close(2), but not those of write(2).
-    mount.shell(f"mkdir $M/text; {' '.join(NOKV)} quota set --bytes 100 $TOP/text")
+    mount.shell(f"mkdir $M/text; sync $M; {' '.join(NOKV)} quota set --bytes 100 $TOP/text")
     write = "for i in 1 2 3 4 5 6 7; do echo 17 bytes of text >> $M/text/f || exit; done"
     done = mount.run("sh", "-c", write)
     assert done.returncode

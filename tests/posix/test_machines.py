@@ -13,6 +13,17 @@ from nokv.mounts import PROCESS_XATTR
 
 pytestmark = pytest.mark.fuse
 
+SYNC = """
+import os, sys
+
+def sync():
+    for top in sys.argv[1:3]:
+        fd = os.open(top, os.O_RDONLY)
+        os.fsync(fd)
+        os.close(fd)
+"""
+"""Commits what write-back has in memory. A plain mount ignores it."""
+
 READER = """
 import os, sys
 fd = os.open(sys.argv[1], os.O_RDONLY)
@@ -24,7 +35,7 @@ print(os.pread(fd, 9, 0))
 
 REPLACED = """
 import concurrent.futures, mmap, os, sys, nokv
-path = sys.argv[1] + "/weights"
+path, stored = sys.argv[1] + "/weights", os.environ["TOP"] + "/weights"
 
 def contents(number):
     return bytes([number]) * (300_000 + 5000 * (number % 7))
@@ -41,12 +52,12 @@ def read_again():
             return
 
 with nokv.connect_sync() as fs, concurrent.futures.ThreadPoolExecutor() as pool:
-    fs.write_bytes("/weights", contents(0))
+    fs.write_bytes(stored, contents(0))
     with open(path, "rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
     readers = [pool.submit(read_again) for _ in range(3)]
     for number in range(1, 61):
-        fs.write_bytes("/weights", contents(number))
+        fs.write_bytes(stored, contents(number))
         with open(path, "rb") as file:
             print(file.read() == contents(number))
     for one in readers:
@@ -97,10 +108,12 @@ for number, (lock, change) in enumerate(itertools.product(LOCKS, CHANGES)):
     here, there = (pathlib.Path(one, f"locked-{number}", "file") for one in sys.argv[1:])
     here.parent.mkdir()
     fd = os.open(here, os.O_RDWR | os.O_CREAT)
+    sync()
     other = os.open(there, os.O_RDONLY)
     for place in (here, here, here, fd):  # the kernel keeps the name and the attributes
         attributes(place)
     CHANGES[change](there)
+    sync()
     LOCKS[lock](fd)
     if (attributes(fd), attributes(here)) != (attributes(other), attributes(there)):
         print(lock, change, *map(attributes, (fd, other, here, there)))
@@ -121,8 +134,10 @@ def copy(source, target):
 for call in (send, copy):
     here.write_bytes(b"a" * 1000)
     here.read_bytes()
+    sync()
     with there.open("ab") as file:
         file.write(b"b" * 50_000)
+    sync()
     source = os.open(here, os.O_RDONLY)  # Python's `open` would ask for the size
     target = os.open(f"{here}.copy", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     while call(source, target):
@@ -140,13 +155,16 @@ def sizes(before, see, after):
     found = set()
     for number in range(5):
         (here / f"gone{number}").write_text("x")
+        sync()
         (there / f"gone{number}").stat()
         (here / f"gone{number}").unlink()
         with contextlib.suppress(FileNotFoundError):
             (there / f"gone{number}").read_text()
         (here / "grown").write_bytes(before)
+        sync()
         see(there / "grown")
         (here / "grown").write_bytes(after)
+        sync()
         found.add(len((there / "grown").read_bytes()))
     print(sorted(found))
 
@@ -171,6 +189,7 @@ for number in range(10):
         os.rename(here / "same", here / f"old{number}")
     os.rename(here / name, here / "same")
     (here / name).symlink_to("same")
+    sync()
     assert os.readlink(there / "latest") == f"{name}/{name}"
     assert (there / "latest").read_text() == name
     assert os.listdir(there / "current") == os.listdir(there / "same") == [name]
@@ -182,10 +201,12 @@ import os, pathlib, signal, subprocess, sys, time
 here, there = (pathlib.Path(one) for one in sys.argv[1:3])
 mount = int(os.getxattr(here, sys.argv[3]))
 (there / "log").write_text("old")
+sync()
 for _ in range(6):  # then the kernel uses the name without asking
     (here / "log").stat()
 (there / "log").rename(there / "log.1")
 (there / "log").write_text("new")
+sync()
 os.kill(mount, signal.SIGSTOP)
 reader = subprocess.Popen(["cat", here / "log"])
 time.sleep(2.5)  # longer than the name is valid
@@ -263,9 +284,9 @@ def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
     """Also if the kernel still knows the old size, or the name was missing just before."""
     nokv = " ".join(NOKV)
     mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
-    done = mount.run(sys.executable, "-c", GROWING, str(mount.directory), "/mnt/other")
+    done = mount.run(sys.executable, "-c", SYNC + GROWING, str(mount.directory), "/mnt/other")
     assert done.stdout.split() == ["[7000]", "[7000]", "[7000]", "[3]"], done.stderr
-    done = mount.run(sys.executable, "-c", SENT, str(mount.directory), "/mnt/other")
+    done = mount.run(sys.executable, "-c", SYNC + SENT, str(mount.directory), "/mnt/other")
     assert done.stdout.split() == ["True", "True"], done.stderr
     mount.shell(f"{nokv} umount /mnt/other")
 
@@ -274,9 +295,11 @@ def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
 def test_replaced_links_and_directories_are_seen_at_once(mount: Namespace) -> None:
     """Although the kernel still knows what was there before."""
     nokv = " ".join(NOKV)
-    mount.shell(f"mkdir -p $M/r /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
+    mount.shell(
+        f"mkdir -p $M/r /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2"
+    )
     places = (f"{mount.directory}/r", "/mnt/other/r")
-    done = mount.run(sys.executable, "-c", REPLACING, *places)
+    done = mount.run(sys.executable, "-c", SYNC + REPLACING, *places)
     assert done.stdout == "right\n", done.stderr
     mount.shell(f"{nokv} umount /mnt/other")
 
@@ -287,7 +310,7 @@ def test_a_mount_that_stood_still_opens_the_present_file(mount: Namespace) -> No
     nokv = " ".join(NOKV)
     mount.shell(f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --log {mount.log}.2")
     places = (str(mount.directory), "/mnt/other")
-    done = mount.run(sys.executable, "-c", PAUSED, *places, PROCESS_XATTR)
+    done = mount.run(sys.executable, "-c", SYNC + PAUSED, *places, PROCESS_XATTR)
     assert done.stdout == "new", done.stderr
     mount.shell(f"{nokv} umount /mnt/other")
 
@@ -318,7 +341,7 @@ def test_a_lock_shows_the_present_file_and_path(mount: Namespace) -> None:
     mount.shell(
         f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --uncached --log {mount.log}.2"
     )
-    done = mount.run(sys.executable, "-c", LOCKED, str(mount.directory), "/mnt/other")
+    done = mount.run(sys.executable, "-c", SYNC + LOCKED, str(mount.directory), "/mnt/other")
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     mount.shell(f"{nokv} umount /mnt/other")
 
@@ -373,8 +396,8 @@ def test_new_names_in_a_directory_that_another_machine_has_replaced(mount: Names
         cd /mnt/other; n=0
         for remove in "rm -r $M/out" "mv --backup=t -T $M/out $M/old"; do
             for make in mkdir mkfifo touch "ln -s file" "ln file"; do
-                stat out > /dev/null; $remove; mkdir $M/out
-                n=$((n + 1)); $make out/$n; ls $M/out
+                stat out > /dev/null; $remove; mkdir $M/out; sync $M
+                n=$((n + 1)); $make out/$n; sync .; ls $M/out
             done
         done
         cd /; {nokv} umount /mnt/other"""
