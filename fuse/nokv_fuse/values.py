@@ -175,6 +175,10 @@ FAILURES: Final = (
 because they would misunderstand EAGAIN, ESTALE or ETIMEDOUT."""
 
 
+class Reported(OSError):
+    """An error whose cause is in the log already."""
+
+
 def os_error(code: int) -> OSError:
     """Return the error of an errno."""
     return OSError(code, os.strerror(code))

@@ -95,7 +95,10 @@ def get_write_back(state: State, caller: Caller, read: GetWriteBack) -> WriteBac
     """Return the state of the view that an address lies in."""
     inode = Resolver(state.forest, caller).resolve(read.at)
     is_root_of_view, view = _is_view_root(state, inode), inode.view
-    return WriteBackReply(is_root_of_view, state.is_held(view), state.is_incomplete(view))
+    is_wanted = view in state.writers and state.writers[view].is_wanted
+    return WriteBackReply(
+        is_root_of_view, state.is_held(view), state.is_incomplete(view), is_wanted
+    )
 
 
 # ---------------------------------------------------------------- batches

@@ -339,7 +339,8 @@ print(*database.execute("select a from t"), *database.execute("pragma integrity_
 def test_a_lock_shows_the_present_file_and_path(mount: Namespace) -> None:
     nokv = " ".join(NOKV)
     mount.shell(
-        f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --uncached --log {mount.log}.2"
+        f"mkdir /mnt/other; {nokv} mount /mnt/other $OPTIONS --daemon --uncached"
+        f" --log {mount.log}.2"
     )
     done = mount.run(sys.executable, "-c", SYNC + LOCKED, str(mount.directory), "/mnt/other")
     assert (done.returncode, done.stdout) == (0, ""), done.stderr

@@ -34,7 +34,7 @@ from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.protocol import Opcode
-from nokv_fuse.values import HIDDEN, ROOT_NODE, TREE_BITS, Who
+from nokv_fuse.values import HIDDEN, ROOT_NODE, TREE_BITS, Reported, Who
 
 KILLED_POLL_S: Final = 0.2
 """How often an interrupted request checks whether its caller was killed."""
@@ -82,7 +82,8 @@ def errno_of(error: Exception, request: protocol.Header) -> int:
         _LOG.error("%s failed", Opcode(request.opcode).name, exc_info=error)
         return errno.EIO
     code = error.errno if error.errno and error.errno <= ERRNO_MAX else errno.EIO
-    if code == errno.EIO or (code == errno.ESTALE and request.node == ROOT_NODE):
+    is_odd = code == errno.EIO or (code == errno.ESTALE and request.node == ROOT_NODE)
+    if is_odd and not isinstance(error, Reported):
         _LOG.warning("%s: %s", Opcode(request.opcode).name, error)
     return code
 

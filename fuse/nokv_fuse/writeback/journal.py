@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,26 +28,32 @@ from nokv.errors import ObjectStoreError, SessionExpired, Stale
 from nokv.types.commands import DelegateWrites, Op, ReturnWrites, Step
 from nokv.types.delegations import QUIET_S
 from nokv.types.limits import INLINE_BYTES_CAP
-from nokv.types.reads import AttrReply, GetAttr
+from nokv.types.reads import AttrReply, GetAttr, Read
 from nokv.types.results import Made, Published, Replayed, Result, WritesDelegated
 from nokv.types.values import At, Attr
+from nokv.types.write_back import GetWriteBack, WriteBackReply
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.publishing import AGAIN_S, SYNCED, may_repeat
 from nokv_fuse.files.table import OpenFiles
-from nokv_fuse.values import FAILURES, io_error
+from nokv_fuse.values import FAILURES, Reported, io_error
 from nokv_fuse.writeback.batch import Batch, Body
 from nokv_fuse.writeback.detours import Hard, Later
 from nokv_fuse.writeback.image import Image, Inode, Unknown
 from nokv_fuse.writeback.loading import Loader
 from nokv_fuse.writeback.storing import Stored
 
+T = TypeVar("T")
+
 SEAL_S: Final = 0.2
 """How long a batch collects changes, unless an earlier one is still under way."""
 
 IDLE_S: Final = 1.0
-"""After this time without a change, the delegation is returned. So the cluster needs no way to
-call the mount: the result of each batch shows whether somebody waits."""
+"""After this time without a change, the delegation is returned."""
+
+POLL_S: Final = 0.1
+"""How often an idle holder asks whether somebody waits. A busy one finds that in the results of its
+batches. So the cluster needs no way to call the mount."""
 
 QUEUED_MAX: Final = 32
 """Sealed batches at which programs wait."""
@@ -116,8 +122,8 @@ class Journal:
         """Why the cluster has not answered the last request for the delegation."""
         self._opened_s = 0.0
         """When the open batch got its first change; 0: it is empty."""
-        self._is_used = False
-        """Whether a change has waited for a read since the last batch."""
+        self._used_s = 0.0
+        """When the last batch was committed, or a change last waited for a read."""
         self._is_leaving = False
         self._quiet_until_s = 0.0
         self._hard = 0
@@ -143,7 +149,7 @@ class Journal:
     def check(self) -> None:
         """Raise EIO if changes were lost."""
         if self.failure is not None:
-            raise OSError(*self.failure.args)
+            raise Reported(*self.failure.args)
 
     def readable(self) -> Image | None:
         """Return the image, or None without the delegation."""
@@ -205,7 +211,8 @@ class Journal:
             await self._evict()
             return
         if (image := self.image) is not None:
-            self._is_used |= for_change
+            if for_change:
+                self._used_s = time.monotonic()
             await self._loader.load(image, unknown)
         if image is not self.image:
             raise Hard
@@ -388,25 +395,42 @@ class Journal:
 
     async def _commit_all(self) -> None:
         """Return when all batches are committed, and no further one is expected."""
-        idle_s = time.monotonic() + IDLE_S
+        self._used_s = time.monotonic()
         while True:
-            now_s = time.monotonic()
-            due_s = self._opened_s + SEAL_S if self._opened_s else idle_s
+            due_s = self._opened_s + SEAL_S if self._opened_s else self._used_s + IDLE_S
+            left_s = due_s - time.monotonic()
             if self._queue:
                 await self._commit(self._queue[0])
-                idle_s, self._is_used = time.monotonic() + IDLE_S, False
-            elif self._is_leaving or now_s >= due_s:
-                if not self.batch.weight and (self._is_leaving or not self._is_used):
+                self._used_s = time.monotonic()
+            elif self._is_leaving or left_s <= 0:
+                if not self.batch.weight:
                     return
                 self._seal()
             elif self.next_inode == self._inodes.stop and not self.batch.weight:
                 await self._ask(min(8 * len(self._inodes), NUMBERS_MAX))
                 self._memory.progressed()
             else:
-                self._wake.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(due_s - now_s):
-                        await self._wake.wait()
+                await self._pause(min(left_s, POLL_S))
+
+    async def _pause(self, pause_s: float) -> None:
+        """Wait for a change. If there is none, find out whether others wait."""
+        self._wake.clear()
+        try:
+            async with asyncio.timeout(pause_s):
+                await self._wake.wait()
+        except TimeoutError:
+            with suppress(OSError):
+                request = GetWriteBack(self.root)
+                if not self._opened_s and (await self._read(request, WriteBackReply)).is_wanted:
+                    self._recalled()
+
+    async def _read(self, request: Read, kind: type[T]) -> T:
+        """Read the present state, and raise the client's own errors."""
+        return await (await self._requests.home(self.root)).read(request, kind)
+
+    def _recalled(self) -> None:
+        self.recalls_total += time.monotonic() >= self._quiet_until_s
+        self._leave(QUIET_S)
 
     async def _return(self) -> None:
         op = ReturnWrites(self.root, self._token, lost=self.failure is not None)
@@ -422,11 +446,12 @@ class Journal:
 
     def _fail(self, error: Exception) -> None:
         """Stop the view: later batches would leave a gap."""
+        cause = getattr(error, "message", None) or getattr(error, "strerror", None) or repr(error)
         if isinstance(error, Stale):
-            error = Stale(f"another client has taken the directory over ({error})")
+            cause = f"the directory was removed, or another client has taken it over: {cause}"
         trace = None if isinstance(error, OSError) else error
-        _LOG.error("changes were lost, so the directory is incomplete: %s", error, exc_info=trace)
-        self.failure = OSError(errno.EIO, f"changes were lost: {error}")
+        _LOG.error("changes were lost, so the directory is incomplete: %s", cause, exc_info=trace)
+        self.failure = OSError(errno.EIO, f"changes were lost: {cause}")
         self._shared.losses += 1
         self._drop()
 
@@ -496,10 +521,8 @@ class Journal:
                 _abandon(sealed)
         self._session, self._number = stored.session, self._number + 1
         self._committed(self._queue.popleft().batch, attrs)
-        if done.is_wanted and time.monotonic() >= self._quiet_until_s:
-            self.recalls_total += 1
         if done.is_wanted:
-            self._leave(QUIET_S)
+            self._recalled()
 
     def _need_locks(self) -> None:
         """Raise if locks have ended with the session, because others may have them by now."""
@@ -512,9 +535,8 @@ class Journal:
         """Return the attributes of changed inodes after a batch."""
         attrs = [one.attr for one in done.values if isinstance(one, Made | Published)]
         if not done.values:  # an earlier attempt has committed it
-            core = await self._requests.home(self.root)
             reads = [GetAttr(inode.at) for inode in (*batch.written, *batch.changed)]
-            attrs = [(await core.read(one, AttrReply)).attr for one in reads]
+            attrs = [(await self._read(one, AttrReply)).attr for one in reads]
         return {attr.inode: attr for attr in attrs if attr is not None}
 
     def _committed(self, batch: Batch, attrs: dict[int, Attr]) -> None:

@@ -37,3 +37,5 @@ class WriteBackReply(Lenient, frozen=True, tag=42):
     """A session that has not ended holds the delegation."""
     is_incomplete: bool
     """Changes may be missing: the view is marked, or its holder's session has ended."""
+    is_wanted: bool = False
+    """A command waits for the delegation."""

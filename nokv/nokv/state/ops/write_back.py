@@ -106,7 +106,8 @@ def get_write_back(txn: Txn, caller: Caller, request: GetWriteBack) -> WriteBack
     record = view_of(source, found.view)
     is_root = bool(found.view) and found.ino == record.root
     is_held = record.writer is not None and is_live(source, record.writer)
-    return WriteBackReply(is_root, is_held, is_incomplete(source, record))
+    is_wanted = record.writer is not None and record.writer.wanted
+    return WriteBackReply(is_root, is_held, is_incomplete(source, record), is_wanted)
 
 
 def is_reachable(source: Source, view: int) -> bool:

@@ -42,7 +42,7 @@ from nokv_fuse.writeback.journal import Journal
 pytestmark = pytest.mark.allow_logs("session .* has ended", "were lost", "nothing was lost")
 
 LONG_S = 600.0
-PATIENCE_S = 20.0
+PATIENCE_S = 15.0
 DATA = Random(1).randbytes(50_000)
 LOCK = Lock(LockKind.FLOCK, 7)
 
@@ -98,7 +98,7 @@ def scene(**how: Any) -> Callable[[Callable[[Scene], Awaitable[None]]], Callable
 
         def run() -> None:
             with pytest.MonkeyPatch.context() as patch:
-                for name in ("SEAL_S", "IDLE_S", "QUIET_S"):
+                for name in ("SEAL_S", "IDLE_S", "POLL_S", "QUIET_S"):
                     patch.setattr(journal, name, LONG_S)
                 asyncio.run(main(patch))
 
@@ -336,6 +336,16 @@ async def test_a_change_from_elsewhere_recalls(s: Scene) -> None:
 
 
 @scene()
+async def test_an_idle_mount_notices_a_recall(s: Scene) -> None:
+    s.patch.setattr(journal, "POLL_S", 0.01)
+    await s.p.put("a")
+    await s.p.sync()
+    await s.other.mkdir("/w/b")
+    await s.p.put("c")
+    assert s.names() == {"a", "b", "c"}
+
+
+@scene()
 async def test_an_idle_mount_commits_and_returns(s: Scene) -> None:
     s.patch.setattr(journal, "SEAL_S", 0.0)
     s.patch.setattr(journal, "IDLE_S", 0.01)
@@ -521,13 +531,16 @@ RULES = {
         J._commit, "if done.is_wanted:", "if False:", test_a_change_from_elsewhere_recalls
     ),
     "quiet after a recall": Rule(
-        J._commit, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
+        J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
     "a hard write is published": Rule(
         Routes._in_order, "await file.publish()", "pass", test_a_change_from_elsewhere_recalls
     ),
     "an idle mount returns": Rule(
-        J._commit_all, "or not self._is_used", "", test_an_idle_mount_commits_and_returns
+        J._commit_all, "+ IDLE_S", "+ 1e9", test_an_idle_mount_commits_and_returns
+    ),
+    "an idle mount asks": Rule(
+        J._pause, "self._recalled()", "pass", test_an_idle_mount_notices_a_recall
     ),
     "the image ends with the delegation": Rule(
         J._run, "self._drop()", "pass", test_what_others_did_between_two_delegations
