@@ -29,6 +29,9 @@ from nokv.types.write_back import GetWriteBack, WriteBackReply
 pytestmark = pytest.mark.fuse
 
 CALLS: Final = 300
+ORDINARY_MAX: Final = 3
+"""Files whose last write may use the code of a plain mount, as all do after a recall. That code
+shows the ctime of the write, and stores that of the commit."""
 IDENTITIES: Final = (
     "import json, runpy, sys; "
     "print(json.dumps(runpy.run_path(sys.argv[1])['identities'](sys.argv[2])))"
@@ -141,10 +144,13 @@ def test_without_a_kill_all_is_as_on_a_local_directory(
         later = namespace.run(
             sys.executable, "-c", IDENTITIES, prefix_calls.__file__, str(namespace.directory)
         )
-        # After a recall the mount works as a plain one, where the commit sets the ctime again.
-        end = -1 if ["recall"] in program.calls else None
-        stored = {path: values[:end] for path, values in json.loads(later.stdout).items()}
-        assert stored == {path: values[:end] for path, values in shown.items()}
+        stored = json.loads(later.stdout)
+        assert {p: one[:-1] for p, one in stored.items()} == {
+            p: one[:-1] for p, one in shown.items()
+        }
+        other_ctimes = [path for path in shown if shown[path] != stored[path]]
+        assert all(shown[path] < stored[path] for path in other_ctimes)
+        assert len(other_ctimes) <= ORDINARY_MAX or ["recall"] in program.calls, other_ctimes
         namespace.unmount()
 
 
