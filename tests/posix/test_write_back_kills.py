@@ -29,9 +29,6 @@ from nokv.types.write_back import GetWriteBack, WriteBackReply
 pytestmark = pytest.mark.fuse
 
 CALLS: Final = 300
-ORDINARY_MAX: Final = 3
-"""Files whose last write may use the code of a plain mount, as all do after a recall. That code
-shows the ctime of the write, and stores that of the commit."""
 IDENTITIES: Final = (
     "import json, runpy, sys; "
     "print(json.dumps(runpy.run_path(sys.argv[1])['identities'](sys.argv[2])))"
@@ -150,7 +147,8 @@ def test_without_a_kill_all_is_as_on_a_local_directory(
         }
         other_ctimes = [path for path in shown if shown[path] != stored[path]]
         assert all(shown[path] < stored[path] for path in other_ctimes)
-        assert len(other_ctimes) <= ORDINARY_MAX or ["recall"] in program.calls, other_ctimes
+        # After a recall, a write shows its own ctime and stores that of the commit.
+        assert not other_ctimes or ["recall"] in program.calls, other_ctimes
         namespace.unmount()
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from nokv.types.values import At
-
 
 class Detour(Exception):
     """The base of the others."""
@@ -17,9 +15,6 @@ class Outside(Detour):
 
 class Hard(Detour):
     """Only the cluster can decide. The ordinary code asks it, after the journal was committed."""
-
-    changed: At | None = None
-    """The only inode that the request changes; None: it may change any."""
 
 
 class Later(Detour):

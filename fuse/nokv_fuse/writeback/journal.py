@@ -217,6 +217,11 @@ class Journal:
         if image is not self.image:
             raise Hard
 
+    def read_ahead(self, directory: Inode) -> None:
+        """Begin to read the directories in a listed one, if the image has room."""
+        if self.image is not None and self.image.size < self._size_max // 2:
+            self._loader.read_ahead(self.image, directory)
+
     async def drain(self, *, synced: bool = False) -> None:
         """Wait until all changes so far are committed. Raises EIO.
 

@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import errno
 import sys
+from itertools import chain
 from typing import Final
 
 from nokv.errors import NotFound
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.reads import UNCOUNTED, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Attr
-from nokv_fuse.cluster import ROOT, Requests
+from nokv_fuse.cluster import ROOT, Requests, note_error
 from nokv_fuse.metadata.directories import ENTRIES_PER_MISS
 from nokv_fuse.metadata.listing import FIRST, PAGE_PLUS
 from nokv_fuse.writeback.detours import Hard
 from nokv_fuse.writeback.image import Image, Inode, Part, Room, Unknown
 
 NO_LIMIT: Final = sys.maxsize
+
+AHEAD_ENTRIES: Final = 2000
+"""Names that are read ahead after one listing."""
 
 
 class Loader:
@@ -33,6 +37,32 @@ class Loader:
         self._requests = requests
         self._entries_max = entries_max
         self._depth = depth
+        self._ahead: asyncio.Task[None] | None = None
+
+    def read_ahead(self, image: Image, directory: Inode) -> None:
+        """Begin to read the small directories below a listed one, as `rm -r` and find enter them.
+
+        Later, each read would wait until the nodes have applied a batch.
+        """
+        if self._ahead is None or self._ahead.done():
+            self._ahead = asyncio.create_task(self._read_below(image, directory))
+            self._ahead.add_done_callback(note_error)
+
+    async def _read_below(self, image: Image, directory: Inode) -> None:
+        level, left = [directory], min(AHEAD_ENTRIES, self._entries_max)
+        while level:
+            above, level = level, []
+            for one in chain.from_iterable(one.names.values() for one in above):
+                is_unread = one and one.is_directory and not one.is_whole
+                if (
+                    one
+                    and is_unread
+                    and one.attr.view == image.root.view
+                    and one.attr.children < left
+                ):
+                    left -= max(one.attr.children, ENTRIES_PER_MISS)
+                    level.append(one)
+            await asyncio.gather(*(self._names(image, one) for one in level))
 
     async def load(self, image: Image, unknown: Unknown) -> None:
         """Read one part. Raises Hard if the cluster refuses, and EIO if it does not answer."""

@@ -45,7 +45,8 @@ class LoggedFiles:
         image = self._journal.changeable() if truncates else shown.image(found)
         inode = shown.inode(image, found)
         attr = inode.attr
-        if attr.flags or not attr.nlink or attr.version > found.version:
+        is_unseen = node not in self._table.files and attr.generation > found.holes[0]
+        if attr.flags or not attr.nlink or is_unseen:  # the kernel may have an old size
             raise Hard
         need(shown.caller(who, found), inode, ACCESS[flags & os.O_ACCMODE])
         shown.check_path(image, found)
@@ -119,17 +120,18 @@ class LoggedFiles:
     def fallocate(self, handle: int, mode: int, offset: int, length: int) -> None:
         """Leave holes and checks for room to the cluster."""
         del mode, offset, length
-        raise self._hard(self._table.get(handle)[1].node.id)
+        self._named(self._table.get(handle)[0].node)
+        raise Hard
 
     def copy_file_range(
         self, source: int, offset: int, target: int, target_offset: int, length: int
     ) -> int:
         """Make the kernel copy a small file by reading and writing."""
         del offset, target_offset, length
-        hard = self._hard(self._table.get(target)[1].node.id)
+        self._named(self._table.get(target)[0].node)
         if self._journal.is_held and self._table.get(source)[1].contents.size <= COPIED_BYTES:
             raise os_error(errno.EOPNOTSUPP)
-        raise hard
+        raise Hard
 
     # ------------------------------------------------------------ attributes
 
@@ -159,25 +161,27 @@ class LoggedFiles:
 
     def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
         """Set an access list that is only a mode, and leave all others to the cluster."""
-        hard = self._hard(node)
+        found = self._named(node)
         if name != ACCESS_LIST or len(value) != _MODE_LIST.size or flags:
-            raise hard
+            raise Hard
         version, *entries = _MODE_LIST.unpack(value)
         user, group, others = entries[1::2]
         if (version, *entries[::2]) != (2, 1, 4, 0x20) or max(user, group, others) > 7:
-            raise hard
-        mode = self._journal.changeable().inode(self._named(node).inode).attr.mode
+            raise Hard
+        mode = self._journal.changeable().inode(found.inode).attr.mode
         self.setattr(who, node, Changes(mode & 0o7000 | user << 6 | group << 3 | others), None)
 
     def removexattr(self, who: Who, node: int, name: bytes) -> None:
         """Leave it to the cluster."""
         del who, name
-        raise self._hard(node)
+        self._named(node)
+        raise Hard
 
     def set_flags(self, who: Who, node: int, flags: int) -> None:
         """Leave it to the cluster."""
         del who, flags
-        raise self._hard(node)
+        self._named(node)
+        raise Hard
 
     def _named(self, number: int) -> Node:
         """Return a node of the view. Raises Outside also for a file that only this mount has."""
@@ -185,11 +189,6 @@ class LoggedFiles:
         if file is not None and file.contents.unnamed:
             raise Outside
         return self._shown.covered(number)
-
-    def _hard(self, number: int) -> Hard:
-        hard = Hard()
-        hard.changed = self._named(number).at
-        return hard
 
     # ------------------------------------------------------------ closing
 

@@ -25,6 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Waits = Coroutine[Any, Any, T]
+Changed = Callable[[tuple[Any, ...]], At | None]
 
 
 class Routes:
@@ -62,14 +63,26 @@ class Routes:
         await (self._journal.drain() if type(detour) is Hard else self._journal.drain_moves())
 
     async def _in_order(self, work: Callable[[], Awaitable[T]], changed: At | None) -> T:
-        """Run an ordinary change after all earlier ones, and commit it before all later ones."""
+        """Run an ordinary change after all earlier ones, and commit it before all later ones.
+
+        `changed`: the only inode that it changes; None: it may change any.
+        """
         async with self._journal.paused(changed):
             try:
                 return await work()
             finally:
                 for file in list(self._table.shared.dirty):
-                    if file.at.view == self._journal.view:
-                        await file.publish()
+                    error = await file.publish() if file.at.view == self._journal.view else None
+                    if error is not None and file.at == changed:
+                        raise error
+
+    def node_at(self, position: int) -> Changed:
+        """Return what finds the inode of an operation that has a node as this argument."""
+        return lambda args: self._shown.nodes.get(args[position]).at
+
+    def handle_at(self, position: int) -> Changed:
+        """Return the same for a handle."""
+        return lambda args: self._table.get(args[position])[1].at
 
     # ------------------------------------------------------------ the general routes
 
@@ -99,14 +112,16 @@ class Routes:
 
         return route
 
-    def changing(self, now: Callable[P, T], usual: Callable[P, Waits[T]]) -> Callable[P, Waits[T]]:
+    def changing(
+        self, now: Callable[P, T], usual: Callable[P, Waits[T]], changed: Changed = lambda _: None
+    ) -> Callable[P, Waits[T]]:
         """Return an operation that changes something. Changes elsewhere follow the journal too."""
 
         @wraps(usual)
         async def route(*args: P.args, **more: P.kwargs) -> T:
             answer = await self._attempt(now, args, more, changes=True)
             if isinstance(answer, Hard):
-                return await self._in_order(lambda: usual(*args, **more), answer.changed)
+                return await self._in_order(lambda: usual(*args, **more), changed(args))
             if isinstance(answer, Outside):
                 await self._journal.drain()
                 return await usual(*args, **more)

@@ -71,7 +71,7 @@ class Shown:
         file = self.table.files.get(node.id)
         if file is None:
             return True
-        is_behind = inode.attr.version > file.contents.attr.version and not file.is_journaled
+        is_behind = inode.attr.generation > file.contents.attr.generation
         return not (is_behind or file.contents.unnamed or file.hides_bytes)
 
     def caller(self, who: Who, node: Node, gid: int | None = None) -> Caller:
@@ -212,6 +212,8 @@ class Shown:
         """Return names of a directory from `whole`, without waiting."""
         listing = self._directories.listings[handle]
         self.cache.listed(listing.node)
+        if not cookie:
+            self.journal.read_ahead(directory)
         pages = partial(_page, listing, directory, max(1, limit))
         found = await listing.entries(cookie, plus=plus, limit=limit, pages=pages)
         return self._listed(listing.node, directory, cookie, found, plus=plus)

@@ -222,6 +222,20 @@ async def test_a_removed_file_remains_readable(s: Scene) -> None:
     assert await s.p.read(handle) == b"12" + DATA[2:]
 
 
+@scene()
+async def test_a_tree_is_read_ahead_of_its_removal(s: Scene) -> None:
+    for path in ("a/b/c", "a/d", "e"):
+        await s.other.mkdir(f"/w/{path}", parents=True)
+    await s.p.unlink("old")
+    assert await s.p.listdir("") == ["a", "e"]
+    await s.p.journal._loader._ahead
+    reads = s.cluster.reads
+    for path in ("a/b/c", "a/b", "a/d", "a", "e"):
+        assert not await s.p.listdir(path)
+        await s.p.rmdir(path)
+    assert s.cluster.reads == reads
+
+
 # ---------------------------------------------------------------- barriers
 
 
@@ -408,6 +422,7 @@ async def test_a_full_quota_loses_nothing(s: Scene) -> None:
         await s.p.put(name, DATA)
     handle = await s.p.create("d")
     await fails(errno.EDQUOT, s.p.write(handle, 0, b"x"))
+    await fails(errno.EDQUOT, s.p.fs.setattr(ROOT, await s.p.find("d"), Changes(size=1), handle))
     free = 12 - (await s.other.quota("/")).entries
     for number in range(free):
         await s.p.mkdir(str(number))
@@ -534,7 +549,7 @@ RULES = {
         J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
     "a hard write is published": Rule(
-        Routes._in_order, "await file.publish()", "pass", test_a_change_from_elsewhere_recalls
+        Routes._in_order, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
     ),
     "an idle mount returns": Rule(
         J._commit_all, "+ IDLE_S", "+ 1e9", test_an_idle_mount_commits_and_returns
@@ -587,6 +602,9 @@ RULES = {
     ),
     "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
     "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
+    "a hard change reports its publish": Rule(
+        Routes._in_order, "raise error", "pass", test_a_full_quota_loses_nothing
+    ),
     "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
     "hard changes are forgotten": Rule(
         J.paused, "await self._forget(changed)", "pass", random_programs
