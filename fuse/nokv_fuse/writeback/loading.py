@@ -83,6 +83,8 @@ class Loader:
                 case Part.TARGET:
                     link = await self._requests.read(ReadLink(at), BytesReply)
                     image.inode(at.inode).target = link.data
+        except Unknown:
+            return  # a new image has begun since the request, which is tried again
         except OSError as error:
             if error.errno == errno.EIO:
                 raise

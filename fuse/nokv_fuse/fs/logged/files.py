@@ -186,7 +186,7 @@ class LoggedFiles:
     def _named(self, number: int) -> Node:
         """Return a node of the view. Raises Outside also for a file that only this mount has."""
         file = self._table.files.get(number)
-        if file is not None and file.contents.unnamed:
+        if file is not None and file.contents.unnamed and not file.is_retired:
             raise Outside
         return self._shown.covered(number)
 

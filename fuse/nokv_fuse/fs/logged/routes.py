@@ -71,7 +71,8 @@ class Routes:
             try:
                 return await work()
             finally:
-                for file in list(self._table.shared.dirty):
+                # Not only the dirty ones: a timer may have begun the publish.
+                for file in [one for one in self._table.files.values() if one.contents.changes]:
                     error = await file.publish() if file.at.view == self._journal.view else None
                     if error is not None and file.at == changed:
                         raise error

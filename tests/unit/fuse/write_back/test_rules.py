@@ -32,6 +32,7 @@ from nokv_fuse.fs.logged.files import LoggedFiles
 from nokv_fuse.fs.logged.names import LoggedNames
 from nokv_fuse.fs.logged.routes import Routes
 from nokv_fuse.fs.logged.shown import Shown
+from nokv_fuse.kernel.notices import Notices
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Lock
 from nokv_fuse.writeback import batch, image, journal, storing
@@ -366,6 +367,53 @@ async def test_an_idle_mount_commits_and_returns(s: Scene) -> None:
     await s.p.put("a")
     await s.p.journal._until(lambda: s.p.journal._task is None)
     assert (s.names(), s.state.is_held) == ({"a"}, False)
+
+
+def slow_kernel() -> Notices:
+    async def drop_end(*_: object) -> None:
+        for _ in range(5):  # the timer of an append's publish comes first
+            await asyncio.sleep(0)
+
+    return Notices(drop_end=lambda *args: asyncio.ensure_future(drop_end(*args)))
+
+
+@scene(kernel=slow_kernel)
+async def test_a_hard_write_waits_for_a_publish_that_has_begun(s: Scene) -> None:
+    handle = await s.p.open("old")
+    await s.p.read(handle)
+    s.p.journal._leave(LONG_S)
+    gate = s.cluster.store.hold("put")
+    appending = asyncio.ensure_future(s.p.write(handle, 0, DATA, append=True))
+    await gate.reached.wait()
+    is_held_back = await is_waiting(appending, s)
+    gate.release()
+    await appending
+    assert is_held_back
+
+
+@scene()
+async def test_attributes_through_the_handle_of_replaced_contents(s: Scene) -> None:
+    node = await s.p.find("old")
+    await s.p.open("old", os.O_RDONLY)
+    await s.other.write_bytes("/w/old", DATA[::-1])
+    assert await s.p.find("old") != node
+    await s.p.set("old", Changes(mtime_ns=1))
+    await s.p.fs.setattr(ROOT, node, Changes(mode=0o600), None)
+    await s.p.set("old", Changes(mtime_ns=2))
+    await s.p.sync()
+    assert (await s.other.stat("/w/old")).mode == 0o100600
+
+
+@scene()
+async def test_a_request_whose_image_ends_before_its_read(s: Scene) -> None:
+    await s.other.mkdir("/w/d")
+    await s.p.put("a")
+    directory = await s.p.find("d")
+    await s.p.sync()
+    looking = asyncio.ensure_future(s.p.fs.lookup(ROOT, directory, b"absent"))
+    await asyncio.sleep(0)
+    await s.p.journal._evict()
+    await fails(errno.ENOENT, looking)
 
 
 @scene()
