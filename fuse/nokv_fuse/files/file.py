@@ -595,7 +595,7 @@ class File:
         `synced`: a program waits that will probably change the file again.
         """
         contents, shared, requests = self.contents, self._shared, self._shared.requests
-        if shared.drain is not None and not contents.unnamed:
+        if shared.drain is not None and (self.locks.held or not contents.unnamed):
             try:
                 await shared.drain()
             except OSError as error:
