@@ -60,6 +60,8 @@ class Inode(Struct, eq=False, gc=False):
     """Of a symbolic link; empty: unknown."""
     is_bare: bool = False
     """Whether it is known to have no extended attributes."""
+    has_lost_name: bool = False
+    """Then `attr.parent` may be a directory that does not name it any more."""
 
     @property
     def at(self) -> At:
@@ -209,7 +211,7 @@ class Image:
             raise NotEmpty
         self._take(directory, name, inode, now)
         inode.attr = replace(attr, nlink=0 if inode.is_directory else attr.nlink - 1, ctime_ns=now)
-        inode.is_whole = True
+        inode.is_whole = inode.has_lost_name = True
 
     def movable(
         self, caller: Caller, old: tuple[Inode, bytes], new: tuple[Inode, bytes], flags: int
@@ -268,7 +270,9 @@ class Image:
             raise Hard
         if size > SIZE_MAX or attr.size > SIZE_MAX:
             raise Hard
-        self._charge(self.inode(attr.parent), 0, max(0, size - attr.size) * attr.nlink)
+        if size > attr.size and (attr.nlink > 1 or inode.has_lost_name):
+            raise Hard  # the quotas above its other names are unknown
+        self._charge(self.inode(attr.parent), 0, max(0, size - attr.size))
         mode = without_set_id(attr.mode) if clear_set_id else attr.mode
         inode.attr = replace(attr, mode=mode, size=size, mtime_ns=now, ctime_ns=now)
 

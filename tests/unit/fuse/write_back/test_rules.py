@@ -267,6 +267,16 @@ async def test_a_lock_of_a_new_file_excludes_other_machines(s: Scene) -> None:
 
 
 @scene()
+async def test_unlocking_a_removed_file_commits(s: Scene) -> None:
+    handle = await s.p.create("lock")
+    await s.p.fs.lock(handle, LOCK, wait=False)
+    await s.p.put("a")
+    await s.p.unlink("lock")
+    await s.p.fs.unlock(handle, LOCK)
+    assert s.names() == {"a"}
+
+
+@scene()
 async def test_the_end_commits_and_returns(s: Scene) -> None:
     await s.p.put("a")
     await s.p.fs.close()
@@ -477,6 +487,19 @@ async def test_a_full_quota_loses_nothing(s: Scene) -> None:
     await fails(errno.EDQUOT, s.p.mkdir("e"))
     await s.p.sync()
     assert not s.state.is_incomplete
+
+
+@scene()
+async def test_the_quota_above_another_name(s: Scene) -> None:
+    await s.other.mkdir("/w/q")
+    await s.other.set_quota("/w/q", size_bytes=1000)
+    for name in ("kept", "removed"):
+        handle = await s.p.create(name)
+        await s.p.link(name, f"q/{name}")
+        if name == "removed":
+            await s.p.unlink(name)
+        await fails(errno.EDQUOT, s.p.write(handle, 0, DATA))
+    await s.p.sync()
 
 
 @scene()
