@@ -120,6 +120,37 @@ def test_a_workspace_is_written_back(namespace: Namespace, fs: Client, patient: 
     assert (done.returncode, done.stderr, fs.read_bytes("/written/g")) == (0, "", b"last")
 
 
+STOPPING = """
+import os, signal, subprocess, sys
+pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+run = subprocess.Popen(sys.argv[1:], process_group=0, **pipes)
+for _ in range(2):
+    run.stdout.readline()
+    os.killpg(run.pid, signal.SIGTSTP)
+    assert os.WSTOPSIG(os.waitpid(run.pid, os.WUNTRACED)[1]) == signal.SIGTSTP
+    print(flush=True)
+    sys.stdin.readline()
+    os.killpg(run.pid, signal.SIGCONT)
+    os.write(run.stdin.fileno(), b"\\n")
+sys.exit(run.wait())
+"""
+
+
+@pytest.mark.mount
+def test_ctrl_z_commits_first(namespace: Namespace, fs: Client, patient: str) -> None:
+    fs.mkdir("/stopped")
+    script = "for name in a b; do printf $name > $name; echo; read line; done"
+    options = "--write-back", "--name", "z", "--from", "/stopped", "--on", str(namespace.directory)
+    command = "env", patient, *NOKV, "run", *options, "--", "sh", "-c", script
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with namespace.start(sys.executable, "-c", STOPPING, *command, **pipes) as shell:
+        for name in "ab":
+            shell.stdout.readline()
+            assert fs.read_bytes(f"{fs.runs.get('z').copy}/{name}") == name.encode()
+            print(file=shell.stdin, flush=True)
+        assert shell.wait(60) == 0
+
+
 def test_two_sessions_of_a_mount_fit_into_the_deadline_of_clients() -> None:
     assert ClientConfig().deadline_s - 5 > 2 * SESSION_S
 
@@ -130,7 +161,7 @@ def test_the_variable_is_for_runs_only(namespace: Namespace, fs: Client) -> None
     command = f"{' '.join(NOKV)} mount $M --daemon --log {namespace.log}"
     namespace.shell(f"NOKV_WRITE_BACK=1 {command}")
     assert journal(namespace) is None
-    script = f"printf new > f; {' '.join(NOKV)} stats --json $M"
+    script = f"printf new > f; {' '.join(NOKV)} stats --json ."
     for how in (f"NOKV_WRITE_BACK=1 {RUN}", f"{RUN} --write-back"):
         shown = namespace.shell(f"cd $M/variable; {how} --accept-if-ok -- sh -ec '{script}'")
         assert json.loads(shown)["write_back"] is not None

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -32,7 +33,7 @@ MORE_COLUMNS: Final = ("not stored", "waiting")
 def add_stats(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv stats`."""
     parser.add_argument(
-        "directory", type=filled, metavar="DIR", help="the directory given to nokv mount"
+        "directory", type=filled, metavar="DIR", help="a mount, or any directory in it"
     )
     add_flag(parser, "--json", "print all counters since the start as a JSON object")
     add_flag(parser, "--watch", "print the activity of each second until interrupted")
@@ -71,19 +72,19 @@ def read(directory: str) -> Stats:
         UsageError: nothing is mounted there.
         Unavailable: the mount's process has died, or does not answer.
     """
-    from nokv.mounts import DIED, FILESYSTEM, STATS_XATTR, find_mount, real_path
+    from nokv.mounts import DIED, FILESYSTEM, STATS_XATTR, mount_table, real_path
     from nokv_fuse.bindings.metrics import Stats
 
     found: list[bytes | OSError] = []
 
     def ask() -> None:
         try:
-            path = real_path(directory)
-            mounted = find_mount(path)
-            if mounted is None or mounted.filesystem != FILESYSTEM:
+            path, table = Path(real_path(directory)), mount_table()
+            top = next((one for one in map(str, (path, *path.parents)) if one in table), None)
+            if top is None or table[top].filesystem != FILESYSTEM:
                 message = f"{path} is not a mount of nokv"
                 raise UsageError(message, hint=f"list them: mount -t {FILESYSTEM}")
-            found.append(os.getxattr(path, STATS_XATTR))
+            found.append(os.getxattr(top, STATS_XATTR))
         except OSError as error:
             found.append(error)
 

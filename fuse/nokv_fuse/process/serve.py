@@ -11,7 +11,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -36,12 +36,16 @@ from nokv_fuse.kernel.notifier import aborted_if_killed
 from nokv_fuse.process.audience import is_open_to_all, watch
 from nokv_fuse.process.lease import kept
 from nokv_fuse.process.workspace import check_workspace
+from nokv_fuse.writeback.journal import Journal
 
 if TYPE_CHECKING:
     from nokv_fuse.bindings.pyfuse import Pyfuse
 
 BUSY_POLL_S: Final = 0.2
 """How often a mount in use is tried again. The kernel does not report its last use."""
+
+STOP_S: Final = 10.0
+"""How long Ctrl-Z waits for the commit of unsent changes."""
 
 PUBLISH_FORMAT: Final = 3
 """The first state format whose publishes say which generation they replaced."""
@@ -169,6 +173,8 @@ async def answer(
             past = SnapshotDirectory(fs, operations, join(top.path), how.wait_s)
         elif operations.frozen is not None:
             watching = asyncio.create_task(watch(fs, top.snapshot, how.wait_s, operations.frozen))
+        if operations.journal is not None:
+            _commit_before_stop(operations.journal)
         counted = Metrics()
         if pages is not None:
             pages["/metrics"] = partial(counted.page, operations)
@@ -298,6 +304,28 @@ def _unmount_on_signals(directory: str, device: Device | Pyfuse) -> None:
 
     for number in heeded(signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         loop.add_signal_handler(number, stop)
+
+
+def _commit_before_stop(journal: Journal) -> None:
+    """Return the delegation before Ctrl-Z stops this process, whose session may then end."""
+    loop = asyncio.get_running_loop()
+    tasks: set[asyncio.Task[None]] = set()
+
+    async def stop() -> None:
+        with suppress(OSError):  # includes the timeout
+            async with asyncio.timeout(STOP_S):
+                await journal.give_back()
+        loop.remove_signal_handler(signal.SIGTSTP)
+        signal.raise_signal(signal.SIGTSTP)  # returns after SIGCONT
+        loop.add_signal_handler(signal.SIGTSTP, begin)
+        tasks.clear()
+
+    def begin() -> None:
+        if not tasks:
+            tasks.add(loop.create_task(stop()))
+
+    if signal.getsignal(signal.SIGTSTP) == signal.SIG_DFL:
+        loop.add_signal_handler(signal.SIGTSTP, begin)
 
 
 async def _unmount(directory: str, *, force: bool) -> None:

@@ -105,7 +105,9 @@ class Journal:
         self._shared = shared = table.shared
         self._requests, self._memory = shared.requests, shared.memory
         self._size_max = shared.memory.limit_bytes // 4 // ITEM_BYTES
-        self._loader = Loader(shared.requests, self._size_max // 4, depth)
+        self._loader = Loader(
+            shared.requests.core, shared.requests.options, self._size_max // 4, depth
+        )
         self._queue: deque[_Sealed] = deque()
         self._moved = 0
         """`batches_total` after the commit of the last rename of a directory."""
@@ -452,8 +454,10 @@ class Journal:
     def _fail(self, error: Exception) -> None:
         """Stop the view: later batches would leave a gap."""
         cause = getattr(error, "message", None) or getattr(error, "strerror", None) or repr(error)
-        if isinstance(error, Stale):
-            cause = f"the directory was removed, or another client has taken it over: {cause}"
+        if isinstance(error, Stale) and not self._session.valid:
+            cause = (
+                "another client has changed the directory while this mount was paused or cut off"
+            )
         trace = None if isinstance(error, OSError) else error
         _LOG.error("changes were lost, so the directory is incomplete: %s", cause, exc_info=trace)
         self.failure = OSError(errno.EIO, f"changes were lost: {cause}")

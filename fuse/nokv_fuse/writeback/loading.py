@@ -8,6 +8,7 @@ import sys
 from itertools import chain
 from typing import Final
 
+from nokv.client.inner import Core, Options
 from nokv.errors import NotFound
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.reads import UNCOUNTED, BytesReply, DirPage, ReadDir, ReadLink
@@ -28,13 +29,13 @@ class Loader:
     """Fills images.
 
     Args:
-        requests: asks the cluster.
+        core, options: the client. The metadata cache would leave attributes out of listings.
         entries_max: the largest directory that is read whole.
         depth: the number of directories above the root of the view.
     """
 
-    def __init__(self, requests: Requests, entries_max: int, depth: int) -> None:
-        self._requests = requests
+    def __init__(self, core: Core, options: Options, entries_max: int, depth: int) -> None:
+        self._requests = Requests(core, options)
         self._entries_max = entries_max
         self._depth = depth
         self._ahead: asyncio.Task[None] | None = None
@@ -111,7 +112,7 @@ class Loader:
             request = ReadDir(directory.at, after, PAGE_PLUS, plus=True)
             page = await self._requests.read(request, DirPage)
             for one in page.entries:
-                # Only a directory on another shard may lack its attributes.
+                assert one.attr or one.view != image.root.view, "an entry without attributes"
                 attr = one.attr or Attr(one.view, one.inode, one.file_type << 12, *(0,) * 9)
                 hole_bytes = 0 if one.hole_bytes == UNCOUNTED else one.hole_bytes
                 image.learn_name(directory, one.name, image.learn(attr, hole_bytes))

@@ -452,6 +452,23 @@ async def test_a_name_that_the_kernel_had_before_the_delegation(s: Scene) -> Non
     await fails(errno.ESTALE, s.p.fs.open(ROOT, node, os.O_RDONLY))
 
 
+@scene(delegates=lambda: True)
+async def test_the_metadata_cache_does_not_fill_the_image(s: Scene) -> None:
+    """Its listings lack the attributes of directories, and of files with several names."""
+    await s.other.mkdir("/w/a/b", parents=True)
+    await s.other.link("/w/old", "/w/a/b/link")
+    cached = s.p.fs.requests
+    for _ in range(4):
+        await s.p.get("a/b/link")
+        while cached._tasks:
+            await asyncio.wait(cached._tasks)
+    assert cached.hits
+    await s.p.mkdir("d")
+    for path in ("a", "a/b", "a/b/link", "old"):
+        assert await s.p.stat(path) == await s.other.stat(f"/w/{path}")
+    await fails(errno.ENOTEMPTY, s.p.rmdir("a/b"))
+
+
 # ---------------------------------------------------------------- losses
 
 
@@ -486,6 +503,7 @@ async def test_a_full_quota_loses_nothing(s: Scene) -> None:
         await s.p.mkdir(str(number))
     await fails(errno.EDQUOT, s.p.mkdir("e"))
     await s.p.sync()
+    assert not s.p.fs.table.shared.losses
     assert not s.state.is_incomplete
 
 
@@ -620,7 +638,7 @@ RULES = {
         J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
     "a hard write is published": Rule(
-        Routes._in_order, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
+        Routes._publish, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
     ),
     "an idle mount returns": Rule(
         J._commit_all, "+ IDLE_S", "+ 1e9", test_an_idle_mount_commits_and_returns
@@ -674,7 +692,7 @@ RULES = {
     "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
     "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
     "a hard change reports its publish": Rule(
-        Routes._in_order, "raise error", "pass", test_a_full_quota_loses_nothing
+        Routes._publish, "raise error", "pass", test_a_full_quota_loses_nothing
     ),
     "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
     "hard changes are forgotten": Rule(
