@@ -52,7 +52,7 @@ class OneFile:
     def not_at_once(self, *_: object) -> None: ...
 
     absent_s = 0.0
-    frozen = None
+    frozen = journal = None
     getattr_at_once = read_at_once = is_idle = release_at_once = check_xattr = not_at_once
 
     async def flush(self, *_: int) -> None: ...

@@ -197,7 +197,7 @@ def test_a_watch_leaves_readers_the_file_that_a_publish_replaces(
     fs.publish("/replaced", {"weights": b"old"})
     space.mount(CACHED)
     warm(space, "replaced/weights")
-    script = REPLACED.replace('write_bytes("/weights"', 'write_bytes("/replaced/weights"')
+    script = REPLACED.replace('os.environ["TOP"]', '"/replaced"')
     done = space.run(sys.executable, "-c", script, f"{space.directory}/replaced")
     assert done.stdout.split() == ["True"] * 61, done.stderr
     space.unmount()

@@ -284,7 +284,7 @@ def _mount(options: argparse.Namespace) -> int:
         write_back=options.write_back,
         force=options.force,
     )
-    if uvloop.run(run(connecting, source, directory, ready, how)) and options.write_back:
+    if uvloop.run(run(connecting, source, directory, ready, how)):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
     return 0

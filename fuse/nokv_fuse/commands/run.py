@@ -488,7 +488,7 @@ async def _serve(
         if not answering.done():
             _say("processes of the command go on without the copy")
             device.stop()
-        return code, bool(await answering)
+        return code, bool((await answering).table.shared.losses)
     finally:
         renewing.cancel()
         for number in SIGNALS:

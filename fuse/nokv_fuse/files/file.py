@@ -71,8 +71,6 @@ class Shared:
         """How often changes of a file were lost."""
         self.lost_sessions: Final[WeakSet[Session]] = WeakSet()
         """Those that have ended while they held locks."""
-        self.awaited: Final[list[At | None]] = []
-        """With write-back: files whose change fails with its publish, which so loses nothing."""
         self.drain: Callable[[], Awaitable[None]] | None = None
         """With write-back: commits the journal, which comes before each publish."""
 
@@ -710,9 +708,8 @@ class File:
         return None
 
     def _fail(self, error: OSError) -> OSError:
-        if self.at not in self._shared.awaited:
-            _LOG.error("changes of %s were lost: %s", self.path, error)
-            self._shared.losses += 1
+        _LOG.error("changes of %s were lost: %s", self.path, error)
+        self._shared.losses += 1
         failure = io_error(error)
         for handle in self.handles:
             handle.fail(failure)

@@ -96,8 +96,10 @@ async def run(
     directory: str,
     ready: Callable[[list[str]], None],
     how: Settings,
-) -> int:
-    """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT. Return as `answer`.
+) -> bool:
+    """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT.
+
+    Return whether write-back has lost changes.
 
     Args:
         connecting: the cluster; its caller must be root.
@@ -132,7 +134,8 @@ async def run(
                     device.consequences.append(NOT_OPEN)
                 _unmount_on_signals(directory, device)
                 mounted = partial(ready, device.consequences)
-                return await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
+                ended = await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
+                return ended.journal is not None and ended.journal.failure is not None
 
 
 async def answer(
@@ -146,10 +149,10 @@ async def answer(
     cover: Cover | None = None,
     owner: tuple[int, int] | None = None,
     is_frozen: bool = False,
-) -> int:
+) -> Operations:
     """Answer the requests of a mount until its end, and store what programs have written.
 
-    Return how often changes of a file were lost. `pages` gets the page of metrics. The other
+    Return the operations, which know of losses. `pages` gets the page of metrics. The other
     arguments are those of `run` and `Operations`.
     """
     watching = None
@@ -189,7 +192,7 @@ async def answer(
             watching.cancel()
         device.close()
     await operations.close()
-    return operations.table.shared.losses
+    return operations
 
 
 def _mount(

@@ -67,23 +67,15 @@ class Routes:
 
         `changed`: the only inode that it changes; None: it may change any.
         """
-        awaited = self._table.shared.awaited
-        awaited.append(changed)
-        try:
-            async with self._journal.paused(changed):
-                try:
-                    return await work()
-                finally:
-                    await self._publish(changed)
-        finally:
-            awaited.remove(changed)
-
-    async def _publish(self, changed: At | None) -> None:
-        """Publish the files of the view, also those whose publish a timer has begun."""
-        for file in [one for one in self._table.files.values() if one.contents.changes]:
-            error = await file.publish() if file.at.view == self._journal.view else None
-            if error is not None and file.at == changed:
-                raise error
+        async with self._journal.paused(changed):
+            try:
+                return await work()
+            finally:
+                # Not only the dirty ones: a timer may have begun the publish.
+                for file in [one for one in self._table.files.values() if one.contents.changes]:
+                    error = await file.publish() if file.at.view == self._journal.view else None
+                    if error is not None and file.at == changed:
+                        raise error
 
     def node_at(self, position: int) -> Changed:
         """Return what finds the inode of an operation that has a node as this argument."""

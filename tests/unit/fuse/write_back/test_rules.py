@@ -503,7 +503,6 @@ async def test_a_full_quota_loses_nothing(s: Scene) -> None:
         await s.p.mkdir(str(number))
     await fails(errno.EDQUOT, s.p.mkdir("e"))
     await s.p.sync()
-    assert not s.p.fs.table.shared.losses
     assert not s.state.is_incomplete
 
 
@@ -638,7 +637,7 @@ RULES = {
         J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
     "a hard write is published": Rule(
-        Routes._publish, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
+        Routes._in_order, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
     ),
     "an idle mount returns": Rule(
         J._commit_all, "+ IDLE_S", "+ 1e9", test_an_idle_mount_commits_and_returns
@@ -692,7 +691,7 @@ RULES = {
     "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
     "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
     "a hard change reports its publish": Rule(
-        Routes._publish, "raise error", "pass", test_a_full_quota_loses_nothing
+        Routes._in_order, "raise error", "pass", test_a_full_quota_loses_nothing
     ),
     "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
     "hard changes are forgotten": Rule(
