@@ -84,7 +84,7 @@ def return_writes(step: Step, op: c.ReturnWrites) -> Done:
 
 
 def _view_of(step: Step, root: At) -> int:
-    """Return the view, alive or dead, whose root has the address; 0 if there is none."""
+    """Return the view, alive or dead, whose root has the address; 0 for any other address."""
     key = root.view, root.inode
     if root.path:
         key = Resolver(step.forest, step.caller).resolve(root).key

@@ -185,7 +185,7 @@ class World:
         assert changed <= told, f"ways that changed in silence: {changed - told}"
 
     def _compare_writers(self) -> None:
-        """Compare the holder and the mark of each living view, and what the leader is told."""
+        """Compare the holder and the mark of each living view, and what the leader receives."""
         state = self.model.state
         living = [view.number for view in state.live_views()]
         assert self.machine.has_writers == any(view in state.writers for view in living)

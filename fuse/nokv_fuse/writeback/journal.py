@@ -420,7 +420,7 @@ class Journal:
                 await self._pause(min(left_s, POLL_S))
 
     async def _pause(self, pause_s: float) -> None:
-        """Wait for a change. If there is none, find out whether others wait."""
+        """Wait for a change. After a pause without changes, ask whether other clients wait."""
         self._wake.clear()
         try:
             async with asyncio.timeout(pause_s):
