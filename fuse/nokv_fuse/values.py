@@ -125,6 +125,9 @@ class Changes(NamedTuple):
     mtime_ns: int | None = None
 
 
+UNCHANGED: Final = Changes()
+
+
 class Space(NamedTuple):
     """The room in a directory, as statfs(2) reports it."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,9 +21,7 @@ from nokv_fuse.fs.tree import Tree
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Node, Nodes
-from nokv_fuse.values import ROOT_NODE, Changes, Entry, Who
-
-UNCHANGED: Final = Changes()
+from nokv_fuse.values import ROOT_NODE, UNCHANGED, Changes, Entry, Who
 
 
 @dataclass

@@ -21,7 +21,7 @@ from nokv.types.commands import TIME_NOW, RenameFlag
 from nokv.types.limits import CHUNK_BYTES, LINK_MAX, NAME_BYTES_MAX, TRUNCATE_CHUNKS_MAX
 from nokv.types.values import DEFAULT_LIST, At, Attr, Caller
 from nokv_fuse.files.contents import PERMISSIONS, without_set_id
-from nokv_fuse.values import ACCESS_LISTS, Changes, access_of
+from nokv_fuse.values import ACCESS_LISTS, UNCHANGED, Changes, access_of
 from nokv_fuse.writeback.detours import Detour, Hard
 
 DEPTH_MAX: Final = 256
@@ -283,7 +283,7 @@ class Image:
             raise Hard
         if changes.mode is not None and (attr.acls or attr.mode & TYPE == S_IFLNK):
             raise Hard
-        if caller.uid and changes._replace(size=None) != _UNCHANGED:
+        if caller.uid and changes._replace(size=None) != UNCHANGED:
             if caller.uid != attr.uid or changes.uid not in (None, attr.uid):
                 raise Hard
             gid = attr.gid if changes.gid is None else changes.gid
@@ -291,9 +291,6 @@ class Image:
             if needs_group and gid != caller.gid and gid not in caller.groups:
                 raise Hard
         self.above(inode if inode.is_directory else self.inode(attr.parent))
-
-
-_UNCHANGED: Final = Changes()
 
 
 def change(inode: Inode, changes: Changes, now: int) -> None:

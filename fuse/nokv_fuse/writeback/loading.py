@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import sys
 from itertools import chain
 from typing import Final
 
@@ -14,12 +13,11 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.reads import UNCOUNTED, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import ROOT, Requests, note_error
+from nokv_fuse.files.quotas import NO_LIMIT
 from nokv_fuse.metadata.directories import ENTRIES_PER_MISS
 from nokv_fuse.metadata.listing import FIRST, PAGE_PLUS
 from nokv_fuse.writeback.detours import Hard
 from nokv_fuse.writeback.image import Image, Inode, Part, Room, Unknown
-
-NO_LIMIT: Final = sys.maxsize
 
 AHEAD_ENTRIES: Final = 2000
 """Names that are read ahead after one listing."""
@@ -53,14 +51,9 @@ class Loader:
         level, left = [directory], min(AHEAD_ENTRIES, self._entries_max)
         while level:
             above, level = level, []
-            for one in chain.from_iterable(one.names.values() for one in above):
-                is_unread = one and one.is_directory and not one.is_whole
-                if (
-                    one
-                    and is_unread
-                    and one.attr.view == image.root.view
-                    and one.attr.children < left
-                ):
+            for one in filter(None, chain.from_iterable(one.names.values() for one in above)):
+                is_unread = one.is_directory and not one.is_whole
+                if is_unread and one.attr.view == image.root.view and one.attr.children < left:
                     left -= max(one.attr.children, ENTRIES_PER_MISS)
                     level.append(one)
             await asyncio.gather(*(self._names(image, one) for one in level))

@@ -13,11 +13,10 @@ from typing import Final
 from nokv.types.values import ACCESS_LIST, Attr
 from nokv_fuse.files.file import File
 from nokv_fuse.files.locking import Locking
-from nokv_fuse.fs.attributes import UNCHANGED
 from nokv_fuse.fs.logged.shown import Shown
 from nokv_fuse.fs.opening import ACCESS
 from nokv_fuse.metadata.nodes import Node
-from nokv_fuse.values import Changes, Entry, Opened, Who, os_error
+from nokv_fuse.values import UNCHANGED, Changes, Entry, Opened, Who, os_error
 from nokv_fuse.writeback.detours import Hard, Later, Outside
 from nokv_fuse.writeback.image import TYPE, Image, Inode, change, need
 
