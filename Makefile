@@ -208,7 +208,7 @@ simulate: venv
 ## make lock         resolve the lock again from pyproject.toml (UPGRADE=1 takes newer versions)
 .PHONY: lock
 lock: venv
-	@$(UV_COMPILE) --extra agent --extra campaign --extra dev --output-file $(LOCK) pyproject.toml
+	@$(UV_COMPILE) --extra agent --extra campaign --extra csi --extra dev --output-file $(LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra server --output-file $(RUNTIME_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
