@@ -213,6 +213,17 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
 
+# The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.
+CSI_SPEC := github.com/container-storage-interface/spec@v1.13.0
+PROTOC := $(BIN)/uv tool run --quiet --from grpcio-tools==1.73.1 python -m grpc_tools.protoc
+
+## make csi-spec     generate the driver's messages again from the CSI specification; needs Go
+.PHONY: csi-spec
+csi-spec: venv
+	@go mod download $(CSI_SPEC)
+	@$(PROTOC) -I nokv_csi/spec="$$(go env GOMODCACHE)/$(CSI_SPEC)" --python_out csi --pyi_out csi \
+		nokv_csi/spec/csi.proto
+
 ## make clean        remove what the targets above made
 .PHONY: clean
 clean:

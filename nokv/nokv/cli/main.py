@@ -133,6 +133,7 @@ COMMANDS: Final = {
         "nokv.cli.admin.raft_log", "show, verify or repair the log of a stopped node"
     ),
     "debug": Command("nokv.cli.admin.debug", "decode stored records without a running node"),
+    "csi": Command("nokv_csi.commands", "run a process of the driver for Kubernetes"),
     "help": Command("nokv.cli.about", "show all commands, or how to use one"),
     "version": Command("nokv.cli.about", "show the version"),
     "completion": Command("nokv.cli.completion", "print a completion script for bash, zsh or fish"),

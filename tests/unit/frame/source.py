@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[3]
 PACKAGES = {
     "nokv": ROOT / "nokv" / "nokv",
     "nokv_fuse": ROOT / "fuse" / "nokv_fuse",
+    "nokv_csi": ROOT / "csi" / "nokv_csi",
     "nokv_replication": ROOT / "replication" / "nokv_replication",
     "nokv_model": ROOT / "model" / "nokv_model",
     "nokv_campaign": ROOT / "tests" / "linearizability" / "nokv_campaign",

@@ -40,6 +40,9 @@ ARROWS: dict[str, set[str]] = {
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
     | {"nokv.mounts"},
+    # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
+    "nokv_csi": VOCABULARY
+    | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"},
     # Made and managed from outside the nodes; the image format is the store's.
     "nokv.backup": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"},
@@ -58,7 +61,7 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.default_cluster", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
 }
 # These start programs and tie parts together. The command line does so inside functions only.
-COMMANDS = {"nokv.cli", "nokv_fuse.commands"}
+COMMANDS = {"nokv.cli", "nokv_fuse.commands", "nokv_csi.commands"}
 TIES = {"nokv.__main__", "nokv.testing", "nokv_campaign", *COMMANDS}
 EAGER_IN_CLI = {
     *COMMANDS,
@@ -126,11 +129,11 @@ def test_imports_follow_the_arrows() -> None:
 
 
 def test_nokv_never_imports_the_mount() -> None:
-    """The command line loads the mount's commands by name."""
+    """The command line loads the commands of mount and driver by name."""
     wrong = [
         place
         for home, imported, place in project_imports()
-        if home.split(".")[0] == "nokv" and imported.startswith("nokv_fuse")
+        if home.split(".")[0] == "nokv" and imported.startswith(("nokv_fuse", "nokv_csi"))
     ]
     assert not wrong
 
