@@ -79,6 +79,7 @@ class StatusReporter:
             free_bytes=free_bytes,
             cluster_ns=cluster_ns,
             members=members.members if members is not None else (),
+            highest=self.membership.highest,
             removed=removed,
             transferring_to=self.transfer.target,
             peers=tuple(

@@ -133,7 +133,7 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The status shows this advice while the node waits to be added."""
     removed_advice: str = (
         "Stop it; to use the machine again, initialise a new data directory with another node id"
-        " (nokv member --help)"
+        " (nokv member --help). With nokv start, mount its newer disk or empty this directory"
     )
     """The status shows this advice after the node was removed."""
 
@@ -267,6 +267,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     cluster_ns: int
     members: tuple[Member, ...]
     """The configuration in force, ordered by node id; empty until one is known."""
+    highest: int = 0
+    """The largest node id that an applied, and so committed, configuration has ever had."""
     removed: bool
     """This node was removed from the group: it neither campaigns nor serves."""
     transferring_to: int | None

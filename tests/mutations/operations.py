@@ -309,13 +309,13 @@ NETWORK = {
     ),
     "network: certificate of another node": off(
         "net/connection.py",
-        "if tls is not None and self._certified != tls.certified_as(greeting.node):",
+        "if tls is not None and self._certified not in {None, tls.certified_as(greeting.node)}:",
         "if False:",
         f"{TCP}::test_a_node_speaks_for_itself_only",
     ),
     "network: another node at the address": off(
         "net/connection.py",
-        "if self._certified != settings.certified_as(self.dialed):",
+        "if self._certified not in {None, settings.certified_as(self.dialed)}:",
         "if False:",
         f"{TCP}::test_a_node_at_anothers_address_is_not_greeted",
     ),

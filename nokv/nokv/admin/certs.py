@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from nokv.errors import ConfigError
-from nokv.wire.identity import NAME, Identity
+from nokv.wire.identity import ANY, NAME, Identity
 
 CA_DAYS: Final = 3650
 LEAF_DAYS: Final = 365
@@ -79,18 +79,18 @@ def make_authority(folder: Path, cluster: str, days: int = CA_DAYS) -> Minted:
 
 
 def make_node(
-    folder: Path, node: int, hosts: Sequence[str] = HOSTS, days: int = LEAF_DAYS
+    folder: Path, node: int | None, hosts: Sequence[str] = HOSTS, days: int = LEAF_DAYS
 ) -> Minted:
-    """Create a node's certificate for its two ports and its own connections.
+    """Create a node's certificate for its two ports and its own connections; None: for any node.
 
     `hosts` are DNS names and IP addresses, for programs that check them. Raises ConfigError if the
     folder has no authority, if the node already has a certificate, or if an argument is invalid.
     """
-    if not 1 <= node <= 65_535:
+    if node is not None and not 1 <= node <= 65_535:
         raise ConfigError(f"invalid node number {node}", hint="use 1 to 65535")
     names = [_host(host) for host in hosts]
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    return _sign(folder, "node", str(node), names, usages, days)
+    return _sign(folder, "node", ANY if node is None else str(node), names, usages, days)
 
 
 def make_client(folder: Path, name: str, days: int = LEAF_DAYS) -> Minted:

@@ -81,9 +81,9 @@ def init_cluster(
     config = load(config_path, overrides)
     cluster = ClusterFile(
         cluster=secrets.token_hex(16),
-        volume=_volume(store),
+        volume=new_volume(store),
         worker_token=secrets.token_hex(32),
-        members=_members(members, tls=config.tls.enabled),
+        members=checked_members(members, tls=config.tls.enabled),
         root_uid=os.getuid(),
         root_gid=os.getgid(),
     )
@@ -91,7 +91,7 @@ def init_cluster(
     if len(cluster.members) > 1 and join_file is None:
         message = f"{len(cluster.members)} members, but no join file to initialise the others"
         raise ConfigError(message, hint="add --join-file")
-    _refuse_initialised(Path(config.data_dir))
+    refuse_initialised(Path(config.data_dir))
     if join_file is not None:
         write_durably(join_file, msgspec.json.format(msgspec.json.encode(cluster), indent=2))
     create(Path(config.data_dir), identity, config.log.segment_bytes, _SEEDED)
@@ -125,10 +125,10 @@ def join(
         raise ConfigError(message, hint="create one with nokv init on the first node") from None
     if cluster.format != FORMAT:
         raise ConfigError(f"{join_file} has format {cluster.format}, not {FORMAT}")
-    _members(cluster.members, tls=config.tls.enabled)
+    checked_members(cluster.members, tls=config.tls.enabled)
     is_later = node > max(member.node for member in cluster.members)
     identity = (_new_member if is_later else _identity)(cluster, node, config)
-    _refuse_initialised(Path(config.data_dir))
+    refuse_initialised(Path(config.data_dir))
     create(Path(config.data_dir), identity, config.log.segment_bytes, _SEEDED)
     if is_later and cluster.volume.kind != "memory":
         write_durably(Path(config.data_dir, CLAIMED_FILE), b"")
@@ -166,10 +166,11 @@ def _new_member(cluster: ClusterFile, node: int, config: NodeConfig) -> NodeFile
     if node > NODE_MAX:
         raise ConfigError(f"invalid member number {node}", hint=f"use 1 to {NODE_MAX}")
     assert config.data_dir.startswith("/"), "the configuration's data_dir is absolute"
-    return NodeFile(node=node, incarnation=_incarnation(), cluster=cluster)
+    return NodeFile(node=node, incarnation=new_incarnation(), cluster=cluster)
 
 
-def _incarnation() -> int:
+def new_incarnation() -> int:
+    """Return the random number of a new data directory."""
     return 1 + secrets.randbelow((1 << 63) - 1)
 
 
@@ -180,11 +181,11 @@ def _identity(cluster: ClusterFile, node: int, config: NodeConfig) -> NodeFile:
         hint = "use one of these numbers with --node, or a greater one for a new member"
         raise ConfigError(message, hint=hint)
     assert config.data_dir.startswith("/"), "the configuration's data_dir is absolute"
-    _check_addresses(cluster.members[numbers.index(node)], config)
-    return NodeFile(node=node, incarnation=_incarnation(), cluster=cluster)
+    check_addresses(cluster.members[numbers.index(node)], config)
+    return NodeFile(node=node, incarnation=new_incarnation(), cluster=cluster)
 
 
-def _check_addresses(member: MemberAddress, config: NodeConfig) -> None:
+def check_addresses(member: MemberAddress, config: NodeConfig) -> None:
     """Refuse a configuration whose ports differ from the member list.
 
     They may differ if the configuration has another address for the node: `advertise`, or its own
@@ -211,7 +212,7 @@ def _check_addresses(member: MemberAddress, config: NodeConfig) -> None:
             raise ConfigError(message, hint="use different ports for peer, rpc and http")
 
 
-def _refuse_initialised(data_dir: Path) -> None:
+def refuse_initialised(data_dir: Path) -> None:
     """Refuse a directory with an identity or a state, because `init` must not delete data."""
     if (data_dir / IDENTITY_FILE).exists():
         message = f"{data_dir} is initialised already"
@@ -225,7 +226,8 @@ def _refuse_initialised(data_dir: Path) -> None:
     shutil.rmtree(log_path(data_dir), ignore_errors=True)
 
 
-def _volume(store: StoreSpec) -> Volume:
+def new_volume(store: StoreSpec) -> Volume:
+    """Return a volume with a random id. Raises ConfigError if the store is invalid."""
     if store.kind not in {"local", "s3"}:
         raise ConfigError(f"unknown store kind {store.kind!r}", hint="use 'local' or 's3'")
     if not store.bucket:
@@ -253,7 +255,7 @@ def _volume(store: StoreSpec) -> Volume:
     )
 
 
-def _members(members: Sequence[MemberAddress], *, tls: bool) -> tuple[MemberAddress, ...]:
+def checked_members(members: Sequence[MemberAddress], *, tls: bool) -> tuple[MemberAddress, ...]:
     """Check the members and return them sorted by number."""
     if not 1 <= len(members) <= NODES_MAX:
         raise ConfigError(

@@ -169,12 +169,13 @@ async def restore(
     join_file: Path | None = None,
     held: bool = True,
     name: str = "",
+    identity: NodeFile | None = None,
 ) -> Restored:
     """Create the data directory of `config` from the backup in the file `source`.
 
     With `held` False, the restore continues even if the backup's cluster no longer retains it. The
     mark is written in any case, for other clusters that share the bucket. Errors refer to the
-    backup by `name` or by its file.
+    backup by `name` or by its file. Without `identity`, the new cluster gets a random id and token.
 
     Raises:
         BackupDamaged: the backup is damaged; nothing was created.
@@ -191,8 +192,8 @@ async def restore(
     locked = lock(data_dir)
     try:
         before = _cut_short(data_dir)
-        init._refuse_initialised(data_dir)  # noqa: SLF001 - one rule for both ways to begin
-        identity = _identity(head, before, MemberAddress(node, peer, rpc))
+        init.refuse_initialised(data_dir)
+        identity = identity or _identity(head, before, MemberAddress(node, peer, rpc))
         encoded = msgspec.json.format(msgspec.json.encode(identity), indent=2)
         write_durably(data_dir / RESTORING_FILE, encoded)
         _receive(source, data_dir)

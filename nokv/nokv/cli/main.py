@@ -117,6 +117,9 @@ COMMANDS: Final = {
     "doctor": Command("nokv.cli.doctor", "check this machine, a configuration and a cluster"),
     "init": Command("nokv.cli.admin.node", "initialise a node's data directory"),
     "serve": Command("nokv.cli.admin.node", "run a node in the foreground"),
+    "start": Command(
+        "nokv.cli.admin.node", "found, join or restore a cluster if needed, then serve"
+    ),
     "config": Command(
         "nokv.cli.admin.node", "check a node's configuration, print an example or systemd units"
     ),

@@ -173,7 +173,7 @@ class WorkerConfig(_Section, frozen=True, kw_only=True):
 
 
 class TlsConfig(_Section, frozen=True, kw_only=True):
-    """Mutual TLS on the peer and the RPC port. Set all three or none; read when the node starts."""
+    """Mutual TLS on the peer and the RPC port. Set all three or none; changes are reloaded."""
 
     ca: str = ""
     """PEM file of the authority; relative to the configuration file."""

@@ -24,7 +24,7 @@ from nokv.errors import DataDirectoryError
 from nokv.types.values import Volume
 
 if TYPE_CHECKING:
-    from nokv_replication import Identity
+    from nokv_replication import Identity, Member
 
 FORMAT: Final = 1
 """Format of `node.json` and of the join file."""
@@ -34,6 +34,8 @@ LOCK_FILE: Final = "lock"
 CLAIMED_FILE: Final = "claimed"
 """Empty. The volume has had its store, so the node must not claim an unmarked one, which may be an
 empty mount point."""
+JOINING_FILE: Final = "joining"
+"""Empty. `nokv start` has added the node, which is not a voter of all shards yet."""
 REFUSAL_FILE: Final = "refusal"
 """In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05
@@ -209,11 +211,16 @@ def lock(data_dir: Path, wait_s: float = 0.0) -> int:
 
 
 def create(
-    data_dir: Path, identity: NodeFile, segment_bytes: int, rng: Random, shard: int = 0
+    data_dir: Path,
+    identity: NodeFile,
+    segment_bytes: int,
+    rng: Random,
+    shard: int = 0,
+    founders: tuple[Member, ...] = (),
 ) -> None:
     """Create an empty log, then write the identity, which marks the directory as complete.
 
-    Raises DataDirectoryError.
+    With `founders`, the initial members need not all meet first. Raises DataDirectoryError.
     """
     from nokv_replication import DiskFailed, GroupConfig
     from nokv_replication.members.membership import initialise
@@ -223,7 +230,7 @@ def create(
     make_directory(path)
     group = GroupConfig(segment_bytes=segment_bytes)
     try:
-        initialise(OsDisk(path), group, replication_identity(identity, shard), rng)
+        initialise(OsDisk(path), group, replication_identity(identity, shard), rng, founders)
     except DiskFailed as error:
         raise DataDirectoryError(f"{path}: {error}") from error
     data = msgspec.json.format(msgspec.json.encode(identity), indent=2)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.errors import ConfigError, Forbidden
 from nokv.server.config import TlsConfig
 from nokv.types.shards import node_of
-from nokv.wire.identity import Identity, identity_of
+from nokv.wire.identity import ANY, Identity, identity_of
 from nokv.wire.tls import (
     EXPIRY_WARN_S,
     TlsFiles,
@@ -24,6 +26,8 @@ from nokv.wire.tls import (
 
 if TYPE_CHECKING:
     from nokv_replication.net.tls import PeerTls
+
+log = logging.getLogger("nokv.tls")
 
 
 class NodeTls(NamedTuple):
@@ -45,13 +49,15 @@ class NodeTls(NamedTuple):
         behind = node_of if shard else int
         return PeerTls(self.server, self.client, self._node_of, server_name(shard), behind)
 
-    def _node_of(self, certificate: Mapping[str, Any]) -> int:
+    def _node_of(self, certificate: Mapping[str, Any]) -> int | None:
         from nokv_replication import HandshakeRefused
 
         try:
             identity = identity_of(certificate)
         except Forbidden as error:
             raise HandshakeRefused(error.message) from None
+        if identity == Identity(self.cluster, "node", ANY):
+            return None
         if identity.cluster != self.cluster or not identity.node:
             message = f"its certificate is that of {identity.uri}, not of a node of this cluster"
             raise HandshakeRefused(message)
@@ -77,7 +83,7 @@ class NodeTls(NamedTuple):
         if self.left_s > EXPIRY_WARN_S:
             return ""
         when = time.strftime("%Y-%m-%d", time.gmtime(self.expires_s))
-        return f"the TLS certificate or its authority expires on {when}: replace it and restart"
+        return f"the TLS certificate or its authority expires on {when}: replace it"
 
 
 def checked_contexts(config: TlsConfig) -> tuple[ssl.SSLContext, ssl.SSLContext, Mapping[str, Any]]:
@@ -109,8 +115,56 @@ def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:
         identity = identity_of(certificate)
     except Forbidden as error:
         raise ConfigError(f"{config.cert}: {error.message}", hint=error.hint) from None
-    if identity != Identity(cluster, "node", str(node)):
+    if not identity.is_node(cluster, node):
         message = f"{config.cert} is the certificate of {identity.uri}"
         wanted = Identity(cluster, "node", str(node)).uri
-        raise ConfigError(message, hint=f"this is {wanted}: run nokv certs node for it")
+        raise ConfigError(
+            message, hint=f"this is {wanted}: run nokv certs node {node}, or node any"
+        )
     return NodeTls(server, client, cluster, chain_expires_s(certificate, config.cert, config.ca))
+
+
+class CurrentTls:
+    """A node's TLS settings, which follow its files. Raises ConfigError like `load_tls`."""
+
+    def __init__(self, config: TlsConfig, cluster: str, node: int) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._node = node
+        self._problem = ""
+        self._loaded = self._contents()
+        self.tls = load_tls(config, cluster, node)
+        """The last settings that were valid; None without TLS."""
+
+    def reload(self) -> bool:
+        """Load the files if they have changed, and return whether `tls` is new.
+
+        Files that are missing, half written or not valid for this node cause one warning.
+        """
+        # Read before they are loaded, so that the next call notices a change in between.
+        contents = self._contents()
+        if contents == self._loaded:
+            self._problem = ""
+            return False
+        try:
+            self.tls = load_tls(self._config, self._cluster, self._node)
+        except (ConfigError, OSError) as error:
+            if str(error) != self._problem:
+                log.warning("the node keeps its former TLS certificate: %s", error)
+            self._problem = str(error)
+            return False
+        self._loaded, self._problem = contents, ""
+        log.info("the TLS files are loaded again")
+        return True
+
+    def client(self) -> ssl.SSLContext | None:
+        """Return the context for a connection that the node opens now."""
+        self.reload()
+        return None if self.tls is None else self.tls.client
+
+    def _contents(self) -> list[bytes]:
+        config = self._config
+        try:
+            return [Path(one).read_bytes() for one in (config.ca, config.cert, config.key) if one]
+        except OSError:
+            return []

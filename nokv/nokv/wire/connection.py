@@ -196,7 +196,7 @@ class RpcConnection(asyncio.Protocol):
         """Raise WrongCluster unless the node's certificate matches its answer."""
         assert self._transport is not None, "a hello was answered"
         identity = identity_of(self._transport.get_extra_info("peercert"))
-        if (identity.cluster, identity.node) != (reply.cluster, reply.node):
+        if not identity.is_node(reply.cluster, reply.node):
             message = (
                 f"{self.address} claims to be node {reply.node} of cluster {reply.cluster}, but"
                 f" shows the certificate of {identity.uri}"

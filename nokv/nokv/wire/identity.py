@@ -5,6 +5,7 @@ subject alternative names (RFC 5280, 4.2.1.6) identifies the node or client, ind
 address:
 
     nokv://CLUSTER/node/NUMBER       a node
+    nokv://CLUSTER/node/any          any node, whatever its number
     nokv://CLUSTER/client/NAME       a client
 """
 
@@ -18,6 +19,9 @@ from nokv.errors import Forbidden
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 """Valid names of clusters and clients."""
+
+ANY: Final = "any"
+"""The name in a certificate that is valid for every node of its cluster."""
 
 _URI: Final = re.compile(rf"nokv://({NAME.pattern})/(node|client)/({NAME.pattern})")
 
@@ -42,6 +46,11 @@ class Identity(NamedTuple):
         """The node's number; 0 for a client or an invalid number."""
         is_number = self.kind == "node" and self.name.isascii() and self.name.isdigit()
         return int(self.name) if is_number and len(self.name) <= 5 else 0
+
+    def is_node(self, cluster: str, node: int) -> bool:
+        """Return whether the certificate is valid for this node."""
+        is_any = self.kind == "node" and self.name == ANY
+        return self.cluster == cluster and (is_any or 0 < self.node == node)
 
 
 def identity_of(certificate: Mapping[str, Any] | None) -> Identity:

@@ -423,6 +423,8 @@ class StatusReply(Lenient, frozen=True, tag=5):
     """Whether `not_ready` is about its full disk; None from released nodes."""
     warning: str | None = None
     """`problem` without the part about `slow_disk`; None from released nodes."""
+    highest: int = 0
+    """The largest number whose addition to this group is committed; 0 from released nodes."""
 
 
 class Pong(Lenient, frozen=True, tag=6):

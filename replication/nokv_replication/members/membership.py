@@ -113,6 +113,12 @@ class Membership:
         return self._configurations.in_force
 
     @property
+    def highest(self) -> int:
+        """Return the largest node id that an applied configuration has ever had, or 0."""
+        settled = self._configurations.settled
+        return 0 if settled is None else settled.highest
+
+    @property
     def bootstrapping(self) -> bool:
         """Return whether the initial list is not synced yet.
 
@@ -292,13 +298,27 @@ class Membership:
         )
 
 
-def initialise(disk: Disk, config: GroupConfig, identity: Identity, rng: Random) -> None:
+def initialise(
+    disk: Disk,
+    config: GroupConfig,
+    identity: Identity,
+    rng: Random,
+    founders: tuple[Member, ...] = (),
+) -> None:
     """Create a node's log in an empty folder; safe to repeat, also after a crash.
+
+    `founders` are the initial members, if their incarnations were agreed on in another way.
 
     Raises:
         DiskFailed: an operation of the disk failed.
     """
     Log.create(disk, config, identity, rng)
+    if founders:
+        log = Log.open(disk, config, identity, rng)
+        if not log.members:
+            log.set_members(msgspec.msgpack.encode(Members.first(identity.cluster, founders)))
+        log.sync()
+        log.close()
 
 
 def check_start(log: Log, applied: Applied, membership: Membership) -> None:

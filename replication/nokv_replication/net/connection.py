@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
             assert settings is not None
             self._certified = settings.node_of(tls.certificate)
             if self.dialed is not None:
-                if self._certified != settings.certified_as(self.dialed):
+                if self._certified not in {None, settings.certified_as(self.dialed)}:
                     message = f"node {self._certified} answers at the address of node {self.dialed}"
                     raise ProtocolError(message)
                 self._say_hello()
@@ -202,7 +202,7 @@ class Connection(asyncio.Protocol):
             return
         greeting = self._network.endpoint.greet(data)
         tls = self._network.tls
-        if tls is not None and self._certified != tls.certified_as(greeting.node):
+        if tls is not None and self._certified not in {None, tls.certified_as(greeting.node)}:
             message = f"node {self._certified}, by its certificate, says it is node {greeting.node}"
             raise HandshakeRefused(message)
         if self.dialed is None:

@@ -22,13 +22,14 @@ class PeerTls(NamedTuple):
 
     Both contexts must require and verify a certificate. `node_of` returns the node id in a verified
     certificate, which it gets in the form of `SSLSocket.getpeercert`. It raises `HandshakeRefused`
-    if the certificate names no node of this cluster. `server_name` is sent to the nodes that this
-    one dials. `certified_as` returns the node id that the certificate of a member must have.
+    if the certificate names no node of this cluster, and returns None if it is valid for every
+    node. `server_name` is sent to the nodes that this one dials. `certified_as` returns the node id
+    that the certificate of a member must have.
     """
 
     server: ssl.SSLContext
     client: ssl.SSLContext
-    node_of: Callable[[Mapping[str, Any]], int]
+    node_of: Callable[[Mapping[str, Any]], int | None]
     server_name: str | None = None
     certified_as: Callable[[int], int] = lambda node: node
 

@@ -21,7 +21,7 @@ import uvloop
 from tests.unit.server.test_init import init_first
 
 from nokv.admin import certs
-from nokv.admin.init import _members
+from nokv.admin.init import checked_members
 from nokv.errors import ConfigError, Forbidden, NotReady, Unavailable, WrongCluster
 from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
@@ -209,9 +209,9 @@ def test_other_machines_reach_a_node_with_tls_only(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"http\.listen: .*not a loopback"):
         load(path, {"http.listen": "0.0.0.0:7301"}, environ={})
     members = [MemberAddress(1, "node1.example.org:7201", "node1.example.org:7101")]
-    assert _members(members, tls=True) == tuple(members)
+    assert checked_members(members, tls=True) == tuple(members)
     with pytest.raises(ConfigError, match="not a loopback"):
-        _members(members, tls=False)
+        checked_members(members, tls=False)
 
 
 def test_a_clients_files_come_from_its_environment(folder: Path) -> None:

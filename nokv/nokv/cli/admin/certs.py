@@ -26,7 +26,12 @@ def add_certs(parser: argparse.ArgumentParser) -> None:
     )
     init.set_defaults(run=_init)
     node = add_action(actions, "node", "create the certificate of a node")
-    node.add_argument("number", type=int, metavar="NUMBER", help="the number of the node")
+    node.add_argument(
+        "number",
+        type=_number,
+        metavar="NUMBER",
+        help="the number of the node, or `any` for a certificate that is valid for every node",
+    )
     node.add_argument(
         "--host",
         action="append",
@@ -51,6 +56,13 @@ def add_certs(parser: argparse.ArgumentParser) -> None:
             metavar="N",
             help="validity in days (default: 3650 for the authority, 365 for others)",
         )
+
+
+def _number(text: str) -> int | None:
+    try:
+        return None if text == "any" else int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"write a number or `any`, got {text!r}") from None
 
 
 def _days(options: argparse.Namespace, default: int) -> int:
@@ -78,7 +90,8 @@ def _node(options: argparse.Namespace) -> int:
     hosts = options.host or certs.HOSTS
     made = certs.make_node(options.dir, options.number, hosts, _days(options, certs.LEAF_DAYS))
     _tell(made)
-    print(f"add this to node.toml of node {options.number}, with the paths on that machine:\n")
+    whose = "each node" if options.number is None else f"node {options.number}"
+    print(f"add this to node.toml of {whose}, with the paths on that machine:\n")
     print("[tls]")
     for name in ("ca", "cert", "key"):
         print(f"{name} = {json.dumps(str(getattr(made, name).absolute()))}")

@@ -1,9 +1,10 @@
-"""`nokv init`, `serve` and `config`: set up and run one node."""
+"""`nokv init`, `serve`, `start` and `config`: set up and run one node."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from nokv.errors import DataDirectoryError, UsageError
 
 if TYPE_CHECKING:
     from nokv.server.config import NodeConfig
+    from nokv.server.datadir import MemberAddress
 
 
 def _add_config(parser: argparse.ArgumentParser) -> None:
@@ -47,6 +49,29 @@ def _overrides(options: argparse.Namespace) -> dict[str, str]:
     return found
 
 
+def _add_members(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--member",
+        action="append",
+        default=[],
+        metavar="NUMBER=PEER,RPC",
+        help="an initial member, such as 2=127.0.0.1:7202,127.0.0.1:7102; repeat for each",
+    )
+
+
+def _members(options: argparse.Namespace) -> list[MemberAddress]:
+    from nokv.server.datadir import MemberAddress
+
+    members = []
+    for text in options.member:
+        number, _, addresses = text.partition("=")
+        peer, comma, rpc = addresses.partition(",")
+        if not (number.isdecimal() and comma):
+            raise UsageError(f"invalid member: {text}", hint="write NUMBER=PEER,RPC")
+        members.append(MemberAddress(int(number), peer, rpc))
+    return members
+
+
 # ---------------------------------------------------------------- init
 
 
@@ -63,13 +88,7 @@ def add_init(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="join an existing cluster, with the file that its --join-file wrote",
     )
-    parser.add_argument(
-        "--member",
-        action="append",
-        default=[],
-        metavar="NUMBER=PEER,RPC",
-        help="an initial member, such as 2=127.0.0.1:7202,127.0.0.1:7102; repeat for each",
-    )
+    _add_members(parser)
     parser.add_argument(
         "--join-file",
         type=Path,
@@ -109,13 +128,7 @@ def _init(options: argparse.Namespace) -> int:
         return 0
     if not options.store:
         raise UsageError("--store is missing", hint="write --store s3://bucket/prefix")
-    members = []
-    for text in options.member:
-        number, _, addresses = text.partition("=")
-        peer, comma, rpc = addresses.partition(",")
-        if not (number.isdigit() and comma):
-            raise UsageError(f"invalid member: {text}", hint="write NUMBER=PEER,RPC")
-        members.append(MemberAddress(int(number), peer, rpc))
+    members = _members(options)
     store = parse_store(options.store, options.endpoint, options.region)
     store = store._replace(region=find_region(store))
     config = load(options.config, overrides)
@@ -159,6 +172,68 @@ def _serve(options: argparse.Namespace) -> int:
 
         follow(options.lifeline)
     return serve(options.config, _overrides(options))
+
+
+# ---------------------------------------------------------------- start
+
+
+def add_start(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv start`."""
+    from nokv.cli.local import add_store
+
+    parser.epilog = (
+        "Run the same command on every node, each time it starts. NOKV_CLUSTER_ID (32 hex digits)"
+        " and NOKV_CLUSTER_TOKEN (64) name the cluster. A node finds itself among the members by"
+        " its peer address. With an empty data directory it founds the cluster together with the"
+        " others, or replaces the member at its address while the others have a majority."
+    )
+    _add_config(parser)
+    _add_settings(parser)
+    _add_members(parser)
+    add_store(parser)
+    parser.add_argument(
+        "--restore",
+        default="",
+        metavar="BACKUP",
+        help="if the cluster is new, begin with this backup: NAME, NAME/CLUSTER or file:PATH",
+    )
+    parser.set_defaults(run=_start)
+
+
+def _start(options: argparse.Namespace) -> int:
+    need_extra("server")
+    import asyncio
+
+    from nokv.admin import init, start
+    from nokv.cli.local import parse_store
+    from nokv.server import logs
+    from nokv.server.config import load
+    from nokv.server.waiting import Waiting
+
+    if not (options.store and options.member):
+        hint = "write --store s3://bucket/prefix, and --member NUMBER=PEER,RPC for each node"
+        raise UsageError("--store or --member is missing", hint=hint)
+    stops = (signal.SIGTERM, signal.SIGINT)
+    for number in stops:  # every step can be repeated, so there is nothing to clean up
+        signal.signal(number, lambda *_: os._exit(0))
+    config = load(options.config, _overrides(options))
+    store = parse_store(options.store, options.endpoint, options.region)
+    wanted = start.Wanted(
+        os.environ.get(start.CLUSTER_ENV, "").strip(),
+        os.environ.pop(start.TOKEN_ENV, "").strip(),
+        tuple(_members(options)),
+        init.StoreSpec(**store._asdict()),
+        options.restore,
+    )
+    here = start.own_member(config, wanted)
+    if not start.is_prepared(config, wanted):
+        logs.configure(config.logging.level, config.logging.format, node=here.node, process="start")
+        asyncio.run(start.prepare(config, wanted, Waiting(config.http).because))
+    # A new program has neither the token in its environment nor the memory of a restore. Its
+    # supervisor receives the signals that arrive meanwhile.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stops)
+    serve = ["serve", f"--config={options.config}", *[f"--set={one}" for one in options.settings]]
+    os.execv(sys.executable, [sys.executable, "-m", "nokv", *serve])  # noqa: S606
 
 
 # ---------------------------------------------------------------- config

@@ -54,7 +54,7 @@ class TlsAcceptor:
         pass_on: Callable[[int, int], bool] | None = None,
     ) -> None:
         self._factory = factory
-        self._context = context
+        self.context = context
         self._handshake_s = handshake_s
         self._on_failure = on_failure
         self._pass_on = pass_on
@@ -116,7 +116,7 @@ class TlsAcceptor:
             if self._pass_on is not None and await self._is_passed_on(accepted):
                 return
             await loop.connect_accepted_socket(
-                self._factory, accepted, ssl=self._context, ssl_handshake_timeout=self._handshake_s
+                self._factory, accepted, ssl=self.context, ssl_handshake_timeout=self._handshake_s
             )
         except OSError as error:  # includes ssl.SSLError and TimeoutError
             self._on_failure()

@@ -178,7 +178,7 @@ class RpcServer:
         whether its process took them."""
         self.config: Final = config
         self.handler: Final = handler
-        self.tls: Final = tls
+        self.tls = tls
         self.loop: Final = asyncio.get_running_loop()
         self.connections: set[Connection] = set()
         self.requests = 0
@@ -211,6 +211,11 @@ class RpcServer:
             )
         self._sweeper: asyncio.TimerHandle | None = None
         self._drained: asyncio.Future[None] | None = None
+
+    def use_tls(self, tls: NodeTls) -> None:
+        """Use other TLS settings for new connections."""
+        assert self._acceptor is not None, "TLS cannot be turned on later"
+        self.tls, self._acceptor.context = tls, tls.server
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen and return the bound address. Raises OSError."""

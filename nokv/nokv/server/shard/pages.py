@@ -5,6 +5,7 @@
   confirmed that the node's state is current. Otherwise 503 with the reason, for example a lagging
   follower, a leader without a quorum, or a node that is starting or stopping. After its start a
   node also waits for its other shards. Later they are only named, because most clients can go on.
+  A node that `nokv start` has added waits until it votes in all of them.
 - `/status`: JSON, for people and scripts.
 - `/metrics`: Prometheus. The samples of other shards have the label `shard`.
 """
@@ -24,7 +25,7 @@ import msgspec
 
 from nokv.monitoring.exposition import Exposition
 from nokv.monitoring.http import JSON, PROMETHEUS, TEXT, Answer
-from nokv.server.datadir import further_shards
+from nokv.server.datadir import JOINING_FILE, further_shards
 from nokv.server.metrics import raft_metrics
 from nokv.server.shard.shard import Shard
 from nokv.state.ops.backup import backups_of
@@ -61,6 +62,8 @@ class NodeView:
         if shard.hosting is not None:
             reason = reason or shard.hosting.starting()
             others = shard.hosting.problems()
+        if not reason and Path(shard.config.data_dir, JOINING_FILE).exists():
+            reason = "joining: this node is not a voter of all shards yet; its log has the reason"
         if reason:
             return Answer(HTTPStatus.SERVICE_UNAVAILABLE, TEXT, f"{reason}\n".encode())
         lines = ["ready", *(f"shard {number}: {text}" for number, text in others.items())]

@@ -630,6 +630,7 @@ class Service:
             refuses_growth=status.leads and self._space.low,
             sharded=self.is_sharded,
             member=status.node,
+            highest=status.highest,
             incarnation=self._identity.incarnation,
             commands_per_s=self._commands_per_s,
             is_full=not_ready.startswith(NO_SPACE),

@@ -53,7 +53,7 @@ from nokv.server.shard.membership import Membership, PeerNetwork, configured_mem
 from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.sessions import SessionAges
 from nokv.server.shard.watches import Watches
-from nokv.server.tls import load_tls
+from nokv.server.tls import CurrentTls
 from nokv.state.machine import StateMachine
 from nokv.types.commands import InitVolume
 from nokv.types.formats import STATE_FORMAT
@@ -150,7 +150,8 @@ class Shard:
         self._rng = rng or random.Random()
         configured, overriding = configured_members(self.identity, config)
         node = node_of(self.identity.node)
-        self.tls: Final = load_tls(config.tls, self.identity.cluster.cluster, node)
+        self._current_tls = CurrentTls(config.tls, self.identity.cluster.cluster, node)
+        self.tls = self._current_tls.tls
         try:
             self.kv: Final = LmdbKV(state_path(data_dir, shard))
         except StoreBusy as error:
@@ -327,7 +328,7 @@ class Shard:
         if self.stopping:
             return "stopping"
         if self._is_expired:
-            return "its TLS certificate has expired: replace it and restart the node"
+            return "its TLS certificate has expired: replace its files"
         if self.service.gc.gone:
             return self.service.gc.gone
         if silence := self.service.silence():
@@ -501,14 +502,27 @@ class Shard:
                     self._report()
 
         self.group.read_index(confirmed)
-        if self.tls is not None and not self._rounds % _EXPIRY_ROUNDS and self.tls.warning():
-            log.warning("%s", self.tls.warning())
-        self._is_expired = self.tls is not None and self.tls.is_expired()
-        if self._is_expired and status.leads and self._retiring is None:
-            self._retiring = self._loop.create_task(self.membership.hand_over(HAND_OVER_S))
+        self._keep_tls(status)
         self._rounds += 1
         if not self._rounds % _READER_CHECK_ROUNDS:
             self.kv.reader_check()
+
+    def _keep_tls(self, status: Status) -> None:
+        """Use renewed files for new connections, and step down if the certificate has expired."""
+        is_renewed = self._current_tls.reload()
+        self.tls = tls = self._current_tls.tls
+        if tls is None:
+            return
+        if is_renewed:
+            self.network.tls = tls.peers(self.number)
+            self.rpc.use_tls(tls)
+        if not self._rounds % _EXPIRY_ROUNDS and tls.warning():
+            log.warning("%s", tls.warning())
+        self._is_expired = tls.is_expired()
+        if not self._is_expired and self._retiring is not None and self._retiring.done():
+            self._retiring = None
+        if self._is_expired and status.leads and self._retiring is None:
+            self._retiring = self._loop.create_task(self.membership.hand_over(HAND_OVER_S))
 
     def _measure_space(self, status: Status) -> None:
         try:

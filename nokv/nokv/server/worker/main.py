@@ -41,7 +41,7 @@ from nokv.server import channel, logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import CLAIMED_FILE, NodeFile, read_identity, state_path
 from nokv.server.process import ProcessSpec, die_with_parent
-from nokv.server.tls import NodeTls, load_tls
+from nokv.server.tls import CurrentTls
 from nokv.server.worker.backup_duties import (
     BackupKeeper,
     check_own_backups,
@@ -51,6 +51,7 @@ from nokv.server.worker.backup_duties import (
 from nokv.server.worker.collector import IDLE_PAGES_MAX, Collector
 from nokv.server.worker.connecting import connect_to
 from nokv.server.worker.digester import Digester
+from nokv.server.worker.joining import finish_joining
 from nokv.server.worker.private_copies import PrivateCopies
 from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.types.commands import Op
@@ -106,13 +107,15 @@ together."""
 _MS: Final = 1_000_000
 
 V = TypeVar("V")
+Context = Callable[[], ssl.SSLContext | None]
+"""Returns the TLS context for a new connection; None without TLS."""
 
 
 class NodeClient:
     """The worker's connection to its own node, opened again when it was lost."""
 
     def __init__(
-        self, address: str, identity: NodeFile, tls: ssl.SSLContext | None = None, shard: int = 0
+        self, address: str, identity: NodeFile, tls: Context = lambda: None, shard: int = 0
     ) -> None:
         cluster = identity.cluster
         self._address = address
@@ -132,7 +135,7 @@ class NodeClient:
         """Send one request. Raises any typed error."""
         if self._connection is None or self._connection.closed:
             self._connection = await RpcConnection.connect(
-                self._address, self._hello, shard=self._shard, tls=self._tls
+                self._address, self._hello, shard=self._shard, tls=self._tls()
             )
         return await self._connection.call(body, timeout_s=CALL_S)
 
@@ -174,7 +177,7 @@ class Worker:
         config: NodeConfig,
         identity: NodeFile,
         store: ObjectStore,
-        tls: NodeTls | None = None,
+        tls: Context = lambda: None,
         *,
         shard: int = 0,
         outcomes: Outcomes | None = None,
@@ -188,7 +191,7 @@ class Worker:
         self.config: Final = config
         self.identity: Final = identity
         self.store: Final = store
-        self._tls = None if tls is None else tls.client
+        self._tls = tls
         self.shard: Final = shard
         self.client: Final = NodeClient(config.rpc.listen, identity, self._tls, shard)
         self.collector: Final = Collector(
@@ -412,7 +415,7 @@ class Worker:
 
     async def _shards(self) -> None:
         cluster = self.identity.cluster
-        reach = reach_from(self.config.rpc.listen, cluster, self._tls)
+        reach = reach_from(self.config.rpc.listen, cluster, self._tls())
         await ShardKeeper(self.client, self.store, cluster.volume.volume, reach).keep()
 
     async def _tell_epoch(self) -> None:
@@ -530,7 +533,7 @@ class Worker:
             return freed + await self._counted(self.collector.sweep(anew=True))
 
 
-async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> int:
+async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -538,7 +541,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> 
     outcomes = Outcomes()
     store = open_store(identity.cluster.volume, outcomes=outcomes)
     workers = [
-        Worker(spec.config, identity, store, tls, shard=shard, outcomes=outcomes)
+        Worker(spec.config, identity, store, tls.client, shard=shard, outcomes=outcomes)
         for shard in spec.channel_fds
     ]
     digesters = [
@@ -548,7 +551,8 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: NodeTls | None) -> 
     ]
     for digester in digesters:
         digester.start()  # it announces itself, so the loop must start soon afterwards
-    running = asyncio.gather(*[worker.run() for worker in workers])
+    joining = finish_joining(spec.config, identity, tls)
+    running = asyncio.gather(joining, *[worker.run() for worker in workers])
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -577,7 +581,7 @@ def main() -> int:
         logging_config.level, logging_config.format, node=identity.node, process="worker"
     )
     try:
-        tls = load_tls(spec.config.tls, identity.cluster.cluster, identity.node)
+        tls = CurrentTls(spec.config.tls, identity.cluster.cluster, identity.node)
     except ConfigError as error:
         log.error("the worker does not start: %s", error)
         return EXIT_REFUSED
