@@ -60,7 +60,7 @@ class Exposition:
     def gauges(self, name: str, text: str, label: str, values: Iterable[tuple[str, float]]) -> None:
         """Add one value per label."""
         self._simple(
-            name, text, "gauge", [(f'{{{label}="{_escape(key)}"}}', v) for key, v in values]
+            name, text, "gauge", [(f'{{{label}="{escape(key)}"}}', v) for key, v in values]
         )
 
     def counters(
@@ -69,7 +69,7 @@ class Exposition:
         """Add one counter per label; the name must end in `_total`."""
         assert name.endswith("_total"), name
         self._simple(
-            name, text, "counter", [(f'{{{label}="{_escape(key)}"}}', v) for key, v in values]
+            name, text, "counter", [(f'{{{label}="{escape(key)}"}}', v) for key, v in values]
         )
 
     def counter(self, name: str, text: str, value: float) -> None:
@@ -104,7 +104,7 @@ class Exposition:
         """Add one histogram per label."""
         self._begin_histogram(name, text)
         for key, one in values:
-            labels = f'{label}="{_escape(key)}"'
+            labels = f'{label}="{escape(key)}"'
             self._buckets(name, labels, one.bounds_s, one.counts, one.total_s)
 
     def _begin_histogram(self, name: str, text: str) -> None:
@@ -147,5 +147,6 @@ class Exposition:
         return ("\n".join(chain(*self._lines.values())) + "\n").encode()
 
 
-def _escape(text: str) -> str:
+def escape(text: str) -> str:
+    """Return a text as the value of a label, without the quotes."""
     return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

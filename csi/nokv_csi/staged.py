@@ -1,0 +1,220 @@
+"""A volume on this node: keeps its mount running, and bound to its pods."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from nokv.errors import NotPermitted
+from nokv_csi import binds, volumes
+from nokv_csi.child import Child
+from nokv_csi.messages import Mount
+from nokv_csi.refusals import Code, Refusal, refusing
+
+START_S: Final = 100.0
+"""The deadline of one attempt to mount."""
+POLL_S: Final = 2.0
+"""How often the metrics of a mount are read."""
+RETRY_S_MAX: Final = 10.0
+"""The longest pause between attempts. A mount that lasted so long is replaced at once."""
+
+INCOMPLETE: Final = "user.nokv.incomplete"
+"""An attribute of a volume's root: when the driver last cleared the mark of write-back."""
+FAILED: Final = "\nnokv_mount_write_back_failed 1\n"
+"""In the metrics of a mount that answers every call with EIO."""
+
+_LOG: Final = logging.getLogger("nokv.csi")
+
+
+class Settings(NamedTuple):
+    """What all mounts of a node have in common."""
+
+    connect: volumes.Connect
+    arguments: tuple[str, ...]
+    """For `nokv`: they include the word `mount`."""
+    cache: tuple[str, ...]
+    """Further ones for volumes that ask for the disk cache; empty if the node has none."""
+
+
+class Record(Struct):
+    """What the next mounter must know about a volume."""
+
+    mount: Mount
+    targets: list[str] = []
+    """Where it was published. Only those that are still mounted count."""
+    incomplete_s: int = 0
+    """When its mark was last cleared on this node, in seconds since the epoch; 0: never."""
+
+
+class Staged:
+    """Mounts a volume on demand, and after `keep` whenever its mount has ended."""
+
+    def __init__(self, record: Record, settings: Settings, save: Callable[[], None]) -> None:
+        self.record: Final = record
+        self._mount: Final = record.mount
+        self._settings = settings
+        self._save = save
+        self._starting: asyncio.Task[None] | None = None
+        self._keeping: asyncio.Task[None] | None = None
+        self.child: Child | None = None
+        self.outage = "the mount has not started yet"
+        """Why there is no working mount; empty if there is one."""
+        self.page = ""
+        """The last metrics of its mount; empty if that does not answer."""
+        self.starts = 0
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether it is mounted again after a failure."""
+        return self._keeping is not None
+
+    async def ensure(self) -> str:
+        """Mount the volume unless its mount works, and return the device of that."""
+        child = self.child
+        is_up = child and child.is_running and binds.has_device(self._mount.staging, child.device)
+        if self.outage or not is_up:
+            if self._starting is None or self._starting.done():
+                self.outage = self.outage or "the mount has ended"
+                self._starting = asyncio.create_task(self._start())
+            starting = self._starting
+            await asyncio.wait([starting])
+            if not starting.cancelled():
+                starting.result()
+        if self.outage or self.child is None:
+            raise Refusal(Code.ABORTED, self.outage)
+        return self.child.device
+
+    def keep(self) -> None:
+        """From now on, replace the mount whenever it ends."""
+        self._keeping = self._keeping or asyncio.create_task(self._keep())
+
+    async def stop(self) -> None:
+        """End the mount, after it has stored everything. Targets that remain answer ENOTCONN."""
+        tasks = [task for task in (self._keeping, self._starting) if task is not None]
+        self._keeping = self._starting = None
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self.outage = "the mount is ending"
+        await self._end_child()
+
+    async def _end_child(self) -> None:
+        if self.child is not None:
+            await self.child.stop()
+        self.child, self.page = None, ""
+        binds.detach(self._mount.staging)
+
+    async def _keep(self) -> None:
+        pause_s = 0.0
+        while True:
+            try:
+                with refusing():
+                    await self.ensure()
+                began = time.monotonic()
+                await self._watch()
+                if time.monotonic() - began > RETRY_S_MAX:
+                    pause_s = 0.0
+            except Refusal as error:
+                self.outage = str(error)
+            _LOG.error("%s: %s; mounting it again", self._mount.volume, self.outage)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s or 0.5, RETRY_S_MAX)
+
+    async def _watch(self) -> None:
+        """Return when the mount has ended or is of no use, and `outage` has the reason."""
+        while not self.outage:
+            child = self.child
+            assert child is not None
+            self.page = await child.metrics()
+            if FAILED in self.page and child is self.child:
+                self.outage = "write-back has lost changes"
+                return
+            await child.wait(POLL_S)
+            if not child.is_running and child is self.child:
+                self.outage = self.outage or child.last_words
+
+    async def _start(self) -> None:
+        await self._end_child()
+        try:
+            with refusing():
+                async with asyncio.timeout(START_S):
+                    await self._launch()
+        except Refusal as error:
+            self.outage = str(error)
+            await self._end_child()
+            raise
+        self.outage = ""
+        self.starts += 1
+        _LOG.info("%s: mounted at %s", self._mount.volume, self._mount.staging)
+
+    async def _launch(self) -> None:
+        mount, settings = self._mount, self._settings
+        async with settings.connect() as fs:
+            source = await volumes.locate(fs, mount.volume, mount.source)
+        arguments = [*settings.arguments, *mount.arguments, f"--subdir={source.path}"]
+        if source.cache and not settings.cache:
+            _LOG.warning("%s asks for the disk cache, but --cache-dir is not set", mount.volume)
+        arguments += settings.cache if source.cache and settings.cache else ["--cache-dir="]
+        arguments += [f"--snapshot={source.snapshot}"] if source.snapshot else []
+        arguments += ["--write-back"] if source.write_back else []
+        binds.make_directory(mount.staging)
+        child = self.child = Child(mount.volume, mount.staging)
+        try:
+            await child.start(arguments)
+        except Refusal:
+            if not (source.write_back and await self._report_loss(source.path)):
+                raise
+            child = self.child = Child(mount.volume, mount.staging)
+            await child.start([*arguments, "--force"])
+        for target in self.record.targets:
+            self._cover(target, child.device)
+
+    async def _report_loss(self, path: str) -> bool:
+        """Return whether a workspace is incomplete. If so, record that before the mark goes."""
+        async with self._settings.connect() as fs:
+            if not await fs.workspaces.is_incomplete(path):
+                return False
+            self.record.incomplete_s = int(time.time())
+            _LOG.error("%s: %s", self._mount.volume, self.loss)
+            self._save()
+            with suppress(NotPermitted):  # chattr +i
+                await fs.setxattr(path, INCOMPLETE, _shown(self.record.incomplete_s).encode())
+        return True
+
+    @property
+    def loss(self) -> str:
+        """What write-back may have lost; empty if nothing."""
+        when_s = self.record.incomplete_s
+        text = "a mount with write-back ended abruptly, so changes that were not synced may be lost"
+        return f"{text}; noticed at {_shown(when_s)}" if when_s else ""
+
+    def _cover(self, target: str, device: str) -> None:
+        """Bind the new mount over a dead one. That remains, because it propagates to the pod."""
+        if dead := binds.mount_at(target):
+            try:
+                binds.bind(self._mount.staging, device, target, read_only=dead.is_read_only)
+            except OSError as error:  # the pod was removed just now
+                _LOG.warning("%s: %s", self._mount.volume, error)
+
+    def check_target(self, target: str, *, is_read_only: bool, is_exclusive: bool) -> None:
+        """Refuse a pod that conflicts with those that have the volume."""
+        others = [one for one in self.record.targets if one != target and binds.mount_at(one)]
+        if is_exclusive and others:
+            raise Refusal(
+                Code.FAILED_PRECONDITION, f"only one pod may use it, and {others[0]} does"
+            )
+        found = binds.mount_at(target)
+        if found is not None and found.is_read_only != is_read_only:
+            how = "read-only" if found.is_read_only else "writable"
+            raise Refusal(Code.ALREADY_EXISTS, f"{target} is already published, and is {how}")
+
+
+def _shown(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
