@@ -114,6 +114,13 @@ test-mount: venv
 	@$(BIN)/python -m nokv.testing.programs fsx >/dev/null
 	@$(BIN)/python -m pytest --target test-mount --target test -m "mount or fuse" --durations 10
 
+## make test-csi     all tests of the driver for Kubernetes, with csi-sanity; as root
+.PHONY: test-csi
+test-csi: venv
+	@echo "== csi-sanity: the first time, it is compiled"
+	@$(BIN)/python -m nokv.testing.programs csi-sanity >/dev/null
+	@$(BIN)/python -m pytest --target test-csi --target test-long --target test tests/csi
+
 ## make test-images  campaigns in containers, the image, compose file and workflow: minutes, as root
 .PHONY: test-images
 test-images: venv

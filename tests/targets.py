@@ -15,6 +15,7 @@ MARKERS = {
     "stock": "bugs",
     "images": "test-images",
     "mount": "test-mount",
+    "csi": "test-csi",
     "long": "test-long",
 }
 """The markers that take a test out of `make test`, and the target that runs it instead.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import struct
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -41,6 +43,12 @@ def make_directory(path: str) -> None:
         Path(path).mkdir(0o750, parents=True, exist_ok=True)
 
 
+def remove_directory(path: str) -> None:
+    """Remove such a place, if it exists. Raise OSError if it has a mount or files."""
+    with suppress(FileNotFoundError):
+        Path(path).rmdir()
+
+
 def bind(staging: str, device: str, target: str, *, read_only: bool) -> None:
     """Show the mount at `staging`, which must have this device, at `target` too.
 
@@ -63,7 +71,14 @@ def bind(staging: str, device: str, target: str, *, read_only: bool) -> None:
         os.close(copy)
 
 
-def detach(path: str) -> None:
-    """Remove all mounts of NoKV that are stacked at a path. Their other binds go on working."""
-    while mount_at(path) is not None:
+def layers(path: str) -> int:
+    """Return how many mounts are stacked at a path."""
+    point = re.sub(rb"[ \t\n\\]", lambda one: b"\\%03o" % one[0][0], os.fsencode(path))
+    lines = Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]
+    return sum(line.split(b" ")[4] == point for line in lines)
+
+
+def detach(path: str, *, keep: int = 0) -> None:
+    """Remove NoKV's mounts at a path, except the lowest `keep`. Their other binds go on working."""
+    while mount_at(path) is not None and layers(path) > keep:
         call("umount2", path, os.fsencode(path), MNT_DETACH | UMOUNT_NOFOLLOW)

@@ -24,7 +24,7 @@ from nokv_csi.messages import Examine, Mount, Publish, Reply, Request, Stage, Un
 from nokv_csi.refusals import Code, Refusal, invalid, refusing
 from nokv_csi.staged import Record, Settings, Staged
 
-REAP_S: Final = 10.0
+REAP_S: Final = 1.0
 
 _LOG: Final = logging.getLogger("nokv.csi")
 
@@ -52,7 +52,6 @@ class Mounter:
         for record in records:
             if mounted & {record.mount.staging, *record.targets}:
                 self._add(record).keep()
-        self._save()
 
     def _add(self, record: Record) -> Staged:
         staged = self._volumes[record.mount.volume] = Staged(record, self._settings, self._save)
@@ -133,8 +132,7 @@ class Mounter:
         if target not in staged.record.targets:
             staged.record.targets.append(target)
             self._save()
-        if not binds.has_device(target, device):
-            binds.bind(request.mount.staging, device, target, read_only=request.is_read_only)
+        staged.bind(target, device, read_only=request.is_read_only)
 
     async def _unstage(self, request: Unstage) -> None:
         staged = self._volumes.get(request.volume)
@@ -232,7 +230,7 @@ async def serve(socket: Path, settings: Settings, metrics: str) -> None:
         await http.start()
         mounter.recover()
         server = await asyncio.start_unix_server(mounter.answer, socket, start_serving=False)
-        os.chmod(socket, 0o600)  # noqa: PTH101
+        socket.chmod(0o600)  # noqa: ASYNC240 - once, at the start
         await server.start_serving()
         _LOG.info("%s is ready", socket)
         while not ended.is_set():

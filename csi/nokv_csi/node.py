@@ -72,7 +72,12 @@ class Node:
         with self._busy(target):
             # If the mounter did this, a late bind could follow the pod's removal.
             binds.make_directory(target)
-            await self._ask(Publish(mount, target, is_read_only, access.is_exclusive))
+            try:
+                await self._ask(Publish(mount, target, is_read_only, access.is_exclusive))
+            except Refusal:
+                with suppress(OSError):  # an earlier call has published it
+                    binds.remove_directory(target)
+                raise
             if group is not None and not is_read_only:
                 await in_thread(f"chown of {target}", lambda: _share(target, group), ANSWER_S)
         return csi.NodePublishVolumeResponse()
@@ -82,7 +87,8 @@ class Node:
         require(request, "volume_id", "target_path")
         target = _local(request.target_path)
         with self._busy(target):
-            _remove(target)
+            binds.detach(target)
+            binds.remove_directory(target)
         return csi.NodeUnpublishVolumeResponse()
 
     async def node_unstage_volume(self, request: csi.NodeUnstageVolumeRequest) -> Message:
@@ -167,12 +173,6 @@ def _local(path: str) -> str:
     if not path.startswith("/") or "\0" in path:
         raise invalid(f"{path!r} is not an absolute path")
     return real_path(path)
-
-
-def _remove(target: str) -> None:
-    binds.detach(target)
-    with suppress(FileNotFoundError):
-        Path(target).rmdir()
 
 
 def _share(target: str, group: int) -> None:

@@ -51,6 +51,8 @@ class Record(Struct):
     """Where it was published. Only those that are still mounted count."""
     incomplete_s: int = 0
     """When its mark was last cleared on this node, in seconds since the epoch; 0: never."""
+    has_gap: bool = False
+    """Whether the targets still show a mount that has lost changes."""
 
 
 class Staged:
@@ -175,13 +177,16 @@ class Staged:
             await child.start([*arguments, "--force"])
         for target in self.record.targets:
             self._cover(target, child.device)
+        if self.record.has_gap:
+            self.record.has_gap = False
+            self._save()
 
     async def _report_loss(self, path: str) -> bool:
         """Return whether a workspace is incomplete. If so, record that before the mark goes."""
         async with self._settings.connect() as fs:
             if not await fs.workspaces.is_incomplete(path):
                 return False
-            self.record.incomplete_s = int(time.time())
+            self.record.incomplete_s, self.record.has_gap = int(time.time()), True
             _LOG.error("%s: %s", self._mount.volume, self.loss)
             self._save()
             with suppress(NotPermitted):  # chattr +i
@@ -196,12 +201,30 @@ class Staged:
         return f"{text}; noticed at {_shown(when_s)}" if when_s else ""
 
     def _cover(self, target: str, device: str) -> None:
-        """Bind the new mount over a dead one. That remains, because it propagates to the pod."""
+        """Bind the new mount over a dead one, which propagates it to running containers.
+
+        After a loss they must not get it, or their next fsync would confirm the lost changes. So
+        the layers that they know are removed first.
+        """
         if dead := binds.mount_at(target):
             try:
-                binds.bind(self._mount.staging, device, target, read_only=dead.is_read_only)
+                if self.record.has_gap:
+                    binds.detach(target, keep=1)
+                self.bind(target, device, read_only=dead.is_read_only)
             except OSError as error:  # the pod was removed just now
                 _LOG.warning("%s: %s", self._mount.volume, error)
+
+    def bind(self, target: str, device: str, *, read_only: bool) -> None:
+        """Show the mount at a target, unless it is there.
+
+        With write-back, containers get a second layer. The first one hides the node's disk while
+        `_cover` replaces the second.
+        """
+        layers_min = 2 if self._mount.source.write_back else 1
+        if not binds.has_device(target, device):
+            binds.bind(self._mount.staging, device, target, read_only=read_only)
+        if binds.layers(target) < layers_min:
+            binds.bind(self._mount.staging, device, target, read_only=read_only)
 
     def check_target(self, target: str, *, is_read_only: bool, is_exclusive: bool) -> None:
         """Refuse a pod that conflicts with those that have the volume."""

@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, test-mount, test-images, bugs]
+        target: [test-long, test-mount, test-csi, test-images, bugs]
     steps:
       - uses: actions/checkout@v4
       - run: sudo make ${{ matrix.target }}

@@ -126,7 +126,7 @@ class Machine(Caller):
         """Lose all processes and mounts. The mounter's records remain."""
         self._power_off()
         self._boot()
-        self.start("node", "mounter")
+        self.start("controller", "node", "mounter")
 
     def __enter__(self) -> Self:
         return self

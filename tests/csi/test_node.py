@@ -130,7 +130,7 @@ def test_a_wrong_volume_is_not_mounted(machine, change, code):
     fields, target = volume.fields | change, volume.target("pod")
     assert machine.refused("NodeStageVolume", **fields) == code
     assert machine.refused("NodePublishVolume", target_path=target, **fields) == code
-    assert not machine.mounts(target)
+    assert not machine.path(target).exists()
     assert machine.refused("NodeGetVolumeStats", volume_id="a", volume_path=target) == "NOT_FOUND"
     assert machine.refused("NodeGetVolumeHealth", volume_id=fields["volume_id"]) == "NOT_FOUND"
     volume.remove("pod")
