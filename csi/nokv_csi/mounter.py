@@ -7,6 +7,7 @@ import fcntl
 import logging
 import os
 import signal
+import socket
 from contextlib import closing, suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -210,8 +211,8 @@ async def _read(reader: asyncio.StreamReader) -> Request:
     return request
 
 
-async def serve(socket: Path, settings: Settings, metrics: str) -> None:
-    """Answer the node plugin until SIGTERM or SIGINT.
+async def serve(path: Path, settings: Settings, metrics: str) -> None:
+    """Answer the node plugin at a socket until SIGTERM or SIGINT.
 
     Raises:
         ConfigError: another mounter uses the socket.
@@ -219,20 +220,19 @@ async def serve(socket: Path, settings: Settings, metrics: str) -> None:
     ended = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    mounter = Mounter(socket.with_suffix(".json"), settings)
+    mounter = Mounter(path.with_suffix(".json"), settings)
     pages = {
         "/metrics": mounter.metrics,
         "/healthz": lambda: Answer(HTTPStatus.OK, TEXT, b"ok\n"),
     }
     is_public = bool(metrics) and not is_loopback(parse_address(metrics)[0])
     http = HttpServer(metrics, pages, public=pages if is_public else ())
-    with _lock(socket.with_suffix(".lock")):
+    with _lock(path.with_suffix(".lock")):
         await http.start()
+        listener = _listen(path)  # first: a plugin that is refused unmounts by itself
         mounter.recover()
-        server = await asyncio.start_unix_server(mounter.answer, socket, start_serving=False)
-        socket.chmod(0o600)  # noqa: ASYNC240 - once, at the start
-        await server.start_serving()
-        _LOG.info("%s is ready", socket)
+        server = await asyncio.start_unix_server(mounter.answer, sock=listener)
+        _LOG.info("%s is ready", path)
         while not ended.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), REAP_S)
@@ -240,6 +240,15 @@ async def serve(socket: Path, settings: Settings, metrics: str) -> None:
         await mounter.close()  # a closed socket would tell the plugin that everything is stored
         server.close()
         await http.stop()
+
+
+def _listen(path: Path) -> socket.socket:
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(bytes(path))
+    path.chmod(0o600)
+    listener.listen()
+    return listener
 
 
 def _lock(path: Path) -> IO[str]:

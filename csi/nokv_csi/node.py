@@ -95,11 +95,14 @@ class Node:
         """End the mount, after it has stored everything."""
         require(request, "volume_id", "staging_target_path")
         staging = _local(request.staging_target_path)
+        unstage = Unstage(request.volume_id, staging)
         with self._busy(request.volume_id):
             try:
-                await self._ask(Unstage(request.volume_id, staging))
+                await self._ask(unstage)
             except NoMounter:
                 binds.detach(staging)
+                with suppress(NoMounter):  # one that has just started would mount it again
+                    await self._ask(unstage)
         return csi.NodeUnstageVolumeResponse()
 
     async def node_get_volume_stats(self, request: csi.NodeGetVolumeStatsRequest) -> Message:

@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -61,6 +62,7 @@ class Caller:
 
     def __init__(self, sockets: Path) -> None:
         self.sockets = sockets
+        self.finished = 0
 
     def endpoint(self, name: str) -> str:
         return f"unix://{self.sockets}/{name}.sock"
@@ -79,6 +81,18 @@ class Caller:
         first = self.once(method, **fields)
         assert self.once(method, **fields) == first
         return first
+
+    def finish(self, method: str, /, **fields: Any) -> Any:
+        """Repeat a call until it succeeds, as Kubernetes does."""
+
+        def attempt() -> list[Any]:
+            with suppress(grpc.RpcError):
+                return [self.once(method, **fields)]
+            return []
+
+        (answer,) = until(attempt)
+        self.finished += 1
+        return answer
 
     def refused(self, method: str, timeout_s: float = WAIT_S, /, **fields: Any) -> str:
         """Return the status code of a call that must fail."""

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import grpc
 import pytest
 from tests.csi.machine import Volume, children, creation, until
 
@@ -32,18 +31,6 @@ def reads(path: Path) -> bytes:
     except OSError as error:
         assert error.errno in {errno.ENOTCONN, errno.ECONNABORTED, errno.EIO}  # noqa: PT017
         return b""
-
-
-def finish(machine, method: str, **fields) -> None:
-    """Repeat a call until it succeeds, as the kubelet does."""
-
-    def succeeds() -> bool:
-        with suppress(grpc.RpcError):
-            machine.once(method, **fields)
-            return True
-        return False
-
-    until(succeeds)
 
 
 @contextmanager
@@ -167,7 +154,7 @@ def test_unstage_waits_until_data_is_stored(machine, cluster, fs):
         assert machine.refused("NodeUnstageVolume", 1, **volume.place) == "DEADLINE_EXCEEDED"
         assert machine.refused("NodeUnstageVolume", **volume.place) == "ABORTED"
         assert machine.refused("NodeStageVolume", **volume.fields) == "ABORTED"
-    finish(machine, "NodeUnstageVolume", **volume.place)
+    machine.finish("NodeUnstageVolume", **volume.place)
     assert fs.read_bytes("/volumes/waiting/a") == b"a"
 
 
@@ -179,7 +166,7 @@ def test_a_late_mount_is_not_bound_to_a_removed_pod(machine, cluster):
     with away(cluster):
         code = machine.refused("NodePublishVolume", 0.5, **volume.fields, **target)
         assert code == "DEADLINE_EXCEEDED"
-        finish(machine, "NodeUnpublishVolume", volume_id=volume.id, **target)
+        machine.finish("NodeUnpublishVolume", volume_id=volume.id, **target)
     until(lambda: not volume.health())
     assert not machine.mounts(volume.target("pod"))
     volume.remove()
