@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import secrets
 import shutil
@@ -17,10 +18,12 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin import certs
+from nokv.admin import certs, start
+from nokv.admin.init import StoreSpec
 from nokv.client.admin import Admin
 from nokv.local.ports import free_ports, release_ports
-from nokv.server.datadir import read_identity
+from nokv.server.config import load
+from nokv.server.datadir import MemberAddress, read_identity
 from nokv.wire.tls import TlsFiles
 
 pytestmark = pytest.mark.cluster
@@ -165,7 +168,7 @@ def test_nodes_found_a_cluster_replace_a_disk_and_follow_their_certificates(pods
     assert pods.page(2, "/healthz")[0] == 200
     pods.start(1)
     pods.ready()
-    with nokv.connect_sync(pods.addresses, tls=pods.tls) as fs:
+    with nokv.connect_sync(pods.addresses, tls=pods.tls, token=pods.token) as fs:
         fs.write_bytes("/before", BODY)
         expires_s = pods.new_authority(days=100)
         for place in PLACES:
@@ -187,7 +190,7 @@ def test_every_disk_is_replaced_in_turn_in_all_shards(pods: Pods) -> None:
     pods.start(*PLACES)
     pods.ready()
     pods.nokv(1, "shard", "add")
-    with nokv.connect_sync(pods.addresses, tls=pods.tls) as fs:
+    with nokv.connect_sync(pods.addresses, tls=pods.tls, token=pods.token) as fs:
         fs.shards.mkdir("/placed", 1)
         for turn, place in enumerate((3, 3, 1, 2)):
             fs.write_bytes(f"/placed/{turn}", BODY)
@@ -202,6 +205,51 @@ def test_every_disk_is_replaced_in_turn_in_all_shards(pods: Pods) -> None:
     (pods.folder / "store").rename(pods.folder / "away")
     pods.start(*PLACES)
     pods.ready()
+
+
+class Killed(BaseException):
+    """The process ends here."""
+
+
+@pytest.mark.long
+@pytest.mark.allow_logs("removing node 2")
+def test_a_replacement_may_be_killed_after_each_change(
+    pods: Pods, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pods.start(*PLACES)
+    pods.ready()
+    pods.nokv(1, "shard", "add")
+    pods.lose(2)
+    members = [MemberAddress(n, pods.address(n, 0), pods.address(n, 1)) for n in PLACES]
+    store = StoreSpec(kind="local", bucket=f"{pods.folder}/store")
+    wanted = start.Wanted(pods.cluster, pods.token, tuple(members), store)
+    done: list[str] = []
+
+    def killing(call):
+        async def kill(admin: Admin, change) -> object:
+            result = await call(admin, change)
+            if (name := f"{type(change).__name__} {admin._router.shard}") in done:
+                return result
+            done.append(name)
+            raise Killed
+
+        return kill
+
+    monkeypatch.setattr(Admin, "_change", killing(Admin._change))
+    monkeypatch.setattr(Admin, "_run", killing(Admin._run))
+    while "AddMember 0" not in done:
+        with pytest.raises(Killed):
+            asyncio.run(start.prepare(load(pods.config(2)), wanted, lambda _: None))
+    assert done == ["RemoveMember 1", "LeaveShard 0", "RemoveMember 0", "AddMember 0"]
+    monkeypatch.undo()
+    for tenths in itertools.count(3, 3):  # the later steps, with real kills
+        pods.start(2)
+        time.sleep(tenths / 10)
+        if pods.page(2, "/readyz")[0] == 200:
+            break
+        pods.running[2].kill()
+        assert pods.running.pop(2).wait() == -9, pods.log(2)
+    assert pods.voters(0) == pods.voters(1) == [1, 3, 4]
 
 
 @pytest.mark.long
@@ -244,7 +292,7 @@ def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods) -> None:
     pods.start(*PLACES)
     pods.ready()
     pods.nokv(1, "shard", "add")
-    with nokv.connect_sync(pods.addresses, tls=pods.tls) as fs:
+    with nokv.connect_sync(pods.addresses, tls=pods.tls, token=pods.token) as fs:
         fs.shards.mkdir("/placed", 1)
         fs.write_bytes("/placed/saved", BODY)
     pods.nokv(2, "backup", "create", "--name", "last")
@@ -260,7 +308,7 @@ def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods) -> None:
     pods.start(*PLACES)
     pods.ready()
     assert pods.voters(0) == pods.voters(1) == [1, 2, 3]
-    with nokv.connect_sync(pods.addresses, tls=pods.tls) as fs:
+    with nokv.connect_sync(pods.addresses, tls=pods.tls, token=pods.token) as fs:
         fs.write_bytes("/later", BODY)
         pods.lose(1)
         pods.start(1)

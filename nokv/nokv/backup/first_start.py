@@ -7,10 +7,11 @@ epoch.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from nokv.backup.manage import names_of
-from nokv.errors import ForeignVolume
+from nokv.errors import ForeignVolume, ObjectStoreFull
 from nokv.objects.port import ObjectStore
 
 CLUSTERS: Final = "clusters/"
@@ -26,7 +27,8 @@ async def check_first_start(store: ObjectStore, cluster: str, epoch: int) -> Non
     prefix = f"{CLUSTERS}{cluster}/started-"
     own, found = f"{prefix}{epoch:08x}.json", await names_of(store, prefix)
     if not found:
-        await store.put(own, b'{"format":1}')
+        with suppress(ObjectStoreFull):  # the collector waits for this check, and may free space
+            await store.put(own, b'{"format":1}')
     elif own not in found:
         message = (
             "the nodes have lost their data: this cluster has run before with another state."

@@ -27,7 +27,7 @@ from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
 from nokv.server.net import acceptor
 from nokv.server.net.rpc import Call, RpcServer
-from nokv.server.tls import NodeTls, load_tls
+from nokv.server.tls import CurrentTls, NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
 from nokv.wire.identity import Identity, identity_of
 from nokv.wire.rpc import PROTOCOL, Hello, HelloReply, Propose, RequestBody, ResultsReply, Role
@@ -83,6 +83,53 @@ def test_the_earliest_end_in_the_chain_counts(folder: Path, tmp_path: Path) -> N
     chain.write_text(Path(own.cert).read_text() + (tmp_path / "short/ca.crt").read_text())
     tls = load_tls(TlsConfig(ca=own.ca, cert=str(chain), key=own.key), CLUSTER, 1)
     assert tls.left_s < 6 * 86_400 < node_tls(folder).left_s
+
+
+@pytest.mark.allow_logs("keeps its former TLS certificate")
+def test_only_a_complete_and_valid_set_of_files_is_reloaded(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    certs.make_authority(tmp_path, CLUSTER)
+    own, other = certs.make_node(tmp_path, 1, days=10), certs.make_node(tmp_path, 2)
+    renewed = certs.make_node(tmp_path, None, days=20)
+    paths = TlsConfig(ca=str(own.ca), cert=str(own.cert), key=str(own.key))
+    current = CurrentTls(paths, CLUSTER, 1)
+    before = current.tls
+    assert not current.reload()
+    cert, key = renewed.cert.read_bytes(), renewed.key.read_bytes()
+    for bad in ((cert, own.key.read_bytes()), (cert[:200], key), (b"", b"")):
+        own.cert.write_bytes(bad[0])
+        own.key.write_bytes(bad[1])
+        assert not current.reload()
+    other.cert.replace(own.cert)
+    other.key.replace(own.key)
+    assert not current.reload()
+    own.key.unlink()
+    caplog.clear()
+    assert not current.reload()
+    assert not current.reload()
+    assert len(caplog.records) == 1
+    assert current.tls is before
+    own.cert.write_bytes(cert)
+    own.key.write_bytes(key)
+    assert current.reload()
+    assert current.tls.expires_s == renewed.expires.timestamp()
+    assert not current.reload()
+
+
+@pytest.mark.parametrize(
+    ("identity", "is_valid"),
+    [
+        (Identity("c", "node", "any"), True),
+        (Identity("c", "node", "7"), True),
+        (Identity("c", "node", "8"), False),
+        (Identity("d", "node", "any"), False),
+        (Identity("c", "client", "any"), False),
+        (Identity("c", "client", "7"), False),
+    ],
+)
+def test_which_certificates_are_valid_for_a_node(identity: Identity, is_valid: bool) -> None:
+    assert identity.is_node("c", 7) == is_valid
 
 
 def test_a_nodes_own_certificate_is_tried_out(folder: Path) -> None:

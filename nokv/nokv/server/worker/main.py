@@ -24,11 +24,13 @@ import msgspec
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import tell_epoch
+from nokv.backup.first_start import check_first_start
 from nokv.backup.gone import RECLAIM_S, check_not_gone
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
     NokvError,
+    NotReady,
     NotSupported,
     ObjectStoreError,
     Unavailable,
@@ -222,8 +224,8 @@ class Worker:
         """Why this cluster must stop deleting, because another one owns the volume. Empty if it may
         continue, None if that is not known yet."""
         self._lost: str | None = "" if shard else None
-        """Why this cluster must stop, because its state is older than one of its backups. Empty if
-        it is not, None if that is not known yet."""
+        """Why this cluster must stop, because its nodes have lost their data. Empty if they have
+        not, None if that is not known yet."""
         self._told_epoch = False
         """Whether the bucket has the owner epoch of this cluster, if it was restored; never reset.
         """
@@ -296,7 +298,7 @@ class Worker:
             await asyncio.sleep(min(self.config.worker.interval_ms / 1000, ORDERS_S))
 
     async def _look_lost(self) -> None:
-        """Check whether the bucket has a backup of this cluster that is newer than its state.
+        """Check whether the bucket shows a newer backup or another first start than the state's.
 
         Data is lost only while the nodes are stopped, so the first answer remains. Raises NokvError
         if there is none yet.
@@ -304,8 +306,12 @@ class Worker:
         if self._lost is not None:
             return
         cluster = self.identity.cluster
+        if not (await self.client.read(GetOrigin(), OriginReply)).ready:
+            raise NotReady("the restored volume does not serve yet")
+        epoch = (await self.client.read(GetVolume(), VolumeReply)).owner_epoch
         try:
             await check_own_backups(self.client, self.store, cluster.volume.volume, cluster.cluster)
+            await check_first_start(self.store, cluster.cluster, epoch)
         except ForeignVolume as error:
             log.error("%s; nothing is collected, and writes are refused", error)
             self._lost = error.message
@@ -511,7 +517,8 @@ class Worker:
         try:
             if not self._claimed:
                 return self._unclaimed
-            await self._look_lost()
+            if not self._gone:
+                await self._look_lost()
             if reason := self._lost or self._gone:
                 return reason
             if not await self._may_delete():

@@ -14,6 +14,7 @@ from tests.unit.server.local import LocalShard
 from tests.unit.server.test_init import init_first
 
 from nokv.backup.epochs import epochs_of
+from nokv.backup.first_start import check_first_start
 from nokv.backup.format import MANIFEST, place_of
 from nokv.backup.gone import state_gone
 from nokv.errors import (
@@ -326,3 +327,22 @@ def test_nothing_is_collected_before_the_backups_were_compared(tmp_path: Path) -
         assert worker.collector.rounds == 0
 
     asyncio.run(main())
+
+
+@pytest.mark.allow_logs("have lost their data")
+def test_a_state_that_is_not_from_the_first_start_is_refused(tmp_path: Path) -> None:
+    store, shard = MemoryStore(), LocalShard()
+    first = make_worker(tmp_path, store)
+
+    def verdict() -> str | None:
+        worker = Worker(first.config, first.identity, store)
+        worker.client.read = shard.read  # type: ignore[method-assign]
+        asyncio.run(worker._look_lost())
+        return worker._lost
+
+    assert verdict() == verdict() == ""
+    (own,) = store.names
+    asyncio.run(store.delete([own]))
+    asyncio.run(check_first_start(store, first.identity.cluster.cluster, 77))
+    assert verdict()
+    assert own not in store.names
