@@ -517,14 +517,22 @@ async def _compare(address: str, bodies: dict[str, bytes]) -> None:
 
 @pytest.mark.long
 @pytest.mark.allow_logs("have lost their data")
-def test_a_cluster_that_lost_all_disks_keeps_its_backups_and_refuses_writes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_a_cluster_that_lost_all_disks_keeps_its_backups_and_refuses_writes(
+    tmp_path: Path, has_backup: bool
+) -> None:
     """An orchestrator initialises the empty disks again, from the same join file."""
     with LocalCluster.start(1, directory=tmp_path / "cluster", settings=SETTINGS) as cluster:
         config, join_file = settings(cluster), tmp_path / "join.json"
         with nokv.connect_sync(cluster.addresses) as fs:
             for number in range(50):
                 fs.mkdir(f"/d{number}")
-        run("backup", "create", "--config", config, cluster=cluster.addresses)
+        if has_backup:
+            run("backup", "create", "--config", config, cluster=cluster.addresses)
+        end = time.monotonic() + PATIENCE_S
+        while not any(tmp_path.rglob("started-*.json")):
+            assert time.monotonic() < end
+            time.sleep(0.05)
         init.export_join_file(config, join_file)
         before = set(tmp_path.rglob("manifest.json"))
         assert cluster.stop(1) == 0
@@ -537,4 +545,5 @@ def test_a_cluster_that_lost_all_disks_keeps_its_backups_and_refuses_writes(tmp_
             time.sleep(0.05)
         with pytest.raises(ForeignVolume), nokv.connect_sync(cluster.addresses) as fs:
             fs.mkdir("/into-an-empty-volume")
-    assert set(tmp_path.rglob("manifest.json")) == before != set()
+    assert set(tmp_path.rglob("manifest.json")) == before
+    assert bool(before) == has_backup

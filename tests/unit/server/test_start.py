@@ -81,6 +81,7 @@ def test_nodes_agree_in_any_order(places: Places, order: tuple[int, ...]) -> Non
     assert len({one.cluster for one in identities}) == len(places.records()) == 1
 
 
+@pytest.mark.long
 def test_the_founder_may_be_killed_at_each_sync(places: Places, monkeypatch) -> None:
     fsync = os.fsync
     for fatal in itertools.count():
