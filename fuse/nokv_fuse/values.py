@@ -187,6 +187,11 @@ def os_error(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
+def lost_in_crash() -> OSError:
+    """Return the error for what the successor of a crashed process cannot continue."""
+    return Reported(errno.EIO, "the process of the mount has crashed: open the file again")
+
+
 def io_error(error: OSError) -> OSError:
     """Return an error as programs get it."""
     if not isinstance(error, FAILURES):

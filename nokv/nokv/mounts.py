@@ -27,8 +27,14 @@ HELPER: Final = "fusermount3"
 PROCESS_XATTR: Final = "system.nokv.process"
 """An extended attribute of the mounted directory: the id of the process that serves it."""
 
+KEEPER_XATTR: Final = "system.nokv.keeper"
+"""The same for the process that was started, and that replaces the serving one after a crash."""
+
+RELOAD_XATTR: Final = "system.nokv.reload"
+"""Reading this one replaces the serving process. The value says why that failed, or is empty."""
+
 NAMESPACE_XATTR: Final = "system.nokv.namespace"
-"""The same for the PID namespace in which the process has that id."""
+"""An extended attribute of the mounted directory: the PID namespace of these ids."""
 
 STATS_XATTR: Final = "system.nokv.stats"
 """An extended attribute of the mounted directory: `nokv_fuse.bindings.metrics.Stats` as JSON."""
@@ -145,6 +151,21 @@ def process_of(directory: str) -> int | None:
         if error.errno not in DIED:
             raise
         return 0
+
+
+def reload(directory: str) -> str:
+    """Replace the process that serves a mount. Return why that failed, or an empty string."""
+    value = ctypes.create_string_buffer(1 << 14)  # `os.getxattr` would begin with a small one
+    names, size = (os.fsencode(directory), RELOAD_XATTR.encode()), ctypes.c_size_t(len(value))
+    try:
+        length = call("getxattr", directory, *names, value, size)
+    except OSError as error:
+        if error.errno == errno.EPERM:
+            return "only root and the user who mounted it may do that"
+        if error.errno in {errno.ENODATA, errno.EOPNOTSUPP}:
+            return "it is that of an older version, of nokv run or of --binding pyfuse3"
+        raise
+    return value.raw[:length].decode(errors="replace")
 
 
 def squash_of(directory: str) -> str:

@@ -47,12 +47,15 @@ ONLY_PLAIN: Final = {
 
 NOKV = (sys.executable, "-m", "nokv")
 
+RELEASE = tuple(int(number) for number in re.findall(r"\d+", os.uname().release)[:2])
+"""That of the kernel."""
+
 SIGNALLING = """
 import os, select, signal, sys
-process, number = int(os.getxattr(*sys.argv[1:3])), int(sys.argv[3])
-ended = os.pidfd_open(process)
-os.kill(process, number)
-if number == signal.SIGKILL:
+server, keeper = (int(os.getxattr(sys.argv[1], name)) for name in sys.argv[2:4])
+number, ends = int(sys.argv[4]), [os.pidfd_open(server), os.pidfd_open(keeper)]
+os.kill(server if number == signal.SIGSTOP else keeper, number)
+for ended in ends if number == signal.SIGKILL else ():
     select.select([ended], [], [])
 """
 
@@ -68,6 +71,7 @@ DIRECT_MODULES: Final = {
     "test_fstab",
     "test_runs",
     "test_sessions",
+    "test_successors",
     "test_unit",
     "test_users",
     "test_write_back_commands",
@@ -195,8 +199,8 @@ class Namespace:
         return done.stdout
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process that serves the mount. Return after SIGKILL has ended it."""
-        arguments = (str(self.directory), mounts.PROCESS_XATTR, str(number))
+        """Send a signal to the whole mount. Return after SIGKILL has ended its processes."""
+        arguments = (str(self.directory), mounts.PROCESS_XATTR, mounts.KEEPER_XATTR, str(number))
         assert self.run(sys.executable, "-c", SIGNALLING, *arguments).returncode == 0
 
     def mount(self, *options: str) -> None:

@@ -178,7 +178,7 @@ def run(top: str, program: list[Call], kill_at: int = -1, delay_s: float = 0) ->
         os.kill(process, signal.SIGKILL)
 
     # Python waits for this thread before it exits.
-    killer = threading.Timer(delay_s, kill, [int(os.getxattr(top, "system.nokv.process"))])
+    killer = threading.Timer(delay_s, kill, [int(os.getxattr(top, "system.nokv.keeper"))])
     for number, call in enumerate(program):
         if number == kill_at:
             killer.start()

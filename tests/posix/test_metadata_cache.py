@@ -20,7 +20,7 @@ from tests.unit.client.loopback import serving
 import nokv
 from nokv.client.sync import Client
 from nokv.local.cluster import LocalCluster
-from nokv.mounts import PROCESS_XATTR, STATS_XATTR
+from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR, STATS_XATTR
 from nokv.types.formats import RELEASED_FORMATS
 
 pytestmark = pytest.mark.fuse
@@ -145,7 +145,8 @@ def test_a_silent_holder_only_delays_a_writer(
     top = f"/silent-{number.name}"
     fs.publish(top, {"d/f": b"old"})
     space.mount(CACHED, "--subdir", top)
-    code = f"import os; print(int(os.getxattr('{space.directory}', '{PROCESS_XATTR}')))"
+    whom = KEEPER_XATTR if number == signal.SIGKILL else PROCESS_XATTR
+    code = f"import os; print(int(os.getxattr('{space.directory}', '{whom}')))"
     process = space.run(sys.executable, "-c", code).stdout.strip()
     warm(space, "d/f")
     space.shell(f"! cat $M/d/new; kill -{number.value} {process}")

@@ -74,6 +74,8 @@ else:
 @pytest.mark.mount
 def test_the_end_of_a_killed_mount_does_not_harm_the_next_one(mount: Namespace) -> None:
     """Although the process that watches the killed one goes on only then."""
+    if "direct" in mount.binding:
+        pytest.skip("its keeper has a test of its own")
     mount.shell("echo synced > $M/f; sync $M/f")
     command = (sys.executable, "-c", WATCHER, str(mount.directory), PROCESS_XATTR)
     watcher = mount.run(*command, "").stdout.strip()

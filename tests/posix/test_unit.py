@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.posix.conftest import Namespace
+from tests.posix.conftest import RELEASE, Namespace
 from tests.unit.frame.test_deploy import unit
 
 pytestmark = pytest.mark.fuse
@@ -42,6 +42,9 @@ def test_the_unit_of_a_mount(namespace: Namespace, tmp_path: Path) -> None:
             namespace.signal(signal.SIGKILL)
             assert process.wait(30)
         with start() as process:
+            if RELEASE >= (6, 9):
+                reload = found["ExecReload"].replace("%f", str(namespace.directory))
+                namespace.shell(f"PATH={tmp_path}:$PATH {reload}")
             namespace.signal(getattr(signal, found["KillSignal"]))
             assert process.wait(30) == os.EX_OK
     assert namespace.shell("! findmnt $M") == ""

@@ -23,7 +23,7 @@ from nokv.client.cluster.core import ClientConfig
 from nokv.client.sync import Client
 from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
-from nokv.mounts import PROCESS_XATTR
+from nokv.mounts import KEEPER_XATTR
 from nokv.types.formats import RELEASED_FORMATS
 from nokv_fuse.process.workspace import SESSION_S
 
@@ -35,7 +35,7 @@ RUN: Final = f"{' '.join(NOKV)} run"
 
 KILL: Final = f"""{sys.executable} -SE -c '
 import os, sys
-process = int(os.getxattr(sys.argv[1], "{PROCESS_XATTR}"))
+process = int(os.getxattr(sys.argv[1], "{KEEPER_XATTR}"))
 os.mkdir(sys.argv[2])
 os.kill(process, 9)' $M"""
 """Makes a directory, and kills the mount at once, while it has the delegation."""

@@ -23,7 +23,7 @@ from tests.posix.prefixes import Program, Tree
 import nokv
 from nokv.client.sync import Client
 from nokv.errors import NokvError
-from nokv.mounts import PROCESS_XATTR
+from nokv.mounts import KEEPER_XATTR
 from nokv.types.write_back import GetWriteBack, WriteBackReply
 
 pytestmark = pytest.mark.fuse
@@ -218,7 +218,7 @@ def test_git_and_tar_survive_a_kill(
     tmp_path: Path,
     request: pytest.FixtureRequest,
 ) -> None:
-    asking = f"import os; print(int(os.getxattr('{namespace.directory}', '{PROCESS_XATTR}')))"
+    asking = f"import os; print(int(os.getxattr('{namespace.directory}', '{KEEPER_XATTR}')))"
     process = namespace.run(sys.executable, "-c", asking).stdout.strip()
     delay_s = random.Random(f"{name} {seed}").uniform(0.1, 1.2)
     script = KILLING.format(source=source, work=ROUNDS[name], delay_s=delay_s, process=process)

@@ -12,28 +12,32 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
 
 from nokv.errors import ReadOnly, Stale
 from nokv.mounts import (
+    KEEPER_XATTR,
     NAMESPACE_XATTR,
     PROCESS_XATTR,
+    RELOAD_XATTR,
     SQUASH_XATTR,
     STATS_XATTR,
     pid_namespace,
 )
 from nokv.objects.port import Data
 from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, FROZEN_AT_ONCE, Answer, sized
+from nokv_fuse.bindings.crashes import SYNCS, Loss, may_repeat
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
-from nokv_fuse.kernel.protocol import Opcode
+from nokv_fuse.kernel.protocol import RESENT, Opcode
 from nokv_fuse.values import HIDDEN, ROOT_NODE, TREE_BITS, Reported, Who
 
 KILLED_POLL_S: Final = 0.2
@@ -45,8 +49,10 @@ ERRNO_MAX: Final = 511
 """The kernel refuses a reply with a higher one."""
 
 OWN_XATTRS: Final = {
-    name.encode() for name in (PROCESS_XATTR, NAMESPACE_XATTR, SQUASH_XATTR, STATS_XATTR)
+    name.encode()
+    for name in (PROCESS_XATTR, KEEPER_XATTR, NAMESPACE_XATTR, SQUASH_XATTR, STATS_XATTR)
 }
+RELOAD: Final = RELOAD_XATTR.encode()
 
 GETXATTR: Final = Opcode.GETXATTR
 """By a name of its own, because finding a member of an enum is slow in Python 3.11."""
@@ -69,6 +75,8 @@ def own_attribute(name: bytes, metrics: Metrics, operations: Operations, squash:
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
         return str(os.getpid()).encode()
+    if name == KEEPER_XATTR.encode():
+        return str(metrics.keeper).encode()
     if name == NAMESPACE_XATTR.encode():
         return pid_namespace()
     if name == SQUASH_XATTR.encode():
@@ -117,6 +125,15 @@ class Binding:
         """Running requests whose callers were killed and got their answer."""
         self._watches: dict[int, asyncio.Task[None]] = {}
         """Interrupted requests."""
+        self._suspended: set[int] = set()
+        """Running requests for locks that get no answer if they leave the queue."""
+        self._unanswered: list[tuple[protocol.Header, Callable[[], Coroutine[Any, Any, None]]]] = []
+        """What repeats each one that has left it."""
+        self._is_suspended = False
+        self._withdrawals = 0
+        self.reload: Callable[[protocol.Header, int], None] | None = None
+        """Gets a request for RELOAD_XATTR and the size of its buffer, and answers it."""
+        self.loss: Loss | None = None
 
     def receive(self, message: memoryview) -> None:
         """Start to work on a request. The message is valid only during the call."""
@@ -134,11 +151,12 @@ class Binding:
             _LOG.error("the kernel sent a damaged request: %s", error)
             self._reply(header.unique, b"", errno.EIO)
             return
-        if header.opcode == GETXATTR and arguments.name in OWN_XATTRS:
-            self._answer_about_itself(header.unique, arguments)
+        if header.opcode == GETXATTR and self._answer_about_itself(header, arguments):
             return
         if header.opcode not in self._answered:
             self._reply(header.unique, b"", errno.ENOSYS)
+            return
+        if (header.unique >= RESENT or self.loss) and self._refuse(header, arguments):
             return
         fs, who = self._find(header, arguments), Who(header.uid, header.gid, header.pid)
         if self._squash:
@@ -172,13 +190,31 @@ class Binding:
         self.metrics.count(header.opcode, begun_s, data, code)
         return True
 
-    def _answer_about_itself(self, unique: int, wanted: protocol.GetXattr) -> None:
-        """Return an attribute that needs neither the cluster nor permissions."""
+    def _refuse(self, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
+        """Answer with EIO if a crash has cut off a change, or if a sync would hide its loss."""
+        is_cut_off = header.unique >= RESENT and not may_repeat(header.opcode, arguments)
+        if not (
+            is_cut_off or (self.loss and header.opcode in SYNCS and self.loss.tell(header.pid))
+        ):
+            return False
+        self._reply(header.unique, b"", errno.EIO)
+        self.metrics.count(header.opcode, time.monotonic(), b"", errno.EIO)
+        return True
+
+    def _answer_about_itself(self, header: protocol.Header, wanted: protocol.GetXattr) -> bool:
+        """Answer for an attribute that needs no cluster. Return False for all others."""
+        if wanted.name == RELOAD and self.reload is not None:
+            self.reload(header, wanted.size)
+            return True
+        if wanted.name not in OWN_XATTRS:
+            return False
+        unique = header.unique
         value = own_attribute(wanted.name, self.metrics, self._operations, self._squash)
         try:
             self._reply(unique, sized(value, wanted.size), 0)
         except OSError as error:  # the buffer is too small
             self._reply(unique, b"", error.errno or errno.EIO)
+        return True
 
     def _take_note(self, header: protocol.Header, arguments: Any) -> None:  # noqa: ANN401
         """Handle one of `NOTES`."""
@@ -189,9 +225,17 @@ class Binding:
                 for node, count in protocol.forgotten(arguments):
                     self._all_nodes.forget(node, count)
             case Opcode.INTERRUPT:
+                self._end_unanswered(arguments.unique)
                 if arguments.unique in self._running and arguments.unique not in self._watches:
                     watch = self._release_killed(arguments.unique)
                     self._watches[arguments.unique] = asyncio.create_task(watch)
+
+    def _end_unanswered(self, unique: int) -> None:
+        """Answer an interrupted request for a lock that `suspend` has taken from the queue."""
+        for one in [one for one in self._unanswered if one[0].unique == unique]:
+            self._unanswered.remove(one)
+            self._reply(unique, b"", errno.EINTR)
+            self.metrics.end(one[0], b"", errno.EINTR)
 
     def _find(self, header: protocol.Header, arguments: Any) -> Operations | None:  # noqa: ANN401
         """Return what answers a request; None: it would change a directory of `.nokv`."""
@@ -231,6 +275,14 @@ class Binding:
             result, code = b"", errno_of(error, header)
             error.__traceback__ = None  # its frames refer to it, and would wait for the collector
         data = result.data if isinstance(result, Answer) else result or b""
+        if unique in self._suspended:
+            self._suspended.remove(unique)
+            if code == errno.EINTR and unique not in self._watches:
+                del self._running[unique]
+                self._unanswered.append((header, partial(self._work, fs, who, header, arguments)))
+                if not self._is_suspended:
+                    self.resume()
+                return
         is_taken = unique not in self._released and self._reply(unique, data, code)
         self._running.pop(unique, None)
         self.metrics.end(header, data, code)
@@ -239,7 +291,11 @@ class Binding:
         if not is_taken:
             self._released.discard(unique)
             if fs is not None and isinstance(result, Answer):
-                await self._withdraw(fs, header, result)
+                self._withdrawals += 1
+                try:
+                    await self._withdraw(fs, header, result)
+                finally:
+                    self._withdrawals -= 1
 
     async def _withdraw(self, fs: Operations, header: protocol.Header, answer: Answer) -> None:
         """Undo what the kernel would undo later if it had taken the answer."""
@@ -279,6 +335,22 @@ class Binding:
         while waits:  # until it has left the queue
             self._operations.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)
+
+    def suspend(self) -> bool:
+        """End the waits for locks without an answer. Return whether no request is running."""
+        self._is_suspended = True
+        for unique, (header, task) in self._running.items():
+            if header.opcode == Opcode.SETLKW:
+                self._suspended.add(unique)
+                self._operations.interrupt(task)
+        return not (self._running or self._withdrawals)
+
+    def resume(self) -> None:
+        """Let the requests that `suspend` has ended wait again."""
+        self._is_suspended = False
+        while self._unanswered:
+            header, work = self._unanswered.pop(0)
+            self._running[header.unique] = header, self._loop.create_task(work())
 
     async def finish(self) -> None:
         """Store what programs wrote, and end all other requests.

@@ -100,6 +100,11 @@ class Stats(Struct):
     metadata_hits: int = 0
     """Reads that this memory answered."""
     write_back: WriteBackStats | None = None
+    keeper: int = 0
+    """The process that was started; it lives as long as the mount."""
+    restarts: int = 0
+    """Crashes after which another process took over. Most figures then begin again."""
+    reloads: int = 0
 
 
 class Metrics:
@@ -113,6 +118,8 @@ class Metrics:
         self._errors: Final[Counter[int]] = Counter()
         self._read_bytes = 0
         self._written_bytes = 0
+        self.keeper = os.getpid()
+        self.restarts = self.reloads = 0
 
     def begin(self, request: Header) -> None:
         """Count a request that has arrived."""
@@ -177,6 +184,9 @@ class Metrics:
             delegations=delegations,
             metadata_hits=hits,
             write_back=write_back,
+            keeper=self.keeper,
+            restarts=self.restarts,
+            reloads=self.reloads,
         )
 
     def page(self, operations: Operations) -> Answer:
@@ -205,6 +215,8 @@ class Metrics:
             ("metadata_hits", "Reads that delegated directories answered.", now.metadata_hits),
             ("write_back_batches", "Batches that write-back has committed.", journal.batches),
             ("write_back_recalls", "Recalls of the write delegation.", journal.recalls),
+            ("restarts", "Crashes after which another process took over.", now.restarts),
+            ("reloads", "Replacements of the process by nokv mount --reload.", now.reloads),
         ):
             out.counter(f"nokv_mount_{name}_total", text, total)
         for name, text, value in (

@@ -31,7 +31,7 @@ from nokv.cli.complaints import complain
 from nokv.cli.connection import connect_to, find_cluster, show_waiting
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import new_path
-from nokv.errors import ConfigError, NotFound, Stale, UsageError, quoted
+from nokv.errors import ConfigError, NotFound, Stale, Unavailable, UsageError, quoted
 from nokv.types.values import At, Caller
 from nokv.user_folders import home
 
@@ -46,9 +46,6 @@ MEMORY_BYTES: Final = 256 << 20
 CACHE_METADATA_ENV: Final = "NOKV_CACHE_METADATA"
 
 MEMORY_BYTES_MIN: Final = 16 << 20
-SMALL_OBJECTS_BYTES: Final = 4 << 20
-"""Cache for small objects. A database that several machines change consists of many, and each
-change makes the mount read the file again. Larger reads only use `--memory`."""
 FOREVER_S: Final = 999_999.0
 """The longest deadline of a client."""
 LOG: Final = "/var/log/nokv-mount.log"
@@ -124,6 +121,10 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
     )
     add_flag(parser, "--noexec", "refuse to run programs that are in the mount")
     add_flag(parser, "--read-only", "refuse all changes")
+    add_flag(
+        parser, "--reload",
+        "let the installed program take over the mount at DIR, with its open files and options",
+    )  # fmt: skip
     parser.add_argument(
         "--snapshot",
         action=SnapshotName,
@@ -159,7 +160,7 @@ def add_mount(parser: argparse.ArgumentParser) -> None:
         "answer changes from memory and commit them in batches; as on a local disk, only what was"
         " synced survives a crash; --subdir must be a workspace",
     )  # fmt: skip
-    parser.set_defaults(run=_mount)
+    parser.set_defaults(run=lambda given: _reload(parser, given) if given.reload else _mount(given))
 
 
 def _add_environment(parser: argparse.ArgumentParser, example: str) -> None:
@@ -197,14 +198,6 @@ def is_on(variable: str) -> bool:
     return False
 
 
-def limits_of(wait_s: float, *, write_back: bool) -> dict[str, object]:
-    """Return the fields of `ClientConfig` for the client that serves a mount."""
-    from nokv_fuse.process.workspace import SESSION_S
-
-    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
-    return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
-
-
 def _check_write_back(options: argparse.Namespace) -> None:
     if options.force and not options.write_back:
         raise UsageError("--force needs --write-back", hint="other mounts ignore the mark")
@@ -214,21 +207,26 @@ def _check_write_back(options: argparse.Namespace) -> None:
         raise UsageError(message, hint="leave out --write-back")
 
 
-def _mount(options: argparse.Namespace) -> int:
-    _check_write_back(options)
-    extra = "mount" if options.binding == "direct" else "fuse"
+def _check_packages(extra: str) -> None:
     try:
-        import uvloop
-
+        import_module("uvloop")
         if extra == "fuse":
             import_module("pyfuse3")
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
         raise ConfigError(message, hint=f"pip install 'nokv[{extra}]'") from None
+
+
+def _mount(options: argparse.Namespace) -> int:
+    _check_write_back(options)
+    _check_packages("mount" if options.binding == "direct" else "fuse")
+    import uvloop
+
     from nokv.mounts import check, check_absent_names
     from nokv.wire.address import is_loopback, parse_address
     from nokv_fuse.fs.operations import VALID_S
-    from nokv_fuse.process.serve import Settings, run
+    from nokv_fuse.process.link import split
+    from nokv_fuse.process.serve import Settings, avoid, limits_of, run
 
     if options.memory < MEMORY_BYTES_MIN:
         message = f"--memory {options.memory} is less than 16MiB"
@@ -253,9 +251,9 @@ def _mount(options: argparse.Namespace) -> int:
     wait_s = options.wait or FOREVER_S
     limits = limits_of(wait_s, write_back=options.write_back)
     connecting = connect_to(options, options.timeout, caller=Caller(), limits=limits)
-    source = options.source
+    source, cluster = options.source, find_cluster(options)[0]
     if not source or options.write_back:  # `nokv umount` needs the path
-        source = f"nokv:{find_cluster(options)[0]}{options.subdir.rstrip('/')}"
+        source = f"nokv:{cluster}{options.subdir.rstrip('/')}"
     started = _start_daemon(options.log, directory) if options.daemon else _in_foreground
     if started is None:
         return 0
@@ -283,10 +281,35 @@ def _mount(options: argparse.Namespace) -> int:
         cache_metadata=caches_metadata(options) and not options.uncached,
         write_back=options.write_back,
         force=options.force,
+        cluster=cluster,
+        cache_size=options.cache_size,
     )
-    if uvloop.run(run(connecting, source, directory, ready, how)):
+    avoid(directory)  # for the keeper and its successors too
+    link = split(directory, started) if options.binding == "direct" else None
+    if uvloop.run(run(connecting, source, directory, ready, how, link)):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
+    return 0
+
+
+def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
+    from nokv.mounts import process_of, real_path, reload
+
+    defaults = vars(parser.parse_args(["--reload", "DIR"])) | {"directory": options.directory}
+    if any(value != getattr(options, name) for name, value in defaults.items()):
+        hint = "to change options, unmount it, and mount it again"
+        raise UsageError("--reload takes only the directory", hint=hint)
+    path = real_path(options.directory)
+    process = process_of(path)
+    if process is None:
+        raise UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+    if not process:
+        message = f"the process of the mount at {path} has died"
+        raise Unavailable(message, hint="run nokv mount again at the same place")
+    if reason := reload(path):
+        hint = f"the mount goes on; see nokv stats {quoted(path)}"
+        raise Unavailable(f"{path} was not reloaded: {reason}", hint=hint)
+    print(f"{output.shown(path)} is reloaded")
     return 0
 
 

@@ -47,7 +47,6 @@ from nokv_fuse.commands.mount import (
     add_metadata_cache,
     caches_metadata,
     is_on,
-    limits_of,
 )
 
 if TYPE_CHECKING:
@@ -360,6 +359,8 @@ def _place(on: str, here: relative.Place | None) -> Place:
 
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
+    from nokv_fuse.process.serve import limits_of
+
     limits = {"umask": own_umask()}
     serving = limits_of(WAIT_S, write_back=options.wants_write_back)
     async with (

@@ -56,6 +56,8 @@ def _stats(options: argparse.Namespace) -> int:
         time.sleep(INTERVAL_S)
         now = read(options.directory)
         passed_s = time.monotonic() - begun_s
+        if now.started_s != before.started_s:  # another process, with other counters
+            before = now
         if not options.watch:
             _report(before, now, passed_s)
             return 0
@@ -194,6 +196,7 @@ def _report(before: Stats, now: Stats, passed_s: float) -> None:
     errors = ", ".join(f"{name} {count}" for name, count in sorted(now.errors.items()))
     for name, text in (
         ("process", f"{now.process}, for {output.duration(time.time() - now.started_s)}"),
+        ("restarts", f"{now.restarts} after a crash, {output.plural(now.reloads, 'reload')}"),
         ("memory", output.size(now.memory_bytes)),
         ("cluster", cluster),
         ("object store", store),

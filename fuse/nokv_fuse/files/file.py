@@ -73,6 +73,8 @@ class Shared:
         """Those that have ended while they held locks."""
         self.drain: Callable[[], Awaitable[None]] | None = None
         """With write-back: commits the journal, which comes before each publish."""
+        self.record: Callable[[], None] = lambda: None
+        """Updates the ledger without a reply, so that a crash spares files that are stored."""
 
     async def finish(self) -> None:
         """Publish everything."""
@@ -180,6 +182,16 @@ class File:
         """The path in the mount, for messages."""
         place = self._shared.nodes.place(self.node.name)
         return "a file without a name" if place is None else decode_name(join(place[1]))
+
+    def touch(self) -> None:
+        """Let the ledger record the file before the next reply."""
+        self._shared.nodes.touch(self)
+
+    def _before_change(self) -> int:
+        """Let the ledger record that the file has unstored changes. Return the time of a change."""
+        if self.contents.dirty is None or self.contents.unnamed:
+            self.touch()
+        return self._shared.requests.clock.now_ns()
 
     def _drop_pages(self) -> asyncio.Future[None]:
         return self._shared.kernel.invalidate(self.node.id)
@@ -296,6 +308,7 @@ class File:
                     self._body = BodyReader(body, self._shared.memory)
                     self.count_holes(body)
                     self._replaced(before)
+                    self.touch()
         return self._body
 
     def count_holes(self, body: OpenBody) -> None:
@@ -389,6 +402,7 @@ class File:
         if attr.generation != before.generation:
             self._dropped = self._drop_pages()
             self._keep_readable_soon()
+            self.touch()
             if attr.size < before.size:
                 self._read_end = attr.size
 
@@ -447,6 +461,8 @@ class File:
         """Make the handles with these numbers useless, because their locks have ended."""
         for handle in self.handles:
             handle.lost_lock |= handle.number in users
+            self._shared.nodes.touch(handle)
+        self.touch()
 
     def check_locks(self) -> None:
         """Forget the locks, and the changes made under them, if their session has ended."""
@@ -495,7 +511,7 @@ class File:
 
     def keep(self, offset: int, data: bytes, *, append: bool, clear_set_id: bool) -> None:
         """Keep written bytes for the next publish. The caller has found room for them."""
-        now_ns = self._shared.requests.clock.now_ns()
+        now_ns = self._before_change()
         if append and self.is_journaled:  # nobody else appends
             self.contents.write(self._size, data, now_ns)
         elif append:
@@ -524,7 +540,7 @@ class File:
 
     def cut(self, size: int, *, clear_set_id: bool) -> None:
         """Keep a new size for the next publish."""
-        now_ns = self._shared.requests.clock.now_ns()
+        now_ns = self._before_change()
         self.contents.truncate(size, now_ns)
         self._read_end = size
         if clear_set_id:
@@ -533,7 +549,7 @@ class File:
 
     def set(self, changes: Changes) -> None:
         """Set attributes that can wait for the next publish."""
-        self.contents.set(changes, self._shared.requests.clock.now_ns())
+        self.contents.set(changes, self._before_change())
         self._changed()
 
     async def _room(self, n_bytes: int, *, append: bool) -> None:
@@ -632,12 +648,15 @@ class File:
                     failure = self._fail(failure)
                     self.check_locks()
                 self._count()
+                self.touch()
+                shared.record()
                 shared.memory.progressed()
             return failure
 
     def committed(self, attr: Attr) -> None:
         """Take over the attributes after the oldest batch with changes of this file."""
         self.contents.committed(attr)
+        self.touch()
         self._keep_readable_soon()
 
     async def must_publish(self) -> None:
@@ -696,11 +715,13 @@ class File:
             assert self._local is not None
             self._local.close()
             self._local = None
+            self.touch()
         return attr
 
     def _keep_locally(self) -> OSError | None:
         self._shared.dirty.pop(self, None)
         self._local = DiskRanges()
+        self.touch()
         try:
             self.contents.lose_name(self._local)
         except OSError as error:
@@ -713,6 +734,7 @@ class File:
         failure = io_error(error)
         for handle in self.handles:
             handle.fail(failure)
+            self._shared.nodes.touch(handle)
         self.may_be_named = False
         return failure
 

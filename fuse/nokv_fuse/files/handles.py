@@ -38,6 +38,8 @@ class Handle(Struct, eq=False):
     lost: OSError | None = None
     """The same, for the next fsync(2) or close(2): a program may take the error of a write(2) for
     one about its own bytes, and repeat it."""
+    has_failed: bool = False
+    """Whether it ever had such an error. A crash may swallow the reply that reports it."""
     lock_owners: set[int] = set()
     """Owners of record locks that were set through this handle. After its last close, only that of
     open file description locks is left."""
@@ -66,7 +68,7 @@ class Handle(Struct, eq=False):
     def fail(self, error: OSError) -> None:
         """Note a failed publish."""
         self.error = self.lost = error
-        self.was_reported = False
+        self.was_reported, self.has_failed = False, True
 
     def check(self) -> None:
         """Raise the error of a failed publish, once."""

@@ -93,6 +93,7 @@ class Locking:
         except FAILURES as error:
             raise io_error(error) from error
         file.check_locks()
+        file.touch()
         if handle.lost_lock or handle not in file.handles:  # its program was killed meanwhile
             await self.unlock(file, lock)
         file.check_lock(handle)
@@ -103,6 +104,7 @@ class Locking:
         if file.lock_session is None and not file.contents.unnamed:
             file.lock_session = await self._requests.session(file.at)
         file.locks.users.add(handle.number)
+        file.touch()
 
     async def name(self, file: File, directory: At, name: bytes) -> Attr:
         """Give a file its first name, and set in the cluster the locks that it has here.
@@ -279,6 +281,7 @@ def _released(file: File, lock: Lock) -> None:
     file.locks.release(lock)
     if not file.locks.held:
         file.locks.end()
+        file.touch()
         file.lock_session = None
 
 

@@ -14,7 +14,7 @@ from nokv_fuse.files.file import File, Shared
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node
-from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened
+from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened, lost_in_crash
 
 IGNORED_S: Final = 1.0
 """A program that renames a file so soon after a failed close(2) has ignored the error, as Rust's
@@ -30,10 +30,12 @@ class OpenFiles:
         """By node."""
         self.handles: Final[dict[int, Handle]] = {}
         """By number."""
-        self.numbers: Final = count(1)
+        self.numbers = count(1)
         self.cache: Final = cache
-        self._incomplete: dict[int, OSError] = {}
-        """The files whose close has just failed, and that were not opened again."""
+        self.incomplete: Final[dict[int, OSError]] = {}
+        """The files whose close has just failed, or whose changes a crash has lost, and that were
+        not opened again."""
+        self._touch = shared.nodes.touch
 
     def add(
         self, node: Node, attr: Attr, body: OpenBody | None = None, *, fresh: bool = False
@@ -49,8 +51,10 @@ class OpenFiles:
         handle = Handle(next(self.numbers), node.id, generation, reads, writes)
         file.handles.add(handle)
         self.handles[handle.number] = handle
-        if writes:
-            self._incomplete.pop(node.id, None)
+        self._touch(handle)
+        self._touch(file)
+        if writes and self.incomplete.pop(node.id, None) is not None:
+            self._touch(self)
         is_written = any(one.writes for one in file.handles)
         is_cached = self.cache.keeps_pages(node, generation, is_written=is_written)
         if flags & os.O_APPEND:  # the kernel does not know where appended bytes are
@@ -58,8 +62,11 @@ class OpenFiles:
         return Opened(handle.number, FOPEN_KEEP_CACHE if is_cached else 0)
 
     def get(self, number: int) -> tuple[Handle, File]:
-        """Return a handle and its file."""
-        handle = self.handles[number]
+        """Return a handle and its file. Raises EIO if it has not survived a crash."""
+        try:
+            handle = self.handles[number]
+        except KeyError:
+            raise lost_in_crash() from None
         return handle, self.files[handle.node]
 
     def use(self, number: int, *, writes: bool = False) -> tuple[Handle, File]:
@@ -67,13 +74,16 @@ class OpenFiles:
         handle, file = self.get(number)
         file.check_lock(handle)
         self.cache.used(file.node, handle.generation)
-        if writes and file.locks.held:
+        if writes and file.locks.held and number not in file.locks.users:
             file.locks.users.add(number)
+            file.touch()
         return handle, file
 
     def remove(self, handle: Handle, file: File) -> None:
         """Take a closed handle from its file, and close the file if it was the last one."""
         file.handles.remove(handle)
+        self._touch(handle)
+        self._touch(file)
         if not file.handles:
             del self.files[handle.node]
             contents = file.contents
@@ -92,18 +102,19 @@ class OpenFiles:
 
     def close_failed(self, node: int, error: OSError) -> None:
         """Remember for `complete` that a close(2) reports lost changes."""
-        self._incomplete[node] = error
-        asyncio.get_running_loop().call_later(IGNORED_S, self._incomplete.pop, node, None)
+        self.incomplete[node] = error
+        asyncio.get_running_loop().call_later(IGNORED_S, self.incomplete.pop, node, None)
 
     def is_incomplete(self, node: Node) -> bool:
         """Return whether `complete` may raise."""
         file = self.files.get(node.id)
-        return node.id in self._incomplete or (file is not None and not file.may_be_named)
+        return node.id in self.incomplete or (file is not None and not file.may_be_named)
 
     async def complete(self, nodes: Iterable[Node]) -> None:
         """Publish these files before they get a new name. Raise if that would hide a loss."""
         for node in nodes:
-            if (error := self._incomplete.pop(node.id, None)) is not None:
+            if (error := self.incomplete.pop(node.id, None)) is not None:
+                self._touch(self)
                 raise error
             if (file := self.files.get(node.id)) is not None:
                 await file.complete()

@@ -38,7 +38,7 @@ class Directories:
     entries: Entries
     permissions: Permissions
     listings: dict[int, Listing] = field(default_factory=dict)
-    _numbers: Iterator[int] = field(default_factory=lambda: count(1))
+    numbers: Iterator[int] = field(default_factory=lambda: count(1))
 
     async def opendir(self, who: Who, node: int) -> Opened:
         """Open a directory."""
@@ -53,8 +53,9 @@ class Directories:
     def add(self, listing: Listing) -> Opened:
         """Return the handle of a directory that was opened."""
         listing.node.is_searched = False
-        number = next(self._numbers)
+        number = listing.handle = next(self.numbers)
         self.listings[number] = listing
+        self.nodes.touch(listing)
         return Opened(number, FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE if self.tree.snapshot else 0)
 
     async def readdir(
@@ -71,6 +72,7 @@ class Directories:
         self.cache.listed(listing.node)
         plus = plus and (cookie < ATTRIBUTES_MAX or listing.node.is_searched)
         found = await listing.entries(cookie, plus=plus, limit=limit)
+        self.nodes.touch(listing)
         self.entries.forget_surplus()
         valid_s = max(0.0, self.cache.valid_s - listing.age_s)
         return self._listed(listing.node, cookie, found, valid_s)
@@ -89,8 +91,9 @@ class Directories:
             yield Listed(name, position, ino, one.file_type, entry)
 
     async def releasedir(self, handle: int) -> None:
-        """Close a directory."""
-        del self.listings[handle]
+        """Close a directory, unless a process has done so right before it crashed."""
+        if (listing := self.listings.pop(handle, None)) is not None:
+            self.nodes.touch(listing)
 
 
 def dots(directory: Node, cookie: int, snapshot: int) -> Iterator[Listed]:

@@ -155,6 +155,7 @@ class Io:
             if length > 0 and not file.contents.unnamed:
                 cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
                 file.contents.seen(cleared)
+                file.touch()
         except Stale:
             file.lose_name()
         if file.contents.unnamed:
@@ -200,4 +201,5 @@ class Io:
         copied = expect(result.value, Copied)
         if copied.attr is not None:
             there.contents.seen(copied.attr)
+            there.touch()
         return copied.copied_bytes

@@ -25,7 +25,7 @@ from nokv_fuse.fs.tree import Tree
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import NOWHERE, Name, Node, Nodes
-from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error
+from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error, lost_in_crash
 
 
 @dataclass
@@ -116,6 +116,8 @@ class Names:
         """Give a file of O_TMPFILE its first name."""
         self.lookups.check_parent(who, directory)
         await self.permissions.check(who, directory, os.W_OK | os.X_OK)
+        if node.id not in self.table.files:
+            raise lost_in_crash()
         self.cache.making(directory, name)
         try:
             with self.cache.changing(directory):

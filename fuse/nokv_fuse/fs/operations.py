@@ -36,7 +36,7 @@ from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.delegated import DelegatedRequests
 from nokv_fuse.metadata.directories import KeptDirectories
 from nokv_fuse.metadata.lookup import Lookups
-from nokv_fuse.metadata.nodes import Nodes
+from nokv_fuse.metadata.nodes import UNRECORDED, Nodes, Touch
 from nokv_fuse.values import FOREVER_S
 from nokv_fuse.writeback.journal import Journal
 
@@ -66,6 +66,7 @@ class Operations:
         is_frozen: keep a snapshot in memory. The kernel alone then checks the permissions.
         delegates: keep directories of the present in memory, under delegations.
         write_back: commit the changes of a view in batches: that of `cover`, or else of `top`.
+        touch: receives the objects that the ledger has to record.
     """
 
     frozen: Frozen | None = None
@@ -87,19 +88,20 @@ class Operations:
         is_frozen: bool = False,
         delegates: bool = False,
         write_back: bool = False,
+        touch: Touch = UNRECORDED,
     ) -> None:
         if top.snapshot is not None:
             valid_s = absent_s = FOREVER_S
         self.absent_s: Final = absent_s
         self.memory: Final = memory or Memory(MEMORY_BYTES)
-        self.nodes = nodes = Nodes(top.at, number)
+        self.nodes = nodes = Nodes(top.at, number, touch)
         self.requests = requests = self._connect(fs, top, wait_s, delegates=delegates)
         cache = Cache(valid_s, absent_s)
         self.lookups = lookups = Lookups(requests, nodes, cache)
         shared = Shared(requests, self.memory, nodes, kernel or Notices())
         self.table = table = OpenFiles(shared, cache)
         self.locking = locking = Locking(requests, self.memory)
-        tree = Tree(requests, nodes, cache, top, cover)
+        self.tree = tree = Tree(requests, nodes, cache, top, cover)
         entries = Entries(nodes, cache, table, 0 if is_frozen else tree.snapshot, owner, is_frozen)
         permissions = Permissions(requests, nodes, cache, table)
         self.forget, self.interrupt, self.close = nodes.forget, locking.interrupt, table.close
@@ -124,7 +126,7 @@ class Operations:
 
         directories = Directories(nodes, cache, lookups, tree, entries, permissions)
         self.opendir, self.readdir = directories.opendir, directories.readdir
-        self.releasedir = directories.releasedir
+        self.releasedir, self.directories = directories.releasedir, directories
 
         replacements = Replacements(requests, nodes, table, tree, valid_s)
         self.follow_top = replacements.follow_top

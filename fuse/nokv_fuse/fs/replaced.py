@@ -54,6 +54,7 @@ class Replacements:
                 above = self.nodes.places(self.table.files[opened.node].node)
                 if opened.is_replaced is None and above and above[-1][1] is self.nodes.root:
                     opened.is_replaced = True
+                    self.nodes.touch(opened)
 
     async def check(self, opened: Handle, file: File) -> None:
         """Raise Stale if a written file has lost its name because its directory was replaced."""

@@ -81,6 +81,7 @@ class SnapshotDirectory:
         self._live = live
         self._path = path
         self._wait_s = wait_s
+        self._touch = live.nodes.touch
         self._trees: dict[int, Operations] = {}
         """The snapshots that the kernel knows, by the high bits of their ids."""
         self._numbers: dict[int, int] = {}
@@ -88,7 +89,8 @@ class SnapshotDirectory:
         self._lookups: dict[int, int] = {}
         """How often the kernel got the root of each of them."""
         self._next = (OWN >> TREE_BITS) + 1
-        self._listings: dict[int, list[Listed]] = {}
+        self._listings: dict[int, list[tuple[bytes, int]]] = {}
+        """The name and st_ino of each entry, by handle."""
         self._next_handle = 1
         self._begun_ns = time.time_ns()
 
@@ -108,6 +110,7 @@ class SnapshotDirectory:
             self._trees[number].forget(node, count)
             return
         self._lookups[number] -= count
+        self._touch(self)
         if self._lookups[number] <= 0:
             del self._trees[number], self._lookups[number]
             self._numbers = {key: one for key, one in self._numbers.items() if one != number}
@@ -150,22 +153,27 @@ class SnapshotDirectory:
         number = self._numbers.get(snapshot.snapshot)
         if number is None:
             number, self._next = self._next, self._next + 1
-            top = Top((), At(snapshot.view, snapshot.inode), snapshot)
-            self._trees[number] = Operations(
-                *(self._fs, top, number),
-                memory=self._live.memory,
-                wait_s=self._wait_s,
-                kernel=Notices(forget_files=self._live.table.shared.kernel.forget_files),
-            )
-            self._numbers[snapshot.snapshot] = number
-            self._lookups[number] = 0
+            self.add(number, snapshot, 0)
         self._lookups[number] += 1
+        self._touch(self)
         node = number << TREE_BITS | ROOT_NODE
         try:
             return await self._trees[number].getattr(who, node, None)
         except BaseException:
             self.forget(node, 1)
             raise
+
+    def add(self, number: int, snapshot: SnapshotReply, lookups: int) -> None:
+        """Show a snapshot with `number` in the high bits of its ids."""
+        self._trees[number] = Operations(
+            *(self._fs, Top((), At(snapshot.view, snapshot.inode), snapshot), number),
+            memory=self._live.memory,
+            wait_s=self._wait_s,
+            kernel=Notices(forget_files=self._live.table.shared.kernel.forget_files),
+            touch=self._touch,
+        )
+        self._numbers[snapshot.snapshot] = number
+        self._lookups[number] = lookups
 
     async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
         """Return the attributes of a directory that exists only here."""
@@ -212,10 +220,8 @@ class SnapshotDirectory:
                 (one.name.encode(), st_ino(one.view, one.inode, one.snapshot)) for one in found
             ]
         handle, self._next_handle = self._next_handle, self._next_handle + 1
-        self._listings[handle] = [
-            Listed(name, position, ino, FileType.DIRECTORY, None)
-            for position, (name, ino) in enumerate(names, 1)
-        ]
+        self._listings[handle] = names
+        self._touch(self)
         return Opened(handle)
 
     async def readdir(
@@ -223,8 +229,10 @@ class SnapshotDirectory:
     ) -> Iterator[Listed]:
         """Return up to `limit` names after `cookie`."""
         del plus
-        return iter(self._listings[handle][cookie : cookie + limit])
+        names = enumerate(self._listings[handle][cookie : cookie + limit], cookie + 1)
+        return (Listed(name, at, ino, FileType.DIRECTORY, None) for at, (name, ino) in names)
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
-        del self._listings[handle]
+        self._listings.pop(handle, None)
+        self._touch(self)

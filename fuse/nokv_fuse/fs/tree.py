@@ -66,6 +66,7 @@ class Tree:
             is_replaced = await was_replaced(self._requests, top) and root.at != top.at
             self.top, root.view, root.inode = top, top.at.view, top.at.inode
             self._cache.drop(root)
+            self._nodes.touch(root)
             return is_replaced
         return False
 

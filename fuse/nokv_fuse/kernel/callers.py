@@ -93,6 +93,25 @@ def groups(who: Who) -> tuple[int, ...]:
         return ()
 
 
+def process_of(thread: int) -> int:
+    """Return the id of a thread's process; 0 if it is not visible."""
+    try:
+        with open(f"/proc/{thread}/status", "rb") as file:
+            return int(file.read().partition(b"\nTgid:")[2].split(None, 1)[0])
+    except (OSError, IndexError):
+        return 0
+
+
+def started_ns(thread: int) -> int:
+    """Return when a thread started, since the boot; 0 if it is not visible."""
+    try:
+        with open(f"/proc/{thread}/stat", "rb") as file:
+            ticks = int(file.read().rpartition(b")")[2].split()[22 - 3])
+    except (OSError, IndexError):
+        return 0
+    return ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+
+
 def is_killed(pid: int) -> bool:
     """Return whether a signal ends a thread, or it has ended.
 

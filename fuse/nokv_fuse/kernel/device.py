@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import starmap
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv import mounts
 from nokv.errors import ConfigError
@@ -78,6 +78,17 @@ def offered_by(kernel: protocol.Init) -> tuple[int, list[str]]:
     return offered, [text for flag, text in LACKING.items() if not offered & flag]
 
 
+class Agreed(NamedTuple):
+    """What INIT has settled for the life of a connection."""
+
+    skipped: tuple[int, ...]
+    """The requests that the kernel does without, once they got ENOSYS."""
+    prunes: bool
+    """Whether it knows NOTIFY_PRUNE."""
+    resends: bool
+    """Whether it can queue the requests again that a process has read (Linux 6.9)."""
+
+
 class Device:
     """A mounted filesystem, seen from the process that answers for it.
 
@@ -93,6 +104,7 @@ class Device:
         kernel_checks: bool = True,
         made: mounts.Made | None = None,
         is_frozen: bool = False,
+        agreed: Agreed | None = None,
     ) -> None:
         """Mount `directory`, and agree with the kernel on what both support.
 
@@ -102,6 +114,7 @@ class Device:
             flags, kernel_checks: as for `mounts.mount`.
             made: a mount of another namespace, to use instead.
             is_frozen: nothing ever changes, and the kernel alone checks the permissions.
+            agreed: an earlier process has served `made`, with this result of INIT.
 
         Raises:
             ConfigError: this machine or user cannot mount.
@@ -113,20 +126,22 @@ class Device:
         if made is None:
             fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks)
             made = mounts.Made(fd, mounts.device_of(directory))
+        self.made: Final = made
         self._fd = made.connection
         self._wanted = WANTED if kernel_checks else WANTED & ~InitFlag.POSIX_ACL
         self._is_frozen = is_frozen
         if is_frozen:  # without OPEN, only SETATTR can refuse O_TRUNC
             self._wanted = self._wanted & ~InitFlag.ATOMIC_O_TRUNC | InitFlag.CACHE_SYMLINKS
-        self.skipped: list[Opcode] = []
-        """The requests that the kernel does without, once they got ENOSYS."""
-        try:
-            self._negotiate()
-        except BaseException:
-            os.close(self._fd)
-            mounts.unmount(directory, force=True)
-            raise
-        self._read_ahead(made.device)
+        if agreed is None:
+            try:
+                agreed = self._negotiate()
+            except BaseException:
+                os.close(self._fd)
+                mounts.unmount(directory, force=True)
+                raise
+            self._read_ahead(made.device)
+        self.agreed: Final = agreed
+        self._ended = asyncio.get_running_loop().create_future()
         self._notifier = Notifier[int](
             lambda node: os.write(self._fd, protocol.encode_inval_inode(node))
         )
@@ -143,7 +158,7 @@ class Device:
         if not mounts.is_shared():
             self.consequences.append(mounts.NOT_SHARED)
 
-    def _negotiate(self) -> None:
+    def _negotiate(self) -> Agreed:
         length = os.readv(self._fd, [self._buffer])
         message = self._buffer[:length]
         header = protocol.decode_header(message)
@@ -151,14 +166,14 @@ class Device:
         asked: protocol.Init = protocol.decode(header, message)
         offered, consequences = offered_by(asked)
         self.consequences += consequences
-        if self._is_frozen:
-            self.skipped = [opcode for opcode, flag in SKIPPED.items() if offered & flag == flag]
-        self._prunes = asked.minor >= protocol.MINOR_PRUNE
+        skipped = tuple(opcode for opcode, flag in SKIPPED.items() if offered & flag == flag)
         answer = protocol.encode_init(
             min(asked.minor, protocol.MINOR),
             *(READ_AHEAD_BYTES, self._wanted & offered, WRITE_BYTES, BACKGROUND),
         )
         self.reply(header.unique, answer)
+        prunes, resends = asked.minor >= protocol.MINOR_PRUNE, bool(offered & InitFlag.HAS_RESEND)
+        return Agreed(skipped if self._is_frozen else (), prunes, resends)
 
     def _read_ahead(self, device: str) -> None:
         """Raise the mount's read-ahead. INIT can only lower the kernel's 128 KiB."""
@@ -175,9 +190,8 @@ class Device:
 
         The message is valid only during the call.
         """
-        loop = asyncio.get_running_loop()
-        self._ended = ended = loop.create_future()
-        empty_ns = time.monotonic_ns()  # when no request was waiting
+        loop, ended = asyncio.get_running_loop(), self._ended
+        empty_ns = 0  # when no request was waiting
         read, buffer = io.FileIO(self._fd, closefd=False).readinto, self._buffer
 
         def readable() -> None:
@@ -205,8 +219,33 @@ class Device:
                     ended.set_exception(error)
 
         os.set_blocking(self._fd, False)
-        loop.add_reader(self._fd, readable)
+        self._readable = readable
+        self.resume()
         await ended
+
+    def pause(self) -> None:
+        """Leave new requests in the kernel until `resume`."""
+        asyncio.get_running_loop().remove_reader(self._fd)
+
+    def resume(self) -> None:
+        """Read requests, unless the mount has ended."""
+        if not self._ended.done():
+            asyncio.get_running_loop().add_reader(self._fd, self._readable)
+
+    def read_some(self) -> None:
+        """Read a few requests during a pause."""
+        if not self._ended.done():
+            self._readable()
+
+    @property
+    def is_notifying(self) -> bool:
+        """Whether a notification is under way. The kernel may need replies before it takes it."""
+        return any(one.is_busy for one in (self._notifier, self._ends, self._forgetter))
+
+    def finish_replies(self) -> None:
+        """Block until the threads have sent all large replies."""
+        self._copying.shutdown()
+        self._copying = ThreadPoolExecutor(2, "reply")
 
     def stop(self) -> None:
         """End `serve`. Programs that still use the mount wait until `close`."""
@@ -261,7 +300,7 @@ class Device:
 
         Older kernels keep directories, because forgetting a name detaches the mounts on it.
         """
-        if self._prunes:
+        if self.agreed.prunes:
             self._forgetter.invalidate((protocol.encode_prune([one.id for one in files]),))
         else:
             self.forget_names([name for one in files if not one.is_directory for name in one.names])

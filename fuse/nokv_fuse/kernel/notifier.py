@@ -35,6 +35,7 @@ class Notifier(Generic[K]):
         self._nodes: queue.SimpleQueue[K | None] = queue.SimpleQueue()
         self._queued: dict[K, asyncio.Future[None]] = {}
         """Each inode or name is queued once, so the queue has a limit."""
+        self._last: asyncio.Future[None] | None = None
         threading.Thread(target=self._run, name="notifier", daemon=True).start()
 
     def invalidate(self, node: K) -> asyncio.Future[None]:
@@ -46,7 +47,13 @@ class Notifier(Generic[K]):
         if dropped is None:
             dropped = self._queued[node] = asyncio.get_running_loop().create_future()
             self._nodes.put(node)
+            self._last = dropped
         return dropped
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the kernel has yet to take a notification."""
+        return bool(self._queued) or (self._last is not None and not self._last.done())
 
     def close(self) -> None:
         """End the thread after its present notification."""

@@ -97,6 +97,11 @@ class InitFlag(IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28
     INIT_EXT = 1 << 30
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    HAS_RESEND = 1 << 39
+
+
+RESENT: Final = 1 << 63
+"""Set in the number of a request that was read once, and that the kernel has queued again."""
 
 
 # The fields that a SETATTR changes. They are plain numbers, because an IntFlag is slow.

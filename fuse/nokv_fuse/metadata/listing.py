@@ -56,7 +56,11 @@ class Listing:
         self._hidden = HIDDEN if node.id == ROOT_NODE and not requests.options.at_version else b""
         """A name that is left out."""
         self._requests = requests
-        self._names: list[bytes] = []
+        self.names: Final[list[bytes]] = []
+        """Those that have a position."""
+        self.recorded = 0
+        """How many of them the ledger has."""
+        self.handle = 0
         self._end = -1
         """The number of names, once all are known."""
         self._last: _Page | None = None
@@ -92,10 +96,10 @@ class Listing:
         The first entry of the directory has DOTS + 1. `pages` returns those after a name in the
         place of the cluster, and then this does not wait.
         """
-        names = self._names
+        names = self.names
         if not cookie:
             names.clear()
-            self._end = -1
+            self._end, self.recorded = -1, 0
             self._next = self.order = None
         position = max(0, cookie - DOTS)
         if position > len(names):  # a cookie from before rewinddir(3)
@@ -117,7 +121,7 @@ class Listing:
 
     def _placed(self, found: tuple[DirEntry, ...], position: int) -> Sequence[tuple[int, DirEntry]]:
         """Return the entries of a page that continues at a position, each with its cookie."""
-        names, end = self._names, position + len(found)
+        names, end = self.names, position + len(found)
         new = [one.name for one in found]
         if self._hidden not in new:
             if position == len(names):

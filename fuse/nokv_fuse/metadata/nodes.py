@@ -7,7 +7,8 @@ kernel, because the kernel may use a name without asking for as long as its entr
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -23,6 +24,11 @@ from nokv_fuse.values import ROOT_NODE, TREE_BITS, Ctimes, Holes
 
 Name = tuple[int, bytes]
 """The node id of a directory, and a name in it."""
+
+Touch = Callable[[object], None]
+"""Notes that an object has changed, so that the ledger records it before the next reply."""
+
+UNRECORDED: Final[Touch] = deque[object](maxlen=0).append
 
 VOLUME: Final = At()
 """The root of the whole namespace."""
@@ -184,9 +190,11 @@ class Nodes:
     Args:
         top: the directory that is the root.
         tree: the number in the high bits of all ids.
+        touch: also used by the open files and directories of these nodes.
     """
 
-    def __init__(self, top: At = VOLUME, tree: int = 0) -> None:
+    def __init__(self, top: At = VOLUME, tree: int = 0, touch: Touch = UNRECORDED) -> None:
+        self.touch: Final = touch
         self.root: Final = Node(tree << TREE_BITS | ROOT_NODE, top.view, top.inode)
         self.root.is_directory = self.root.is_top = True
         self._nodes: dict[int, Node] = {self.root.id: self.root}
@@ -255,7 +263,24 @@ class Nodes:
         node.lookups += 1
         node.gid, node.children = attr.gid, attr.children
         node.is_directory = attr.mode >> 12 == DIRECTORY
+        self.touch(node)
         return node
+
+    @property
+    def last(self) -> int:
+        """The highest id that was ever given out."""
+        return self._next - 1
+
+    def restore(self, nodes: Iterable[Node], last: int) -> None:
+        """Fill a new table with the nodes of an earlier process, except for the root."""
+        self._next = max(self._next, last + 1)
+        for node in nodes:
+            assert self.root.id < node.id <= last
+            self._nodes[node.id] = node
+            if not node.is_retired:
+                self._inodes[_key(node.view, node.inode)] = node
+            for name in node.names:
+                self._named[name] = node
 
     def surplus(self, *, with_directories: bool = False) -> list[Node]:
         """Return files that the kernel should forget now, because it knows too many inodes.
@@ -277,17 +302,20 @@ class Nodes:
         del self._inodes[_key(node.view, node.inode)]
         node.view, node.inode = attr.view, attr.inode
         self._inodes[_key(node.view, node.inode)] = node
+        self.touch(node)
 
     def retire(self, node: Node) -> None:
         """Give an inode another node from now on, so that the kernel keeps their pages apart."""
         node.is_retired, key = True, _key(node.view, node.inode)
         if self._inodes.get(key) is node:
             del self._inodes[key]
+        self.touch(node)
 
     def revive(self, node: Node) -> None:
         """Let a retired node show the present file again, because a bind mount holds on to it."""
         node.is_retired = False
         self._inodes.setdefault(_key(node.view, node.inode), node)
+        self.touch(node)
 
     def forget(self, number: int, count: int) -> None:
         """Take back `count` entries. The kernel does not use an id without entries again."""
@@ -295,6 +323,7 @@ class Nodes:
         if node is None or node is self.root:
             return
         node.lookups -= count
+        self.touch(node)
         if node.lookups <= 0:
             for name in list(node.names):
                 self.drop(*name)
@@ -306,6 +335,7 @@ class Nodes:
         node = self._named.pop((parent, name), None)
         if node is not None:
             node.unbind((parent, name))
+            self.touch(node)
 
     def move(self, old: Name, new: Name, *, exchange: bool, now_ns: int) -> None:
         """Follow a rename."""
@@ -355,6 +385,7 @@ class Nodes:
 
     def _bind(self, name: Name, node: Node, now_ns: int) -> None:
         before = self._named.get(name)
+        self.touch(node)
         if before is None and node.name is None:
             self._named[name] = node
             node.name, node.named_ns = name, now_ns

@@ -62,9 +62,17 @@ async def _ancestors(live: Requests, snapshot: SnapshotReply) -> list[Attr]:
     return [(await live.attributes(At(path=path[:n]))).attr for n in range(len(path) + 1)]
 
 
-async def watch(fs: AsyncClient, snapshot: SnapshotReply, wait_s: float, frozen: Frozen) -> None:
+async def watch(
+    fs: AsyncClient,
+    snapshot: SnapshotReply,
+    wait_s: float,
+    frozen: Frozen,
+    *,
+    is_checked: bool = True,
+) -> None:
     """Guard a mount while its snapshot is not open to all. Runs until it is cancelled."""
     while True:
-        await asyncio.sleep(CHECK_S)
+        await asyncio.sleep(CHECK_S if is_checked else 0)
+        is_checked = True
         with suppress(OSError):
             frozen.guard(is_guarded=not await is_open_to_all(fs, snapshot, wait_s))

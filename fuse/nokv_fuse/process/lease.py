@@ -44,16 +44,18 @@ async def kept(fs: AsyncClient, snapshot: SnapshotReply | None) -> AsyncIterator
         yield
         return
     await renew(fs, snapshot)
-    renewing = asyncio.create_task(_keep(fs, snapshot))
+    renewing = asyncio.create_task(keep(fs, snapshot, RENEW_S))
     try:
         yield
     finally:
         renewing.cancel()
 
 
-async def _keep(fs: AsyncClient, snapshot: SnapshotReply) -> None:
+async def keep(fs: AsyncClient, snapshot: SnapshotReply, pause_s: float) -> None:
+    """Renew the lease of a snapshot until it ends, for the first time after `pause_s`."""
     while True:
-        await asyncio.sleep(RENEW_S)
+        await asyncio.sleep(pause_s)
+        pause_s = RENEW_S
         try:
             await renew(fs, snapshot)
         except SnapshotGone as error:

@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import gc
+import json
 import logging
 import os
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from nokv._signals import heeded
-from nokv.client import AsyncClient
+from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.client.inner import AnyPath, Connecting, Core, Options, components, expect, join
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, Unavailable
 from nokv.monitoring.http import Answer, HttpServer
-from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, device_of, find_mount, unmount
+from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, Made, device_of, find_mount, unmount
+from nokv.types.values import At, Caller
 from nokv.wire.rpc import Status, StatusReply
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
 from nokv_fuse.bindings.direct import Binding
@@ -31,11 +34,17 @@ from nokv_fuse.files.memory import Memory, reuse_blocks
 from nokv_fuse.fs.operations import MEMORY_BYTES, VALID_S, Operations
 from nokv_fuse.fs.snapshots import SnapshotDirectory
 from nokv_fuse.fs.top import Cover, Top, find_in_snapshot, find_top
-from nokv_fuse.kernel.device import Device
+from nokv_fuse.handover.ledger import Ledger, Tables, new_file
+from nokv_fuse.kernel.device import Agreed, Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
+from nokv_fuse.metadata.nodes import UNRECORDED
+from nokv_fuse.process import keeper
 from nokv_fuse.process.audience import is_open_to_all, watch
-from nokv_fuse.process.lease import kept
-from nokv_fuse.process.workspace import check_workspace
+from nokv_fuse.process.kept import Kept
+from nokv_fuse.process.lease import keep, kept
+from nokv_fuse.process.link import Link
+from nokv_fuse.process.workspace import SESSION_S, check_workspace
+from nokv_fuse.values import FAILURES, ROOT_NODE
 from nokv_fuse.writeback.journal import Journal
 
 if TYPE_CHECKING:
@@ -46,6 +55,13 @@ BUSY_POLL_S: Final = 0.2
 
 STOP_S: Final = 10.0
 """How long Ctrl-Z waits for the commit of unsent changes."""
+
+CONNECT_S: Final = 10.0
+"""How long one attempt of a successor waits for the cluster."""
+
+SMALL_OBJECTS_BYTES: Final = 4 << 20
+"""Cache for small objects. A database that several machines change consists of many, and each
+change makes the mount read the file again. Larger reads only use `--memory`."""
 
 PUBLISH_FORMAT: Final = 3
 """The first state format whose publishes say which generation they replaced."""
@@ -88,6 +104,16 @@ class Settings(NamedTuple):
     """Keep directories in memory, which the cluster recalls before it changes them."""
     write_back: bool = False
     """Answer the changes of a view from memory, and commit them in batches."""
+    cluster: str = ""
+    """For a successor: the addresses that the user gave."""
+    cache_size: int | None = None
+    """For a successor: that of the disk cache, if the user gave one."""
+
+
+def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:
+    """Return the fields of `ClientConfig` for the client that serves a mount."""
+    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
 
 
 async def run(
@@ -96,6 +122,7 @@ async def run(
     directory: str,
     ready: Callable[[list[str]], None],
     how: Settings,
+    link: Link | None = None,
 ) -> bool:
     """Serve a mount until it is unmounted, by `umount`, SIGTERM or SIGINT.
 
@@ -107,10 +134,11 @@ async def run(
         directory: an absolute path without symbolic links.
         ready: called once programs can use the mount, with what does not work on this machine.
         how: the settings.
+        link: leads to the keeper; None: the mount ends with this process.
     """
-    _avoid(directory)
+    avoid(directory)
     reuse_blocks()
-    with aborted_if_killed(directory):
+    with aborted_if_killed(directory) if link is None else nullcontext():
         async with connecting as fs:
             _keep_visible(fs.core, directory)
             read_only = how.read_only or bool(how.snapshot)
@@ -132,10 +160,120 @@ async def run(
                 device = _mount(source, directory, flags, how, is_frozen=frozen)
                 if top.snapshot is not None and not (how.squash or frozen):
                     device.consequences.append(NOT_OPEN)
-                _unmount_on_signals(directory, device)
+                stopper, own = Stopper(directory, device_of(directory), device.stop, link), None
+                if link is not None:
+                    assert isinstance(device, Device)
+                    settings = _to_json(fs.core, device, how, is_frozen=frozen)
+                    own = Kept(
+                        link, Ledger((new_file(), new_file())), settings, stopper.is_stopping
+                    )
                 mounted = partial(ready, device.consequences)
-                ended = await answer(fs, device, top, mounted, how, pages=pages, is_frozen=frozen)
+                ended = await answer(
+                    fs, device, top, mounted, how, pages=pages, is_frozen=frozen, own=own
+                )
                 return ended.journal is not None and ended.journal.failure is not None
+
+
+def _to_json(core: Core, device: Device, how: Settings, *, is_frozen: bool) -> str:
+    """Return what `take_over` needs to know of the start."""
+    disk = core.storage.disk
+    return json.dumps(
+        {
+            "how": how._replace(subdir=os.fsdecode(how.subdir))._asdict(),
+            "directory": device.directory,
+            "device": device.made.device,
+            "agreed": device.agreed,
+            "is_frozen": is_frozen,
+            "deadline_s": core.config.deadline_s,
+            "cache_dir": "" if disk is None else os.fspath(disk.folder.path.parent),
+        }
+    )
+
+
+async def take_over(link: Link, ledger: Ledger, connection: int, errors: int) -> int:
+    """Serve the mount of an earlier process until its end, and return the exit code.
+
+    `errors`: for a reload, what becomes standard error after it; else -1.
+    """
+    tables, is_reload = ledger.read(), errors >= 0
+    start = json.loads(tables.start.settings)
+    how, directory = Settings(**start["how"]), start["directory"]
+    made, agreed = Made(connection, start["device"]), Agreed(*start["agreed"])
+    own, pages = Kept(link, ledger, tables.start.settings), dict[str, Callable[[], Answer]]()
+    stopper = Stopper(directory, made.device, lambda: os._exit(keeper.GIVEN_UP), link)
+    own.is_stopping, tasks = stopper.is_stopping, list[asyncio.Task[None]]()
+    if not is_reload:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, keeper.HANDLED)
+    reuse_blocks()
+    end_s = time.monotonic() + how.wait_s
+    while True:
+        try:
+            fs, tables = await _inherit(own, tables, start, is_reload=is_reload)
+            break
+        except FAILURES as error:
+            if is_reload:
+                raise
+            if time.monotonic() >= end_s:
+                _LOG.error("the mount cannot go on: %s", error)
+                return keeper.GIVEN_UP
+            await asyncio.sleep(BUSY_POLL_S)
+    root = tables.nodes[ROOT_NODE]
+    top = Top(tables.start.path, At(root.view, root.inode), tables.start.snapshot)
+    device = Device("", directory, made=made, agreed=agreed)
+
+    def ready() -> None:
+        if is_reload:
+            os.dup2(errors, 2)
+            os.close(errors)
+        stopper.stop_serving = device.stop
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, keeper.HANDLED)
+        tasks.append(asyncio.create_task(_serve_pages(how.metrics, pages)))
+        if top.snapshot is not None:
+            tasks.append(asyncio.create_task(keep(fs, top.snapshot, 0.0)))
+
+    try:
+        ended = await answer(
+            fs, device, top, ready, how, pages=pages, is_frozen=start["is_frozen"], own=own
+        )
+    finally:
+        for task in tasks:
+            task.cancel()
+        await fs.close()
+    if own.has_lost or (ended.journal is not None and ended.journal.failure is not None):
+        _LOG.error("some changes of %s were lost", how.subdir)
+        return 1
+    return 0
+
+
+async def _inherit(
+    own: Kept, tables: Tables, start: dict[str, Any], *, is_reload: bool
+) -> tuple[AsyncClient, Tables]:
+    """Connect to the cluster of the mount, and return its last tables."""
+    how = Settings(**start["how"])
+    limits = limits_of(how.wait_s, write_back=how.write_back)
+    config = ClientConfig(deadline_s=start["deadline_s"], agent=f"nokv-cli:{os.getpid()}", **limits)
+    addresses = dict.fromkeys([*how.cluster.split(","), *tables.start.addresses])
+    limit_s = min(CONNECT_S, how.wait_s)
+    try:
+        async with asyncio.timeout(limit_s):
+            fs = await connect(
+                [one.strip() for one in addresses],
+                config=config,
+                caller=Caller(),
+                cluster_id=tables.start.cluster,
+                cache_dir=start["cache_dir"],
+                cache_size=how.cache_size,
+            )
+    except TimeoutError:
+        message = f"no node of the cluster answered within {limit_s:g} s"
+        raise Unavailable(message) from None
+    try:
+        if is_reload:  # a program that cannot use the store must not replace one that can
+            await fs.core.object_store()
+        return fs, await own.inherit(fs.core, tables, limit_s, is_reload=is_reload)
+    except BaseException:
+        await fs.close()
+        raise
 
 
 async def answer(
@@ -149,11 +287,12 @@ async def answer(
     cover: Cover | None = None,
     owner: tuple[int, int] | None = None,
     is_frozen: bool = False,
+    own: Kept | None = None,
 ) -> Operations:
     """Answer the requests of a mount until its end, and store what programs have written.
 
-    Return the operations, which know of losses. `pages` gets the page of metrics. The other
-    arguments are those of `run` and `Operations`.
+    Return the operations, which know of losses. `pages` gets the page of metrics. `own` is
+    for a mount with a keeper. The other arguments are those of `run` and `Operations`.
     """
     watching = None
     try:
@@ -170,18 +309,31 @@ async def answer(
             is_frozen=is_frozen,
             delegates=how.cache_metadata,
             write_back=how.write_back,
+            touch=UNRECORDED if own is None else own.touched.add,
         )
-        past = None
+        past, is_first = None, own is None or own.restorer is None
         if top.snapshot is None:
             past = SnapshotDirectory(fs, operations, join(top.path), how.wait_s)
         elif operations.frozen is not None:
-            watching = asyncio.create_task(watch(fs, top.snapshot, how.wait_s, operations.frozen))
+            if not is_first:  # the snapshot may have been closed
+                operations.frozen.guard(is_guarded=True)
+            watching = asyncio.create_task(
+                watch(fs, top.snapshot, how.wait_s, operations.frozen, is_checked=is_first)
+            )
         if operations.journal is not None:
             _commit_before_stop(operations.journal)
         counted = Metrics()
         if pages is not None:
             pages["/metrics"] = partial(counted.page, operations)
-        serving = asyncio.create_task(_serve(device, operations, past, how.squash, counted))
+        if not isinstance(device, Device):
+            serving = asyncio.create_task(device.answer(operations, past, how.squash, counted))
+        elif own is None:
+            skipped = device.agreed.skipped
+            binding = Binding(operations, device.reply, past, how.squash, counted, skipped)
+            serving = asyncio.create_task(_serve(device, binding, lambda: None))
+        else:
+            binding = own.bind(device, operations, past, how.squash, counted)
+            serving = asyncio.create_task(_serve(device, binding, own.ending))
         # Requests create few cycles, so look for them less often than by default.
         gc.freeze()
         gc.set_threshold(50_000, 20, 100)
@@ -206,20 +358,25 @@ def _mount(
     return Pyfuse(source, directory, flags, kernel_checks=checks)
 
 
-async def _serve(
-    device: Device | Pyfuse,
-    operations: Operations,
-    snapshots: SnapshotDirectory | None,
-    squash: str,
-    metrics: Metrics,
-) -> None:
+async def _serve(device: Device, binding: Binding, ending: Callable[[], None]) -> None:
     """Answer all requests, until the directory is unmounted."""
-    if not isinstance(device, Device):
-        await device.answer(operations, snapshots, squash, metrics)
-        return
-    binding = Binding(operations, device.reply, snapshots, squash, metrics, device.skipped)
     await device.serve(binding.receive)
+    ending()
     await binding.finish()
+
+
+async def _serve_pages(listen: str, pages: dict[str, Callable[[], Answer]]) -> None:
+    """Serve pages until this is cancelled. A crashed process may hold the port for a moment."""
+    server = HttpServer(listen, pages)
+    while True:
+        with suppress(OSError):
+            await server.start()
+            break
+        await asyncio.sleep(BUSY_POLL_S)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await server.stop()
 
 
 @asynccontextmanager
@@ -242,7 +399,7 @@ async def _pages(listen: str) -> AsyncIterator[dict[str, Callable[[], Answer]]]:
         await server.stop()
 
 
-def _avoid(directory: str) -> None:
+def avoid(directory: str) -> None:
     """Make sure that this process never accesses its own mount: it would wait for itself.
 
     Raises:
@@ -292,21 +449,44 @@ def _keep_visible(core: Core, directory: str) -> None:
         raise ConfigError(message, hint="mount another directory")
 
 
-def _unmount_on_signals(directory: str, device: Device | Pyfuse) -> None:
-    """Unmount after the first signal, once no program uses the mount; at the second one at once."""
-    loop = asyncio.get_running_loop()
-    tasks: list[asyncio.Task[None]] = []
-    own = device_of(directory)
+class Stopper:
+    """Unmounts after the first signal, once no program uses the mount; at the second one at once.
 
-    def stop() -> None:
-        mounted = find_mount(directory)
-        if mounted is None or mounted.device != own:
-            device.stop()  # the mount is left in other mount namespaces only
+    Terminals and systemd send each signal to the keeper too, so the two counts are not added.
+    """
+
+    def __init__(
+        self, directory: str, device: str, stop_serving: Callable[[], None], link: Link | None
+    ) -> None:
+        self.stop_serving = stop_serving
+        self._directory = directory
+        self._device = device
+        self._link = link
+        self._signals = 0
+        self._tasks: list[asyncio.Task[None]] = []
+        for number in heeded(*keeper.STOPS):
+            asyncio.get_running_loop().add_signal_handler(number, self._signalled)
+        if link is not None:
+            link.on_stop = self._stop
+            link.listen()
+
+    def is_stopping(self) -> bool:
+        """Return whether a signal has arrived."""
+        return bool(self._tasks)
+
+    def _signalled(self) -> None:
+        self._signals += 1
+        self._stop()
+
+    def _stop(self) -> None:
+        count = max(self._signals, self._link.stops if self._link is not None else 0)
+        if count <= len(self._tasks):
+            return
+        mounted = find_mount(self._directory)
+        if mounted is None or mounted.device != self._device:
+            self.stop_serving()  # the mount is left in other mount namespaces only
         else:
-            tasks.append(asyncio.create_task(_unmount(directory, force=bool(tasks))))
-
-    for number in heeded(signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        loop.add_signal_handler(number, stop)
+            self._tasks.append(asyncio.create_task(_unmount(self._directory, force=count > 1)))
 
 
 def _commit_before_stop(journal: Journal) -> None:

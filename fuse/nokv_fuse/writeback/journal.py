@@ -142,6 +142,16 @@ class Journal:
         return self.batch.weight + sum(one.batch.weight for one in self._queue)
 
     @property
+    def has_unsent(self) -> bool:
+        """Whether a crash would lose changes."""
+        return bool(self.batch.weight or self._queue)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it neither has the delegation, nor asks for it or returns it."""
+        return self._task is None
+
+    @property
     def unsent_bytes(self) -> int:
         """Written bytes that are not committed."""
         return self.batch.n_bytes + sum(one.batch.n_bytes for one in self._queue)
@@ -177,6 +187,7 @@ class Journal:
 
     def logged(self) -> None:
         """End a change that image and batch have got."""
+        self._shared.nodes.touch(self)
         if self.batch.is_full:
             self._seal()
         elif not self._opened_s:
@@ -261,6 +272,10 @@ class Journal:
         finally:
             self._hard -= 1
             self._memory.progressed()
+
+    def leave(self) -> None:
+        """Begin to commit everything, and to return the delegation."""
+        self._leave(0.0)
 
     async def give_back(self) -> None:
         """Commit everything, and return the delegation. Raises EIO."""
@@ -474,6 +489,7 @@ class Journal:
         for inode, (_, file) in list(self._files.items()):
             file.contents.drop()
             self.detach(inode)
+        self._shared.nodes.touch(self)
         self._memory.progressed()
 
     # ------------------------------------------------------------ batches
@@ -562,6 +578,8 @@ class Journal:
                     self.detach(inode)
         for inode in batch.changed:
             self._show_to_file(attrs[inode.attr.inode])
+        self._shared.nodes.touch(self)
+        self._shared.record()
         self._memory.progressed()
 
     def _show_to_file(self, attr: Attr) -> None:

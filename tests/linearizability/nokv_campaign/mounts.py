@@ -94,12 +94,13 @@ class Mount:
         raise Unavailable(message, hint=self._log.read_text(errors="replace")[-1000:])
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process of the mount."""
+        """Send a signal to both processes of the mount, if it still runs."""
         assert self._process is not None
-        self._process.send_signal(number)
+        if self._process.poll() is None:
+            os.killpg(self._process.pid, number)
 
     def kill(self) -> None:
-        """Kill the process of the mount, if it still runs."""
+        """Kill the whole mount, if it still runs. The serving process ends with its keeper."""
         assert self._process is not None
         self._process.kill()
         self._wait()

@@ -85,7 +85,7 @@ def test_only_the_cache_writes_its_fields_of_a_node() -> None:
     writers = {
         name
         for name, path in source.modules().items()
-        if name.startswith("nokv_fuse.")
+        if name.startswith("nokv_fuse.") and name != "nokv_fuse.handover.sessions"  # has no nodes
         for one in ast.walk(source.tree(path))
         if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store) and one.attr in fields
         if not ast.unparse(one.value).endswith(("self", "contents"))

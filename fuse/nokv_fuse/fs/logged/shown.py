@@ -216,6 +216,7 @@ class Shown:
             self.journal.read_ahead(directory)
         pages = partial(_page, listing, directory, max(1, limit))
         found = await listing.entries(cookie, plus=plus, limit=limit, pages=pages)
+        self.nodes.touch(listing)
         return self._listed(listing.node, directory, cookie, found, plus=plus)
 
     def _listed(

@@ -303,6 +303,7 @@ class Core:
             except BaseException:
                 self._unanswered.append(token)
                 raise
+            self.shards.on_session(self.session_now)
             return self.session_now
         finally:
             self._opening.release()

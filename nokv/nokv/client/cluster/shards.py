@@ -58,6 +58,7 @@ from nokv.wire.rpc import Query
 
 if TYPE_CHECKING:
     from nokv.client.cluster.core import Core
+    from nokv.client.cluster.session import Session
 
 log = logging.getLogger("nokv.client")
 
@@ -127,6 +128,8 @@ class Shards:
         self._placed_ns = -inf
         self.on_silent: Callable[[NokvError], None] = lambda error: log.warning("%s", error)
         """Called if a listing is incomplete, because a shard does not answer."""
+        self.on_session: Callable[[Session], None] = lambda _: None
+        """Called with each new session, before it sends a command."""
 
     def __bool__(self) -> bool:
         """Whether the client has met an address that leaves its shard."""

@@ -1,0 +1,127 @@
+"""Splits the process of a mount into keeper and server, and connects a server to its keeper."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from nokv.mounts import Made
+from nokv_fuse.kernel.notifier import PR_SET_PDEATHSIG
+from nokv_fuse.process import keeper
+
+
+class Link:
+    """The server's end of the channel. The server is killed when its keeper is."""
+
+    def __init__(self, channel: socket.socket, directory: str) -> None:
+        self.keeper: Final = os.getppid()
+        self.made: Made | None = None
+        """The mount, while this process is connected to it."""
+        self.restarts = self.reloads = self.stops = 0
+        self.on_stop: Callable[[], None] = lambda: None
+        """Called when `stops` has grown."""
+        self._channel = channel
+        self._directory = directory
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)  # or a stopped one would remain
+        threading.Thread(target=self._end_with_keeper, name="link", daemon=True).start()
+
+    def _end_with_keeper(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        poll = select.poll()
+        poll.register(self._channel, 0)
+        poll.poll()
+        made = self.made
+        if made is not None and keeper.is_connected(made.connection):
+            keeper.abort(self._directory, made.device)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def listen(self) -> None:
+        """Receive messages in the event loop."""
+        asyncio.get_running_loop().add_reader(self._channel, self._receive, socket.MSG_DONTWAIT)
+
+    def _receive(self, flags: int = 0) -> bool:
+        """Handle a message. Return whether it is `go`."""
+        try:
+            word, *numbers = self._channel.recv(64, flags).split() or [b""]
+        except OSError:
+            return False
+        if word == b"go":
+            self.restarts, self.reloads = map(int, numbers)
+        elif word == b"stop":
+            self.stops = int(numbers[0])
+            self.on_stop()
+        return word == b"go"
+
+    def send(self, message: str, *files: int) -> None:
+        """Send a message of the table in `keeper`."""
+        with suppress(ConnectionError):  # the thread ends this process
+            socket.send_fds(self._channel, [message.encode()], files)
+
+    def mounted(self, made: Made, ledger: tuple[int, ...], *, resends: bool) -> None:
+        """Pass a new mount to the keeper."""
+        self.made = made
+        self.send(f"{made.device} {resends:d}", made.connection, *ledger)
+
+    def take_over(self) -> None:
+        """Block until no other process serves the mount."""
+        self.send("loaded")
+        while not self._receive():
+            pass
+
+    def ending(self) -> None:
+        """Let the keeper close its connection to the kernel."""
+        self.made = None
+        self.send("ending")
+
+
+def split(directory: str, started: Callable[[], None]) -> Link:
+    """Continue in a child. This process calls `started` after the mount, and becomes its keeper."""
+    here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, keeper.STOPS)
+    if server := os.fork():
+        there.close()
+        for number in keeper.STOPS:
+            if signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, lambda arrived, _: os.kill(server, arrived))
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        _keep(server, here, directory, started)
+    here.close()
+    os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to the process that it started
+    link = Link(there, directory)
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    return link
+
+
+def _keep(
+    server: int, channel: socket.socket, directory: str, started: Callable[[], None]
+) -> NoReturn:
+    message, files, _, _ = socket.recv_fds(channel, 64, 3)
+    signal.pthread_sigmask(signal.SIG_BLOCK, keeper.HANDLED)
+    if not message:  # the server has printed why it could not mount
+        keeper.end_as(os.waitstatus_to_exitcode(os.waitpid(server, 0)[1]))
+    started()
+    passed = [channel.fileno(), *files]
+    for fd in passed:
+        os.set_inheritable(fd, True)  # noqa: FBT003
+    arguments = [directory, *message.decode().split(), *map(str, (server, *passed))]
+    command = [
+        sys.executable,
+        "-I",
+        "-S",
+        "-Xutf8",
+        keeper.__file__,
+        *arguments,
+        *sys.orig_argv[1:],
+    ]
+    os.execv(sys.executable, command)  # noqa: S606
