@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,13 +23,17 @@ START_S: Final = 100.0
 """The deadline of one attempt to mount."""
 POLL_S: Final = 2.0
 """How often the metrics of a mount are read."""
+REPORT_S: Final = 10.0
+"""How long it may take to ask the cluster whether a crash has lost changes."""
 RETRY_S_MAX: Final = 10.0
 """The longest pause between attempts. A mount that lasted so long is replaced at once."""
 
 INCOMPLETE: Final = "user.nokv.incomplete"
-"""An attribute of a volume's root: when the driver last cleared the mark of write-back."""
-FAILED: Final = "\nnokv_mount_write_back_failed 1\n"
-"""In the metrics of a mount that answers every call with EIO."""
+"""An attribute of a volume's root: when the driver last found it incomplete."""
+FAILED: Final = "nokv_mount_write_back_failed"
+"""A metric: the mount answers every call with EIO."""
+CRASHES: Final = "nokv_mount_restarts_total"
+"""A metric: how often the mount has replaced its serving process."""
 
 _LOG: Final = logging.getLogger("nokv.csi")
 
@@ -50,7 +55,7 @@ class Record(Struct):
     targets: list[str] = []
     """Where it was published. Only those that are still mounted count."""
     incomplete_s: int = 0
-    """When its mark was last cleared on this node, in seconds since the epoch; 0: never."""
+    """When this node last found it incomplete, in seconds since the epoch; 0: never."""
     has_gap: bool = False
     """Whether the targets still show a mount that has lost changes."""
 
@@ -131,13 +136,18 @@ class Staged:
 
     async def _watch(self) -> None:
         """Return when the mount has ended or is of no use, and `outage` has the reason."""
+        crashes = 0
         while not self.outage:
             child = self.child
             assert child is not None
             self.page = await child.metrics()
-            if FAILED in self.page and child is self.child:
+            if _sample(self.page, FAILED) and child is self.child:
                 self.outage = "write-back has lost changes"
                 return
+            if self._mount.source.write_back and _sample(self.page, CRASHES) not in {0, crashes}:
+                with suppress(OSError, Refusal):  # the next round tries again
+                    await asyncio.wait_for(self._report_loss(has_gap=False), REPORT_S)
+                    crashes = _sample(self.page, CRASHES)
             await child.wait(POLL_S)
             if not child.is_running and child is self.child:
                 self.outage = self.outage or child.last_words
@@ -171,7 +181,7 @@ class Staged:
         try:
             await child.start(arguments)
         except Refusal:
-            if not (source.write_back and await self._report_loss(source.path)):
+            if not (source.write_back and await self._report_loss(has_gap=True)):
                 raise
             child = self.child = Child(mount.volume, mount.staging)
             await child.start([*arguments, "--force"])
@@ -181,12 +191,16 @@ class Staged:
             self.record.has_gap = False
             self._save()
 
-    async def _report_loss(self, path: str) -> bool:
-        """Return whether a workspace is incomplete. If so, record that before the mark goes."""
+    async def _report_loss(self, *, has_gap: bool) -> bool:
+        """Return whether the workspace is incomplete. If so, record that before the mark goes.
+
+        `has_gap`: the mount has ended, so it cannot report the loss to its programs.
+        """
         async with self._settings.connect() as fs:
+            path = (await volumes.locate(fs, self._mount.volume, self._mount.source)).path
             if not await fs.workspaces.is_incomplete(path):
                 return False
-            self.record.incomplete_s, self.record.has_gap = int(time.time()), True
+            self.record.incomplete_s, self.record.has_gap = int(time.time()), has_gap
             _LOG.error("%s: %s", self._mount.volume, self.loss)
             self._save()
             with suppress(NotPermitted):  # chattr +i
@@ -197,7 +211,7 @@ class Staged:
     def loss(self) -> str:
         """What write-back may have lost; empty if nothing."""
         when_s = self.record.incomplete_s
-        text = "a mount with write-back ended abruptly, so changes that were not synced may be lost"
+        text = "a mount with write-back has failed, so changes that were not synced may be lost"
         return f"{text}; noticed at {_shown(when_s)}" if when_s else ""
 
     def _cover(self, target: str, device: str) -> None:
@@ -237,6 +251,11 @@ class Staged:
         if found is not None and found.is_read_only != is_read_only:
             how = "read-only" if found.is_read_only else "writable"
             raise Refusal(Code.ALREADY_EXISTS, f"{target} is already published, and is {how}")
+
+
+def _sample(page: str, metric: str) -> int:
+    found = re.search(rf"(?m)^{metric} ([0-9]+)$", page)
+    return int(found[1]) if found else 0
 
 
 def _shown(seconds: int) -> str:

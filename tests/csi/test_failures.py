@@ -224,6 +224,25 @@ def test_only_new_containers_go_on_after_a_loss(machine, fs):
 
 
 @pytest.mark.long
+@pytest.mark.allow_logs("lost", r"nokv\.mount")
+def test_a_loss_is_reported_although_the_mount_survives(machine, cluster):
+    volume = Volume(machine, "crashed", machine.create("crashed", parameters=WRITE_BACK))
+    root = volume.publish("pod")
+    (root / "a").write_bytes(b"a")
+    assert machine.shell(f"sync {volume.target('pod')}").returncode == 0
+    (root / "b").touch()
+    with away(cluster):
+        (root / "c").touch()
+        (serving,) = children(machine.mount_of(volume))
+        os.kill(serving, signal.SIGKILL)
+    until(lambda: volume.health() == ["DATA_LOSS"])
+    assert machine.metric("nokv_mount_restarts_total", volume) == 1
+    assert machine.metric("nokv_csi_mount_restarts_total", volume) == 0
+    assert reads(root / "a") == b"a"
+    volume.remove("pod")
+
+
+@pytest.mark.long
 @pytest.mark.allow_logs("ignoring .*mounter.json")
 def test_damaged_records_do_no_harm(machine):
     volume = Volume(machine, "damaged", machine.create("damaged"))
