@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -37,6 +38,8 @@ def shared(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> I
     with Machine(cluster.addresses, tmp_path_factory.mktemp("machine")) as found:
         found.start("controller", "node", "mounter")
         yield found
+        for name in ("controller", "node", "mounter"):
+            assert found.end(name, signal.SIGTERM) == 0
 
 
 @pytest.fixture

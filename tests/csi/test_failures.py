@@ -252,10 +252,3 @@ def test_damaged_records_do_no_harm(machine):
     machine.start("mounter")
     assert reads(volume.publish("pod") / "a") == b"a"
     volume.remove("pod")
-
-
-@pytest.mark.long
-def test_the_processes_end_at_sigterm(machine):
-    assert [machine.end(name, signal.SIGTERM) for name in ("controller", "node")] == [0, 0]
-    machine.start("controller", "node")
-    assert machine.call("NodeGetInfo").node_id == "n1"

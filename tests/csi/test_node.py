@@ -9,6 +9,7 @@ import stat
 import pytest
 from tests.csi.machine import MIB, Volume, capability, until
 
+from nokv_csi.commands import VOLUMES_MAX
 from nokv_csi.spec import csi_pb2 as csi
 
 pytestmark = [pytest.mark.cluster, pytest.mark.fuse]
@@ -144,6 +145,11 @@ def test_the_kubelet_learns_why_a_mount_did_not_start(machine):
     with pytest.raises(Exception, match="workspace"):
         volume.stage()
     volume.remove()
+
+
+def test_the_scheduler_gets_a_limit_of_volumes(machine):
+    found = machine.call("NodeGetInfo")
+    assert (found.node_id, found.max_volumes_per_node) == ("n1", VOLUMES_MAX)
 
 
 def test_unpublish_deletes_no_files(machine, allow_logs):
