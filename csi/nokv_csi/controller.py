@@ -87,9 +87,12 @@ class Controller:
         require(request, "volume_id")
         with self._busy(_path_in(request.volume_id)):
             async with self._connect() as fs:
-                if found := await volumes.find(fs, request.volume_id):
-                    await fs.trash.put(found.path, missing_ok=True)
-                    _LOG.info("moved %s to the trash", found.path)
+                path = volumes.path_of(fs, request.volume_id)
+                if path and await volumes.origin_of(fs, path):
+                    await fs.trash.put(path, missing_ok=True)
+                    _LOG.info("moved %s to the trash", path)
+                elif path and await fs.exists(path):
+                    _LOG.warning("keeping %s, because it lacks its %s", path, volumes.ATTRIBUTE)
         return csi.DeleteVolumeResponse()
 
     async def controller_expand_volume(self, request: csi.ControllerExpandVolumeRequest) -> Message:

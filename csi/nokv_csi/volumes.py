@@ -32,7 +32,7 @@ class Origin(msgspec.Struct, frozen=True):
     """The request that created a volume: the value of `ATTRIBUTE`."""
 
     path: str
-    """A copy that somebody makes by hand inherits the attribute, but has another path."""
+    """A copy that a user makes by hand inherits the attribute, but has another path."""
     source: str = ""
     """The id of the snapshot or volume that it is a copy of."""
     cache: bool = False
@@ -74,26 +74,29 @@ async def origin_of(fs: AsyncClient, path: str) -> Origin | None:
     return found if found.path == path else None
 
 
-async def find(fs: AsyncClient, identifier: str) -> Origin | None:
-    """Return the volume with an id; None if it is missing or static.
+def path_of(fs: AsyncClient, identifier: str) -> str:
+    """Return the path in a volume's id; empty for the handle of a static volume.
 
     Raises:
         Refusal: the id belongs to another namespace.
     """
     parts = re.fullmatch(r"([0-9a-f]{32}):(/[^\0]+)", identifier)
     if parts is None:
-        return None
+        return ""
     _check_namespace(fs, parts[1], identifier)
-    return await origin_of(fs, parts[2])
+    return parts[2]
 
 
 async def need(fs: AsyncClient, identifier: str) -> Origin:
-    """Return the volume with an id, or refuse the call."""
-    found = await find(fs, identifier)
-    if found is None:
+    """Return the volume with an id, or refuse the call.
+
+    It may have lost its attribute: `cp -a` and `rsync -X` in a privileged pod overwrite it.
+    """
+    path = path_of(fs, identifier)
+    if not (path and await fs.exists(path)):
         message = f"volume {identifier} does not exist, or the driver did not create it"
         raise Refusal(Code.NOT_FOUND, message)
-    return found
+    return await origin_of(fs, path) or Origin(path)
 
 
 async def locate(fs: AsyncClient, identifier: str, source: Source) -> Source:

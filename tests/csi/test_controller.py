@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from tests.csi.machine import MIB, capability, creation
+from tests.csi.machine import MIB, Volume, capability, creation
 
 import nokv
 from nokv.client import AsyncClient
@@ -167,6 +167,7 @@ def test_snapshots_are_listed_in_pages(machine, fs):
     assert machine.refused("ListSnapshots", starting_token="7") == "ABORTED"
 
 
+@pytest.mark.allow_logs("keeping /volumes")
 def test_what_users_made_can_be_restored_but_is_never_deleted(machine, fs):
     made = machine.create("own")
     fs.clone("/volumes/own", "/volumes/by-hand")  # with the driver's attribute
@@ -187,6 +188,18 @@ def test_what_users_made_can_be_restored_but_is_never_deleted(machine, fs):
     assert machine.refused("DeleteVolume", volume_id=volume_id) == "FAILED_PRECONDITION"
     assert machine.refused("DeleteSnapshot", snapshot_id=snapshot_id) == "FAILED_PRECONDITION"
     assert fs.snapshots.list("/volumes/own")
+
+
+def test_a_volume_remains_usable_without_its_attribute(machine, fs):
+    made = machine.create("overwritten")
+    fs.removexattr("/volumes/overwritten", "trusted.nokv.csi")
+    fields = {"volume_id": made.volume_id, "capacity_range": {"required_bytes": 65 * MIB}}
+    assert machine.call("ControllerExpandVolume", **fields).capacity_bytes == 65 * MIB
+    assert snapshot_of(machine, made, "overwritten").ready_to_use
+    volume = Volume(machine, "overwritten", made)
+    (volume.publish("pod") / "a").write_bytes(b"a")
+    volume.remove("pod")
+    assert fs.read_bytes("/volumes/overwritten/a") == b"a"
 
 
 # A second controller runs in this process, so that a test can stop it after any step.
