@@ -276,6 +276,24 @@ def test_a_replacement_waits_for_a_majority_and_the_old_disk_stays_out(pods: Pod
 
 
 @pytest.mark.long
+def test_a_disk_snapshot_of_a_waiting_node_gets_a_new_number(pods: Pods) -> None:
+    pods.start(*PLACES)
+    pods.ready()
+    pods.stop(2)
+    pods.lose(3)
+    pods.start(3)
+    pods.shows(3, "majority")
+    shutil.copytree(pods.disk(3), pods.folder / "snapshot")
+    pods.start(2)
+    pods.ready()
+    pods.lose(3)
+    shutil.copytree(pods.folder / "snapshot", pods.disk(3), dirs_exist_ok=True)
+    pods.start(3)
+    pods.ready()
+    assert pods.voters() == [1, 2, 5]
+
+
+@pytest.mark.long
 def test_a_disk_that_is_lost_before_the_nodes_have_met_is_replaced(pods: Pods) -> None:
     pods.start(3)
     pods.shows(3, "[1, 2]")

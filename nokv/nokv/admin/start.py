@@ -5,7 +5,7 @@
 | has an identity | is not asked | serves |
 | is empty | has no founding | announces itself; the first member founds once all have |
 | is empty | lists it as a founder | becomes an initial member, or restores the backup |
-| is empty | lists other founders | replaces the member at its address, under a new number |
+| is empty | lists other founders, or a first start | replaces the member at its address |
 
 Each attempt begins with what directory, bucket and leader show, so a kill at any point is harmless.
 The identity is written last. A new member's worker then gets the votes (`worker/joining.py`).
@@ -30,6 +30,7 @@ from nokv.admin import founding, init
 from nokv.admin.founding import Founder, Founding
 from nokv.admin.restore import RESTORING_FILE, check_allowed, restore
 from nokv.admin.store import ANSWER_S
+from nokv.backup.first_start import first_starts
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.manage import fetch, find
 from nokv.client.admin import Admin
@@ -187,13 +188,15 @@ class _Attempt:
         try:
             async with asyncio.timeout(3 * ANSWER_S):
                 found = await self._foundings()
+                has_served = bool(await first_starts(self._store, self._wanted.cluster))
         except TimeoutError:
             raise _NotYet("the object store does not answer") from None
         first = found[0]
         if first.founders[0].token_digest != self._founder.token_digest:
             message = f"{TOKEN_ENV} is not the token of cluster {self._wanted.cluster}"
             raise ConfigError(message, hint="give all nodes the same one; it never changes")
-        if len(found) > 1 or self._founder not in first.founders:
+        # If the cluster has served, this may be a disk snapshot of a founder that voted later.
+        if has_served or len(found) > 1 or self._founder not in first.founders:
             await self._join(first)
         elif first.backup:
             await self._restore(first)
@@ -232,7 +235,7 @@ class _Attempt:
 
     def _refuse_half_restored(self) -> None:
         if (self._dir / RESTORING_FILE).exists():
-            message = f"{self._dir} contains an interrupted restore of another cluster"
+            message = f"{self._dir} contains an interrupted restore that cannot continue"
             raise DataDirectoryError(message, hint="give the node an empty directory")
 
     def _create(self, identity: NodeFile, founders: tuple[Member, ...] = ()) -> None:
@@ -385,6 +388,9 @@ class _Attempt:
         """Return this node's number once its addition is committed, and the other members."""
         here, incarnation = self._here, self._starting.newcomer
         status = await admin.status()
+        if any(member.incarnation == incarnation and member.voter for member in status.members):
+            (self._dir / STARTING_FILE).unlink()  # the next attempt draws another incarnation
+            raise _NotYet("this directory is an older copy of a voter's, so it must join anew")
         if all(member.incarnation != incarnation for member in status.members):
             node = 1 + max(status.highest, *[member.node for member in status.members])
             load_tls(self._config.tls, self._wanted.cluster, node)

@@ -7,14 +7,21 @@ epoch.
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
 from typing import Final
 
 from nokv.backup.manage import names_of
-from nokv.errors import ForeignVolume, ObjectStoreFull
+from nokv.errors import ForeignVolume, ObjectStoreDenied, ObjectStoreFull
 from nokv.objects.port import ObjectStore
 
+log = logging.getLogger("nokv.worker")
+
 CLUSTERS: Final = "clusters/"
+
+
+async def first_starts(store: ObjectStore, cluster: str) -> list[str]:
+    """Return the names of the records of a cluster's first start; empty if it has never served."""
+    return await names_of(store, f"{CLUSTERS}{cluster}/started-")
 
 
 async def check_first_start(store: ObjectStore, cluster: str, epoch: int) -> None:
@@ -24,12 +31,15 @@ async def check_first_start(store: ObjectStore, cluster: str, epoch: int) -> Non
         ForeignVolume: the cluster has run with another state.
         ObjectStoreError: the bucket cannot be used.
     """
-    prefix = f"{CLUSTERS}{cluster}/started-"
-    own, found = f"{prefix}{epoch:08x}.json", await names_of(store, prefix)
-    if not found:
-        with suppress(ObjectStoreFull):  # the collector waits for this check, and may free space
+    own = f"{CLUSTERS}{cluster}/started-{epoch:08x}.json"
+    try:
+        if not (found := await first_starts(store, cluster)):
             await store.put(own, b'{"format":1}')
-    elif own not in found:
+    except (ObjectStoreDenied, ObjectStoreFull) as error:
+        # Backups and the collector wait for this check, and need neither this prefix nor space.
+        log.warning("cannot record the cluster's first start below %s: %s", CLUSTERS, error)
+        return
+    if found and own not in found:
         message = (
             "the nodes have lost their data: this cluster has run before with another state."
             " Stop them, and restore a backup: nokv backup restore"

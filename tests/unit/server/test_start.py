@@ -14,6 +14,7 @@ import pytest
 
 from nokv.admin import founding, start
 from nokv.admin.init import StoreSpec
+from nokv.backup.first_start import check_first_start
 from nokv.errors import BackupGone, ConfigError, DataDirectoryError
 from nokv.local.ports import free_ports, release_ports
 from nokv.objects.local import LocalStore
@@ -119,6 +120,22 @@ def test_later_disks_never_become_initial_members(places: Places, lost: tuple[in
     assert not any(places.attempt(place) for place in lost * 2)
     assert not any(places.attempt(place, backup="any") for place in lost)
     assert len(places.records()) == 1
+
+
+def test_a_disk_snapshot_of_a_waiting_founder_does_not_found_again(places: Places) -> None:
+    assert not places.attempt(3)
+    shutil.copytree(places.disk(3), places.folder / "snapshot")
+    places.found()
+
+    async def serve() -> None:
+        store = LocalStore(places.wanted.store.bucket)
+        await check_first_start(store, places.wanted.cluster, 1)
+        await store.close()
+
+    asyncio.run(serve())
+    shutil.rmtree(places.disk(3))
+    (places.folder / "snapshot").rename(places.disk(3))
+    assert not places.attempt(3)
 
 
 def test_of_two_records_none_is_accepted(places: Places) -> None:

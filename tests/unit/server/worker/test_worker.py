@@ -346,3 +346,23 @@ def test_a_state_that_is_not_from_the_first_start_is_refused(tmp_path: Path) -> 
     asyncio.run(check_first_start(store, first.identity.cluster.cluster, 77))
     assert verdict()
     assert own not in store.names
+
+
+@pytest.mark.allow_logs("cannot record")
+@pytest.mark.parametrize("method", ["put", "list"])
+def test_a_key_without_access_to_the_first_start_stops_no_duty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    store = MemoryStore()
+    allowed = getattr(store, method)
+
+    async def restricted(name: str, *more: object) -> object:
+        if name.startswith("clusters/"):
+            raise ObjectStoreDenied("AccessDenied")
+        return await allowed(name, *more)
+
+    monkeypatch.setattr(store, method, restricted)
+    worker = make_worker(tmp_path, store)
+    worker.client.read = LocalShard().read  # type: ignore[method-assign]
+    asyncio.run(worker._look_lost())
+    assert worker._lost == ""
