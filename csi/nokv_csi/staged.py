@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from nokv.errors import NotPermitted
+from nokv.errors import NoAttribute, NotPermitted
 from nokv_csi import binds, volumes
 from nokv_csi.child import Child
 from nokv_csi.messages import Mount
@@ -58,6 +58,8 @@ class Record(Struct):
     """When this node last found it incomplete, in seconds since the epoch; 0: never."""
     has_gap: bool = False
     """Whether the targets still show a mount that has lost changes."""
+    last_loss: str = ""
+    """The value of `INCOMPLETE` when its last mount started."""
 
 
 class Staged:
@@ -185,6 +187,8 @@ class Staged:
                 raise
             child = self.child = Child(mount.volume, mount.staging)
             await child.start([*arguments, "--force"])
+        if source.write_back:
+            await self._compare_losses(source.path)
         for target in self.record.targets:
             self._cover(target, child.device)
         if self.record.has_gap:
@@ -206,6 +210,19 @@ class Staged:
             with suppress(NotPermitted):  # chattr +i
                 await fs.setxattr(path, INCOMPLETE, _shown(self.record.incomplete_s).encode())
         return True
+
+    async def _compare_losses(self, path: str) -> None:
+        """Notice a loss whose mark another node has cleared since the last mount started here."""
+        record, found = self.record, ""
+        async with self._settings.connect() as fs:
+            with suppress(NoAttribute):
+                found = (await fs.getxattr(path, INCOMPLETE)).decode(errors="replace")
+        is_new = found not in {"", record.last_loss, _shown(record.incomplete_s)}
+        if is_new and any(map(binds.mount_at, record.targets)):
+            record.incomplete_s, record.has_gap = int(time.time()), True
+            _LOG.error("%s: %s", self._mount.volume, self.loss)
+        record.last_loss = found
+        self._save()
 
     @property
     def loss(self) -> str:

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from tests.csi.machine import Volume, children, creation, until
+from tests.csi.machine import Machine, Volume, children, creation, until
 
 from nokv_csi.staged import INCOMPLETE
 
@@ -239,6 +239,29 @@ def test_a_loss_is_reported_although_the_mount_survives(machine, cluster):
     assert machine.metric("nokv_mount_restarts_total", volume) == 1
     assert machine.metric("nokv_csi_mount_restarts_total", volume) == 0
     assert reads(root / "a") == b"a"
+    volume.remove("pod")
+
+
+@pytest.mark.long
+@pytest.mark.allow_logs("may be lost")
+def test_a_loss_is_noticed_after_another_node_has_cleared_the_mark(machine, cluster, tmp_path):
+    made = machine.create("moved", parameters=WRITE_BACK)
+    volume = Volume(machine, "moved", made)
+    volume.publish("pod")
+    with Machine(cluster.addresses, tmp_path) as other, pod(machine, volume.target("pod")) as old:
+        other.start("node", "mounter")
+        with (old / "a").open("wb", buffering=0) as file:
+            file.write(b"a")
+            os.fsync(file.fileno())
+        with away(cluster):
+            (old / "lost").touch()
+            machine.end("mounter")
+        successor = Volume(other, "moved", made)
+        assert reads(successor.publish("pod") / "a") == b"a"
+        machine.start("mounter")
+        until(lambda: "INACCESSIBLE" not in volume.health())
+        assert volume.health() == successor.health() == ["DATA_LOSS"]
+        assert not reads(old / "a")
     volume.remove("pod")
 
 
