@@ -45,6 +45,7 @@ from nokv.errors import (
     ObjectStoreError,
     UsageError,
 )
+from nokv.objects.addresses import without_bucket
 from nokv.objects.layout import VOLUME_OBJECT
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
@@ -322,6 +323,9 @@ class _Attempt:
         if head.cluster == self._wanted.cluster:
             message = f"backup {source} was made by this cluster, but a restore needs a new id"
             raise ConfigError(message, hint=f"change {CLUSTER_ENV} and the certificates")
+        if (there := _location(head.volume)) != _location(self._wanted.store):
+            message = f"the files of backup {source} are in {there}, which is not the given store"
+            raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
         await check_volume(self._store, head.volume.volume)
         await check_allowed(self._store, head, held=True)
         return head
@@ -417,6 +421,11 @@ async def _is_marked(store: ObjectStore) -> bool:
     except ObjectMissing:
         return False
     return True
+
+
+def _location(store: Volume | init.StoreSpec) -> str:
+    endpoint = without_bucket(store.endpoint).rstrip("/")
+    return "/".join(part for part in (endpoint, store.bucket, store.prefix) if part)
 
 
 def _file_of(source: str) -> Path:
