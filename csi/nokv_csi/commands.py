@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nokv._guard import need_extra
+from nokv.cli import output
 from nokv.cli.arguments import add_action, count, filled, set_command, size_bytes
 from nokv.cli.connection import connect_to, find_cluster
 from nokv.errors import UsageError
@@ -64,6 +65,12 @@ def add_csi(parser: argparse.ArgumentParser) -> None:
     node.set_defaults(run=_node)
 
     _add_mounter(add_action(actions, "mounter", "run the mounts of this machine's volumes"))
+
+    secrets = add_action(
+        actions, "secrets", "create a cluster's Secrets, and renew its certificates"
+    )
+    secrets.add_argument("prefix", type=_name, metavar="NAME", help="the beginning of their names")
+    secrets.set_defaults(run=_secrets)
 
 
 def _add_identity(parser: argparse.ArgumentParser) -> None:
@@ -195,4 +202,13 @@ def _mounter(options: argparse.Namespace) -> int:
     _start_logging()
     settings = Settings(_connector(options), arguments, tuple(cache))
     asyncio.run(serve(options.socket, settings, options.metrics))
+    return 0
+
+
+def _secrets(options: argparse.Namespace) -> int:
+    need_extra("server")
+    from nokv_csi.secrets import provide
+
+    for name in provide(options.prefix):
+        output.note(f"wrote the Secret {name}")
     return 0

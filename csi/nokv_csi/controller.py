@@ -89,7 +89,6 @@ class Controller:
             async with self._connect() as fs:
                 path = volumes.path_of(fs, request.volume_id)
                 if path and await volumes.origin_of(fs, path):
-                    await fs.remove_tree(_hidden(path), missing_ok=True)  # of a slower controller
                     await fs.trash.put(path, missing_ok=True)
                     _LOG.info("moved %s to the trash", path)
                 elif path and await fs.exists(path):
@@ -205,11 +204,6 @@ def _path_in(volume_id: str) -> str:
     return volume_id.partition(":")[2] or volume_id
 
 
-def _hidden(path: str) -> str:
-    root, _, name = path.rpartition("/")
-    return f"{root}/.new-{name}"
-
-
 def _check_range(wanted: csi.CapacityRange) -> None:
     least, most = wanted.required_bytes, wanted.limit_bytes
     if min(least, most) < 0 or 0 < most < least:
@@ -228,8 +222,9 @@ async def _create(
     fs: AsyncClient, origin: Origin, content: csi.VolumeContentSource, wanted: csi.CapacityRange
 ) -> None:
     """Prepare a volume under a hidden name, so that it appears with its quota and attribute."""
-    hidden = _hidden(origin.path)
-    await fs.mkdir(hidden.rpartition("/")[0], parents=True, exist_ok=True)
+    root, _, name = origin.path.rpartition("/")
+    hidden = f"{root}/.new-{name}"
+    await fs.mkdir(root or "/", parents=True, exist_ok=True)
     await fs.remove_tree(hidden, missing_ok=True)  # of an interrupted call
     if content.HasField("snapshot"):
         snapshot = await fs.snapshots.get(volumes.snapshot_name(fs, origin.source))

@@ -41,7 +41,7 @@ class Mounter:
         self._is_closing = False
 
     def recover(self) -> None:
-        """Mount each volume again that still has a dead mount. After a reboot there is none."""
+        """Mount the volumes again whose dead mounts are there. A reboot leaves none of them."""
         try:
             records = msgspec.json.decode(self._records.read_bytes(), type=list[Record])
         except FileNotFoundError:
@@ -237,7 +237,7 @@ async def serve(path: Path, settings: Settings, metrics: str) -> None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), REAP_S)
             mounter.reap()
-        await mounter.close()  # for the plugin, a closed socket means that everything is stored
+        await mounter.close()  # a closed socket would tell the plugin that everything is stored
         server.close()
         await http.stop()
 

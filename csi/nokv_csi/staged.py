@@ -39,7 +39,7 @@ _LOG: Final = logging.getLogger("nokv.csi")
 
 
 class Settings(NamedTuple):
-    """The settings that all mounts of a node share."""
+    """What all mounts of a node have in common."""
 
     connect: volumes.Connect
     arguments: tuple[str, ...]
@@ -49,7 +49,7 @@ class Settings(NamedTuple):
 
 
 class Record(Struct):
-    """A volume's state, saved for the next mounter."""
+    """What the next mounter must know about a volume."""
 
     mount: Mount
     targets: list[str] = []
@@ -196,7 +196,7 @@ class Staged:
             self._save()
 
     async def _report_loss(self, *, has_gap: bool) -> bool:
-        """Return whether the workspace is incomplete. If so, record the loss.
+        """Return whether the workspace is incomplete. If so, record that before the mark goes.
 
         `has_gap`: the mount has ended, so it cannot report the loss to its programs.
         """
@@ -226,7 +226,7 @@ class Staged:
 
     @property
     def loss(self) -> str:
-        """A description of the last loss of write-back; empty if there was none."""
+        """What write-back may have lost; empty if nothing."""
         when_s = self.record.incomplete_s
         text = "a mount with write-back has failed, so changes that were not synced may be lost"
         return f"{text}; noticed at {_shown(when_s)}" if when_s else ""

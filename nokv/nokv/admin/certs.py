@@ -99,6 +99,14 @@ def make_client(folder: Path, name: str, days: int = LEAF_DAYS) -> Minted:
     return _sign(folder, "client", name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
 
+def days_left(pem: bytes, now: dt.datetime) -> int:
+    """Return the whole days until a certificate expires; 0 if the bytes are no certificate."""
+    try:
+        return (x509.load_pem_x509_certificate(pem).not_valid_after_utc - now).days
+    except ValueError:
+        return 0
+
+
 def _sign(
     folder: Path,
     kind: str,
