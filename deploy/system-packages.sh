@@ -6,9 +6,10 @@
 #   system-packages.sh fuse      that Python, and what builds pyfuse3
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
+#   system-packages.sh promtool  that Python, and promtool, which tests the alerts
 #
 # As root on Debian or Ubuntu, what is missing is installed with apt-get. Elsewhere it is named; only
-# missing strace, Docker and programs for tests other than stress-ng are no error.
+# missing strace, Docker, promtool and programs for tests other than stress-ng are no error.
 set -eu
 
 usable() {
@@ -72,7 +73,7 @@ if [ "${1:-build}" = programs ]; then
     fi
 fi
 
-install_docker() {
+install_stopped() {
     # Packages start their services only if this file allows it (invoke-rc.d(8)).
     policy=/usr/sbin/policy-rc.d
     if [ ! -e $policy ]; then
@@ -80,15 +81,23 @@ install_docker() {
         chmod +x $policy
         trap 'rm -f $policy' EXIT
     fi
-    install docker.io iproute2 || return 1
+    install "$@" || return 1
     if command -v systemctl >/dev/null; then
-        systemctl disable --quiet docker.service docker.socket containerd.service 2>/dev/null || true
+        systemctl disable --quiet $units 2>/dev/null || true
     fi
 }
 
 if [ "${1:-build}" = docker ] && ! command -v dockerd >/dev/null; then
-    if ! can_install || ! install_docker; then
+    units="docker.service docker.socket containerd.service"
+    if ! can_install || ! install_stopped docker.io iproute2; then
         echo "Missing, so no containers are tested: docker.io" >&2
+    fi
+fi
+
+if [ "${1:-build}" = promtool ] && ! command -v promtool >/dev/null; then
+    units=prometheus.service
+    if ! can_install || ! install_stopped prometheus; then
+        echo "Missing, so the alerts are not tested: promtool" >&2
     fi
 fi
 

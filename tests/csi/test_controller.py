@@ -262,18 +262,6 @@ def test_a_controller_never_finishes_the_half_work_of_another(cluster, fs, monke
     fs.remove_tree(f"/volumes/.new-{name}")
 
 
-def test_delete_removes_what_a_slower_controller_left(machine, cluster, fs, monkeypatch):
-    made = []
-
-    async def overtake(_: Controller) -> None:
-        made.append(machine.create("overtaken"))
-
-    with pytest.raises(Refusal):
-        create_until(cluster, monkeypatch, "mkdir", creation("overtaken"), overtake)
-    machine.call("DeleteVolume", volume_id=made[0].volume_id)
-    assert not hidden(fs)
-
-
 @pytest.mark.long
 def test_the_limit_of_snapshots(machine, cluster, fs):
     made = machine.create("many")

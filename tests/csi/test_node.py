@@ -8,6 +8,7 @@ import stat
 
 import pytest
 from tests.csi.machine import MIB, Volume, capability, until
+from tests.deploy.test_monitoring import USED
 
 from nokv_csi.commands import VOLUMES_MAX
 from nokv_csi.spec import csi_pb2 as csi
@@ -36,6 +37,8 @@ def test_pods_share_a_volume(machine, fs):
     until(lambda: machine.metric("nokv_mount_written_bytes_total", volume) == 8192)
     assert machine.metric("nokv_mount_cache_limit_bytes", volume)
     assert machine.metric("nokv_csi_mount_up", volume) == 1
+    for name in (one for one in USED if one.startswith("nokv_csi_")):
+        assert machine.metric(name, volume) is not None
     assert volume.health() == []
 
     def usage() -> list[tuple[int, int]]:

@@ -1,0 +1,86 @@
+# An image of deploy/Dockerfile, in a registry that your cluster can reach.
+image: nokv:0.2.0
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+bucket:
+  # Where file contents are stored, such as s3://bucket/prefix. Fixed after the first start.
+  url: ""
+  # The URL of an S3 server other than AWS, and its region. Fixed, too.
+  endpoint: ""
+  region: ""
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Each key of it becomes a variable,
+  # and a file in /etc/nokv/bucket. Write "" if the pods have a role instead.
+  secret: null
+  # Annotations of the service account of nodes and mounters, such as eks.amazonaws.com/role-arn.
+  serviceAccountAnnotations: {}
+
+# To install only the driver, name a cluster that runs elsewhere.
+external:
+  # host:port of its nodes.
+  addresses: []
+  # A Secret with a client's certificate: ca.crt, tls.crt and tls.key.
+  tlsSecret: ""
+
+nodes:
+  # The claim of each node, for metadata and small files. Kubernetes fixes both at the installation.
+  storage: 20Gi
+  storageClass: ""
+  # false lets nodes share a machine. The cluster then stops, or is lost, with that machine.
+  spread: true
+  # Sections of node.toml.
+  settings:
+    backup:
+      every_ms: 1d
+      keep_ms: 7d
+  # After the loss of most disks: the name of the backup to restore.
+  restore: ""
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+
+driver:
+  # Each release in a Kubernetes cluster needs its own.
+  name: nokv.csi
+  # The directory of the namespace that contains the volumes.
+  root: /volumes
+  kubeletDir: /var/lib/kubelet
+  # The scheduler puts at most so many volumes on a machine. Each takes up to `memory` plus 150 MiB.
+  maxVolumes: 16
+  # --memory of each mount.
+  memory: 256MiB
+  # The disk cache of each machine, for volumes that ask for it.
+  cacheDir: /var/cache/nokv
+  cacheSize: 10GiB
+  # Those of the mounter. One kill for lack of memory can end all mounts of a machine: set no limit.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  # The machines that can use volumes.
+  nodeSelector:
+    kubernetes.io/os: linux
+  images:
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
+    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.1
+
+storageClass:
+  # Also the name of the VolumeSnapshotClass. "" creates neither.
+  name: nokv
+  reclaimPolicy: Delete
+  # cache, writeBack, maxEntries
+  parameters: {}
+
+# auto: if the cluster has the API for volume snapshots.
+snapshots: auto
+
+monitoring:
+  # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
+  prometheus: false
+  # A ConfigMap with the board, for Grafana's sidecar.
+  grafana: false
+  # Labels by which your Prometheus selects these.
+  labels: {}
+  # Where your copy of the folder docs is published. The links of alerts begin with it.
+  manual: docs
