@@ -126,6 +126,11 @@ test-csi: venv
 test-images: venv
 	@$(BIN)/python -m pytest --target test-images --durations 5
 
+## make test-kubernetes  the chart and the driver, with failures, on the cluster of KUBECONFIG
+.PHONY: test-kubernetes
+test-kubernetes: venv
+	@$(BIN)/python -m pytest --target test-kubernetes tests/kubernetes -v -rP --durations 0
+
 # The servers that `make test-stores` starts, one after the other.
 SERVERS ?= minio minio-2024 seaweedfs garage ceph
 

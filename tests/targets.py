@@ -14,6 +14,7 @@ MARKERS = {
     "planted": "bugs",
     "stock": "bugs",
     "images": "test-images",
+    "kubernetes": "test-kubernetes",
     "mount": "test-mount",
     "csi": "test-csi",
     "long": "test-long",

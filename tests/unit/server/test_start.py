@@ -1,4 +1,4 @@
-"""How `nokv start` prepares empty directories, before any node runs."""
+"""What `nokv start` makes of empty directories, before any node runs."""
 
 from __future__ import annotations
 
