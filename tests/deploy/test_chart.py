@@ -72,11 +72,17 @@ def test_nokv_accepts_the_commands(values):
 
 
 def test_a_node_accepts_the_settings(tmp_path):
-    text = render(MOST)["ConfigMap/nokv-node"]["data"]["node.toml"]
+    objects = render(MOST)
+    text = objects["ConfigMap/nokv-node"]["data"]["node.toml"]
+    environ = {
+        one["name"]: one["value"].replace("$(POD_IP)", "10.1.2.3").replace("$(POD)", "nokv-0")
+        for one in pods(objects)["StatefulSet/nokv"]["containers"][0]["env"]
+        if "value" in one
+    }
     for file in tomllib.loads(text)["tls"].values():
         (tmp_path / Path(file).name).touch()
     (tmp_path / "node.toml").write_text(text.replace("/etc/nokv/tls", str(tmp_path)))
-    loaded = config.load(tmp_path / "node.toml", environ={})
+    loaded = config.load(tmp_path / "node.toml", environ=environ)
     assert (loaded.disk.reserve_bytes, loaded.worker.digest) == (2 << 30, False)
     assert loaded.backup.every_ms == 86_400_000
 

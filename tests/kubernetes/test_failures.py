@@ -90,8 +90,10 @@ def test_writers_lose_nothing_that_they_synced(machines):
 
     with surviving("a rolling upgrade"):
         old = {pod["metadata"]["uid"] for pod in get("pods", NODES)}
-        cluster.install("nodes.settings.rpc.connections_max=2000", "driver.maxVolumes=17")
-        kubectl("rollout", "status", "statefulset/nokv", cluster.LIMIT)
+        values = "driver.maxVolumes=17", "driver.memory=300MiB", "driver.root=/new"
+        cluster.install("nodes.settings.rpc.connections_max=2000", *values, wait=False)
+        for name in ("statefulset/nokv", "deployment/nokv-controller", "daemonset/nokv-plugin"):
+            kubectl("rollout", "status", name, cluster.LIMIT)
         assert not old & {pod["metadata"]["uid"] for pod in get("pods", NODES)}
 
     with surviving("a drain of another machine"):

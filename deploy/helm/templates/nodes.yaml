@@ -1,7 +1,5 @@
 {{- define "nokv.settings" -}}
 data_dir = "/var/lib/nokv/data"
-peer.listen = "0.0.0.0:7201"
-rpc.listen = "0.0.0.0:7101"
 http.listen = "127.0.0.1:7301"
 http.public = true
 tls.ca = "/etc/nokv/tls/ca.crt"
@@ -120,6 +118,10 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP # IPv4 or IPv6
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: NOKV_NODE_PEER_LISTEN, value: "[$(POD_IP)]:7201"}
+            - {name: NOKV_NODE_RPC_LISTEN, value: "[$(POD_IP)]:7101"}
             - name: NOKV_NODE_PEER_ADVERTISE
               value: $(POD).{{ .Release.Namespace }}.svc:7201
             - name: NOKV_NODE_RPC_ADVERTISE
