@@ -6,6 +6,7 @@ to the other file, so the process may die at any moment. A frame counts only if 
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 from collections.abc import Iterator, Sequence
@@ -97,33 +98,29 @@ class Ledger:
         self.files: Final = tuple(files)
         self._number = 0
         self._present = 0
-        self._size = self._limit = 0
+        self._memory: mmap.mmap | None = None
+        """The present file. A system call for each frame would cost twice as much."""
 
-    @property
-    def is_full(self) -> bool:
-        """Whether a checkpoint is due."""
-        return self._size >= self._limit
-
-    def append(self, changed: list[Row]) -> None:
-        """Add rows, all or none."""
-        data = _encode(changed)
-        self._write(_FRAME.pack(len(data)) + data)
+    def append(self, changed: list[Row]) -> bool:
+        """Add rows, all or none. Return False if that needs a checkpoint."""
+        memory, data = self._memory, _encode(changed)
+        if memory is None or memory.tell() + _FRAME.size + len(data) > len(memory):
+            return False
+        _write(memory, data)
+        return True
 
     def checkpoint(self, everything: list[Row]) -> None:
         """Replace all rows. The first two are `Start` and `Risks`."""
         data, before = _encode(everything), self.files[self._present]
-        self._present, self._size, self._number = 1 - self._present, 0, self._number + 1
-        os.ftruncate(self.files[self._present], 0)
-        self._write(_HEAD.pack(VERSION, self._number) + _FRAME.pack(len(data)))
-        self._write(data)
+        self._present, self._number = 1 - self._present, self._number + 1
+        fd, size = self.files[self._present], GROWTH * len(data) + SLACK_BYTES
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, _HEAD.pack(VERSION, self._number), 0)
+        os.ftruncate(fd, size)
+        self._memory = mmap.mmap(fd, size)
+        self._memory.seek(_HEAD.size)
+        _write(self._memory, data)
         os.ftruncate(before, 0)
-        self._limit = GROWTH * self._size + SLACK_BYTES
-
-    def _write(self, data: bytes) -> None:
-        while data:
-            n_bytes = os.pwrite(self.files[self._present], data, self._size)
-            self._size += n_bytes
-            data = data[n_bytes:]
 
     def read(self) -> Tables:
         """Return what the ledger has. Its writer may be alive, but the result is then outdated.
@@ -157,11 +154,19 @@ class Ledger:
         return tables
 
 
+def _write(memory: mmap.mmap, data: bytes) -> None:
+    """Append a frame. It counts once its length has replaced the zeros."""
+    start = memory.tell()
+    memory.seek(start + _FRAME.size)
+    memory.write(data)
+    memory[start : start + _FRAME.size] = _FRAME.pack(len(data))
+
+
 def _frames(data: memoryview) -> Iterator[memoryview]:
     """Yield the whole frames."""
     while len(data) >= _FRAME.size:
         end = _FRAME.size + _FRAME.unpack_from(data)[0]
-        if end > len(data):
+        if not _FRAME.size < end <= len(data):
             return
         yield data[_FRAME.size : end]
         data = data[end:]

@@ -70,9 +70,6 @@ class Recorder:
         if not self._touched:
             return
         try:
-            if self._ledger.is_full:
-                self.checkpoint()
-                return
             changed: list[Row] = []
             for one in self._touched:
                 if type(one) is Node:
@@ -80,8 +77,8 @@ class Recorder:
                 else:
                     self._add(changed, one)
             self._touched.clear()
-            if changed:
-                self._ledger.append(changed)
+            if changed and not self._ledger.append(changed):
+                self.checkpoint()
         except Exception:  # noqa: BLE001 - a successor must know all that the kernel knows
             _LOG.exception("the tables of the mount could not be recorded")
             os._exit(EXIT_UNRECORDED)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
+from types import FrameType
+from typing import Any
 
 import pytest
 
-from nokv_fuse.handover import rows
+from nokv_fuse.handover import ledger, rows
 from nokv_fuse.handover.ledger import Ledger, new_file
 
 HEAD: list[rows.Row] = [
@@ -29,33 +33,39 @@ def files() -> Iterator[tuple[int, int]]:
         os.close(fd)
 
 
-def test_a_writer_may_die_after_any_byte(
+def write(files: tuple[int, int], names: list[bytes], lines: int) -> int:
+    """Record names, and die after so many lines of the ledger. Return how many are certain."""
+    writer, done, traced = Ledger(files), 0, sys.gettrace()
+    writer.checkpoint([*HEAD, rows.ListingRow(1, 7, 0, [])])
+
+    def trace(frame: FrameType, *_: object) -> Any:
+        nonlocal lines
+        if frame.f_code.co_filename == ledger.__file__ and (lines := lines - 1) < 0:
+            raise KilledError
+        return trace
+
+    sys.settrace(trace)
+    with suppress(KilledError):
+        for name in names:
+            if not writer.append([rows.ListingRow(1, 7, done, [name])]):
+                writer.checkpoint([*HEAD, rows.ListingRow(1, 7, 0, names[: done + 1])])
+            done += 1
+    sys.settrace(traced)
+    return done
+
+
+def test_a_writer_may_die_at_any_line(
     files: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    left, pwrite = 0, os.pwrite
-
-    def write_one(fd: int, data: bytes, offset: int) -> int:
-        nonlocal left
-        if not left:
-            raise KilledError
-        left -= 1
-        return pwrite(fd, data[:1], offset)
-
-    names = [b"%d" % number for number in range(6)]
-    for limit in range(1000):
+    monkeypatch.setattr(ledger, "GROWTH", 1)
+    monkeypatch.setattr(ledger, "SLACK_BYTES", 64)
+    names = [b"%d" % number for number in range(9)]
+    for lines in count():
         for fd in files:
             os.ftruncate(fd, 0)
-        ledger, done, left = Ledger(files), 0, limit
-        ledger.checkpoint([*HEAD, rows.ListingRow(1, 7, 0, [])])
-        with monkeypatch.context() as patch, suppress(KilledError):
-            patch.setattr(os, "pwrite", write_one)
-            for name in names:
-                if done % 3 == 2:
-                    ledger.checkpoint([*HEAD, rows.ListingRow(1, 7, 0, names[: done + 1])])
-                else:
-                    ledger.append([rows.ListingRow(1, 7, done, [name])])
-                done += 1
-        assert Ledger(files).read().listings[0, 7].names == names[:done]
+        done = write(files, names, lines)
+        tables = Ledger(files).read()
+        assert tables.listings[0, 7].names in (names[:done], names[: done + 1])
         if done == len(names):
-            return
-    pytest.fail("the writer never reached its end")
+            break
+    assert tables.checkpoint > 2
