@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import signal
@@ -17,6 +18,8 @@ import pytest
 from tests.posix.conftest import NOKV, RELEASE, Namespace
 from tests.unit.client.loopback import serving
 
+from nokv.client import connect
+from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
 
 pytestmark = [
@@ -82,6 +85,22 @@ fs.snapshots.create("/past", name="past")"""
     space.mount("--snapshot", "past")
     run(space, "", "a_snapshot_goes_on")
     space.unmount()
+
+
+@pytest.mark.mount
+@pytest.mark.cluster
+def test_files_on_another_shard(tmp_path: Path, check_log: Callable[..., None]) -> None:
+    async def place(cluster: LocalCluster) -> None:
+        async with connect(cluster.addresses, token=cluster.folder.token) as fs:
+            await fs.shards.mkdir("/placed", await fs.shards.add())
+
+    with LocalCluster.start(1) as cluster, Namespace(cluster.addresses, tmp_path) as space:
+        asyncio.run(place(cluster))
+        check_log(space.log)
+        space.mount("--subdir", "/placed")
+        run(space, "/placed", "everything_goes_on")
+        run(space, "/placed", "readers_go_on")
+        space.unmount()
 
 
 @pytest.mark.mount

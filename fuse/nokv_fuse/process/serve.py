@@ -220,6 +220,7 @@ async def take_over(link: Link, ledger: Ledger, connection: int, errors: int) ->
     root = tables.nodes[ROOT_NODE]
     top = Top(tables.start.path, At(root.view, root.inode), tables.start.snapshot)
     device = Device("", directory, made=made, agreed=agreed)
+    del tables  # they need as much memory as the nodes
 
     def ready() -> None:
         if is_reload:
