@@ -163,6 +163,9 @@ def readers_go_on() -> None:
     readers = Readers(fs, path)
     locked, synced = made("locked", b"", os.O_RDWR), made("synced", b"", os.O_RDWR)
     fcntl.flock(locked, fcntl.LOCK_EX)
+    cached = made("cached", b"read under a lock")
+    fcntl.flock(cached, fcntl.LOCK_SH)
+    assert os.pread(cached, 4, 0) == b"read"
     waiter = subprocess.Popen(["flock", "locked", "true"])
     until(lambda: stats()["waiting_locks"])
     os.write(synced, b"a")
@@ -173,6 +176,7 @@ def readers_go_on() -> None:
     crash()
     assert waiter.wait() == 0
     crash()
+    fails(os.pread, cached, 4, 0)
     here = os.open(".", os.O_RDONLY)
     fails(lambda: os.link(f"/proc/self/fd/{unnamed}", "named", dst_dir_fd=here))
     for fd in (locked, unstored, unnamed):
@@ -194,19 +198,28 @@ def no_sync_hides_a_loss() -> None:
     process = stats()["process"]
     created = os.open("created", os.O_CREAT | os.O_WRONLY)
     while True:  # until the process is caught with unsent changes
+        os.close(made("closed", b""))
         Path("closed").write_text("lost")
+        stats()  # it follows the RELEASE
         os.kill(process, signal.SIGSTOP)
-        if fs.stat(f"{path}/synced") and not fs.exists(f"{path}/closed"):
+        if not fs.stat(f"{path}/closed").size:
             break
         os.kill(process, signal.SIGCONT)
-        os.unlink("closed")
-        os.fsync(here)
     os.kill(process, signal.SIGKILL)
     assert stats()["restarts"] == 1
     time.sleep(0.02)  # the kernel counts the start of a process in ticks
-    assert subprocess.run(["sync", "."], check=False, capture_output=True).returncode == 1
-    assert subprocess.run(["sync", "."], check=False).returncode == 0
+
+    def codes(*command: str, is_new: bool = False) -> list[int]:
+        how = {"stderr": subprocess.DEVNULL, "start_new_session": is_new}
+        return [subprocess.call(command, **how) for _ in range(2)]  # type: ignore[arg-type]
+
+    assert codes("mkdir", "-p", "new", is_new=True) == [0, 0]
+    assert codes("mv", "closed", "renamed", is_new=True) == [1, 0]
+    assert codes("sync", ".", is_new=True) == [1, 0]
+    assert codes("mkdir", "of-a-script") == codes("sync", ".") == [1, 0]
     reload()
+    fails(os.mkdir, "later")
+    os.mkdir("later")
     fails(os.fsync, here)
     os.fsync(here)
     fails(os.fsync, created)

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from nokv_fuse.kernel import protocol
-from nokv_fuse.kernel.callers import process_of, started_ns
-from nokv_fuse.kernel.protocol import Opcode
+from nokv_fuse.kernel.callers import KNOWN_MAX, origin_of, process_of
+from nokv_fuse.kernel.protocol import Header, Opcode
 
 SYNCS: Final = frozenset({Opcode.FSYNC, Opcode.FSYNCDIR})
 
@@ -35,22 +35,49 @@ def may_repeat(opcode: int, arguments: Any) -> bool:  # noqa: ANN401
 class Loss:
     """Changes of write-back that a crash has lost, although their calls had succeeded.
 
-    A sync promises that all earlier changes are stored, and their files may be closed. So the first
-    sync fails, and that of each thread and each process that was running.
+    A sync promises that all earlier changes are stored. A change may depend on them, as the rename
+    of a new file does. So each thread that was running gets one error at its next sync, and one at
+    its next change. The first sync fails in any case.
     """
 
     time_ns: int
     """Since the boot."""
-    told: set[int] = field(default_factory=set)
-    """The threads whose sync has failed, and the negative ids of their processes. All outside of
-    this PID namespace have the id 0."""
+    notified: set[tuple[bool, int]] = field(default_factory=set)
+    """Whether a sync or a change has failed, and one of the ids of `_affected`."""
+    _checked: set[tuple[bool, int]] = field(default_factory=set)
+    """The same for recent callers, so that their next requests do not read /proc."""
 
-    def tell(self, thread: int) -> bool:
-        """Return whether the sync of a thread has to fail, and note that it did."""
-        if thread in self.told:
+    def refuses(self, request: Header, *, is_change: bool) -> bool:
+        """Return whether a request has to report the loss, and note that it did."""
+        is_sync, thread = request.opcode in SYNCS, request.pid
+        if not thread and request.opcode == Opcode.WRITE:  # the kernel writes a mapping
             return False
-        ids = {thread, -process_of(thread)}
-        if self.told and all(started_ns(abs(one)) > self.time_ns for one in ids - self.told):
+        if not (is_sync or is_change) or (is_sync, thread) in self._checked:
             return False
-        self.told |= ids
-        return True
+        if len(self._checked) >= KNOWN_MAX:
+            self._checked.clear()
+        self._checked.add((is_sync, thread))
+        new = {(is_sync, one) for one in self._affected(thread)} - self.notified
+        if is_sync and not any(was_sync for was_sync, _ in self.notified):
+            new.add((is_sync, thread))
+        self.notified |= new
+        return bool(new)
+
+    def _affected(self, thread: int) -> list[int]:
+        """Return a thread's id and the negative id of its process, each if it was running.
+
+        A script acts through new programs. So a new process counts as its nearest ancestor in the
+        same session that was running. All threads outside of this PID namespace have the id 0.
+        """
+        process = process_of(thread)
+        _, session, started_ns = origin_of(thread)
+        if started_ns <= self.time_ns:
+            return [thread, -process]
+        while process:
+            parent, other_session, started_ns = origin_of(process)
+            if other_session != session:
+                break
+            if started_ns <= self.time_ns:
+                return [-process]
+            process = parent
+        return []

@@ -31,7 +31,7 @@ from nokv.mounts import (
 )
 from nokv.objects.port import Data
 from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, FROZEN_AT_ONCE, Answer, sized
-from nokv_fuse.bindings.crashes import SYNCS, Loss, may_repeat
+from nokv_fuse.bindings.crashes import Loss, may_repeat
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
@@ -191,11 +191,10 @@ class Binding:
         return True
 
     def _refuse(self, header: protocol.Header, arguments: Any) -> bool:  # noqa: ANN401
-        """Answer with EIO if a crash has cut off a change, or if a sync would hide its loss."""
-        is_cut_off = header.unique >= RESENT and not may_repeat(header.opcode, arguments)
-        if not (
-            is_cut_off or (self.loss and header.opcode in SYNCS and self.loss.tell(header.pid))
-        ):
+        """Answer with EIO if a crash has cut off a change, or if success would hide a loss."""
+        is_change = not may_repeat(header.opcode, arguments)
+        is_reported = self.loss is not None and self.loss.refuses(header, is_change=is_change)
+        if not (is_reported or (is_change and header.unique >= RESENT)):
             return False
         self._reply(header.unique, b"", errno.EIO)
         self.metrics.count(header.opcode, time.monotonic(), b"", errno.EIO)

@@ -164,7 +164,7 @@ class Recorder:
             journal is not None and journal.has_unsent,
             _failure(journal.failure) if journal is not None else None,
             loss.time_ns if loss is not None else 0,
-            list(loss.told) if loss is not None and is_whole else [],
+            list(loss.notified) if loss is not None and is_whole else [],
             list(self._live.table.incomplete),
         )
 

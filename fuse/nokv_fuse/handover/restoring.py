@@ -64,7 +64,7 @@ class Restorer:
             for session in (one for one in risks.sessions if one.rest is not None):
                 self.adopted[session.id] = sessions.adopt(self.cores[session.shard], session)
         if lost_ns := boot_ns() if risks.has_unsent else risks.lost_ns:
-            self.loss = Loss(lost_ns, set(risks.told if self.is_reload else ()))
+            self.loss = Loss(lost_ns, set(risks.notified if self.is_reload else ()))
         if live.journal is not None:
             live.journal.failure = _error(risks.failure)
         live.table.incomplete.update({node: lost_in_crash() for node in risks.incomplete})
@@ -114,9 +114,9 @@ class Restorer:
             if not (row.is_changed or one.has_failed or one.number in row.users)
             if not (one.writes and has_unsent)
         ]
-        if any(one.writes and (row.is_changed or one.has_failed) for one in handles):
+        if row.is_changed or any(one.writes and one.has_failed for one in handles):
             tree.table.incomplete[row.node] = lost_in_crash()
-        if row.is_changed or row.has_old_pages:
+        if row.is_changed or row.has_old_pages or len(kept) < len(handles):
             self.old_pages.append(row.node)
         return kept
 

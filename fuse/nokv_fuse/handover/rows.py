@@ -67,7 +67,8 @@ class Risks(Plain, tag=1):
     """Why write-back has stopped."""
     lost_ns: int
     """When a crash last lost changes of write-back; 0: never."""
-    told: list[int]
+    notified: list[tuple[bool, int]]
+    """See `Loss.notified`."""
     incomplete: list[int]
     """See `OpenFiles.incomplete`."""
 

@@ -102,14 +102,15 @@ def process_of(thread: int) -> int:
         return 0
 
 
-def started_ns(thread: int) -> int:
-    """Return when a thread started, since the boot; 0 if it is not visible."""
+def origin_of(thread: int) -> tuple[int, int, int]:
+    """Return a thread's parent, session and start since the boot; zeros if it is not visible."""
     try:
         with open(f"/proc/{thread}/stat", "rb") as file:
-            ticks = int(file.read().rpartition(b")")[2].split()[22 - 3])
+            fields = file.read().rpartition(b")")[2].split()
+        parent, session, ticks = (int(fields[number - 3]) for number in (4, 6, 22))  # proc(5)
     except (OSError, IndexError):
-        return 0
-    return ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+        return 0, 0, 0
+    return parent, session, ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
 
 def is_killed(pid: int) -> bool:

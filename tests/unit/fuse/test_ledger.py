@@ -17,7 +17,7 @@ from nokv_fuse.handover.ledger import Ledger, new_file
 
 HEAD: list[rows.Row] = [
     rows.Start("{}", "cluster", [], (), None),
-    rows.Risks([], has_unsent=False, failure=None, lost_ns=0, told=[], incomplete=[]),
+    rows.Risks([], has_unsent=False, failure=None, lost_ns=0, notified=[], incomplete=[]),
 ]
 
 
