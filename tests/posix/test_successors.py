@@ -21,6 +21,7 @@ from tests.unit.client.loopback import serving
 from nokv.client import connect
 from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
+from nokv_fuse.process import keeper
 
 pytestmark = [
     pytest.mark.fuse,
@@ -165,7 +166,8 @@ BROKEN = {
     "uvloop": "import sys; sys.modules['uvloop'] = None",
     "tables have version": "from nokv_fuse.handover import ledger; ledger.VERSION += 1",
     "not callable": "from nokv_fuse.handover import restoring; restoring.Handle = None",
-    "in time": "import time, nokv_fuse.process.link as l; l.Link.send = lambda *_: time.sleep(99)",
+    "in time": """import time, nokv_fuse.process.link as l
+l.Link.take_over = lambda _: time.sleep(99)""",
 }
 """What a reload reports, and a fault of the new program. The last two follow the pause."""
 
@@ -185,6 +187,35 @@ def test_the_old_program_goes_on_if_the_new_one_fails(
     assert reason in said
     assert said.endswith("\n1\nbefore\nafter\n")
     space.unmount()
+
+
+@pytest.mark.mount
+def test_search_paths_that_lead_into_the_mount(space: Namespace) -> None:
+    space.shell(f"""ln -s $M /mnt/link
+        PYTHONPATH=$M/lib LD_LIBRARY_PATH=/opt:/mnt/link/lib \\
+            {" ".join(NOKV)} mount $M --daemon --log {space.log}""")
+    space.shell(f"kill -9 {stats(space)['process']}; ls $M", timeout_s=30)
+    space.unmount()
+
+
+@pytest.mark.mount
+@pytest.mark.allow_logs("has crashed with signal 9", "did not start")
+@pytest.mark.parametrize("limit_s", [0.5, 1000])
+def test_a_successor_that_waits_for_its_own_mount(
+    space: Namespace, tmp_path: Path, limit_s: float
+) -> None:
+    """The mount ends after the keeper's limit, or when the keeper is killed."""
+    source = Path(keeper.__file__).read_text()
+    (tmp_path / "k.py").write_text(source.replace("START_S = ", f"START_S = {limit_s}  # "))
+    first = tmp_path / "sitecustomize.py"
+    first.write_text(f"import nokv_fuse.process.keeper as k; k.__file__ = '{tmp_path}/k.py'")
+    mount_with(space, tmp_path)
+    first.write_text("import os; open('/mnt/hangs', 'w'); os.path.exists('/mnt/nokv/lib')")
+    found = stats(space)
+    space.shell(f"kill -9 {found['process']}")
+    if limit_s > 1:
+        space.shell(f"until [ -e /mnt/hangs ]; do sleep 0.01; done; kill -9 {found['keeper']}")
+    space.shell("! ls $M", timeout_s=30)
 
 
 @pytest.mark.mount

@@ -21,12 +21,14 @@ def main() -> int:
 
     from nokv_fuse.handover.ledger import Ledger
     from nokv_fuse.process.link import Link
-    from nokv_fuse.process.serve import take_over
+    from nokv_fuse.process.serve import avoid_imports, take_over
 
     directory = sys.argv[1]
     channel, errors, connection, *files = map(int, sys.argv[2:7])
     link = Link(socket.socket(fileno=channel), directory)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    avoid_imports(directory)
+    link.send("started")
     try:
         return int(uvloop.run(take_over(link, Ledger(files), connection, errors)))
     except OSError as error:

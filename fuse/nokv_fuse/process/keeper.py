@@ -8,6 +8,7 @@ messages and the arguments of a successor never change.
 |---|---|---|
 | `reload`, with a socket | server | start a successor, which talks to the server on that socket |
 | `cancel` | server | kill that successor |
+| `started` | successor | it has imported its modules |
 | `loaded` | successor | it has the tables. The keeper kills the server, if there is one |
 | `go RESTARTS RELOADS` | keeper | the successor is the server now |
 | `stop COUNT` | keeper | so many signals have asked the keeper to end the mount |
@@ -34,6 +35,9 @@ CRASHES_MAX, CRASHES_S = 5, 60.0
 GIVEN_UP = 75
 """The exit code of a successor that has waited for the cluster as long as programs do."""
 
+START_S = 60.0
+"""The mount ends if a successor needs longer to start. It may be waiting for the mount itself."""
+
 CHECK_S = 0.5
 """How often the keeper looks for a server that was killed, but cannot end."""
 
@@ -44,6 +48,7 @@ RESEND = struct.pack("<IiQ", 16, 7, 0)
 """NOTIFY_RESEND: the kernel queues all requests again that were read and not answered."""
 
 MNT_FORCE = 1
+PR_SET_PDEATHSIG, PR_SET_DUMPABLE = 1, 4
 
 
 def is_connected(connection: int) -> bool:
@@ -71,7 +76,7 @@ def abort(directory: str, device: str) -> None:
 def end_as(code: int) -> None:
     """End with a child's exit code, or by its signal if the code is negative."""
     if code < 0:
-        ctypes.CDLL(None).prctl(4, 0)  # PR_SET_DUMPABLE: the child has left the core file
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0)  # the child has left the core file
         if -code != signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
@@ -100,7 +105,14 @@ class Child:
         self.is_open = True
         self.code: int | None = None
         """Its exit code, once it was reaped."""
+        self.due_s = time.monotonic() + START_S
+        """When a successor must have sent `started`."""
         channel.setblocking(False)  # noqa: FBT003
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a successor has needed too long to start."""
+        return time.monotonic() > self.due_s
 
     def send(self, text: str) -> None:
         """Send a message, unless the process has ended or stands still."""
@@ -222,6 +234,11 @@ class Keeper:
         if self._server is None and not is_connected(self._files[0]):
             self._drop_successor()
             end_as(self._code)
+        if self._server is None and self._successor is successor and successor.is_late:
+            _say(f"process {successor.process} did not start in {START_S:g} s: giving up the mount")
+            self._drop_successor()
+            abort(self._directory, self._device)
+            end_as(1)
 
     def _listen(self, child: Child) -> None:
         while child.is_open:
@@ -240,6 +257,8 @@ class Keeper:
                 os.close(files[0])
             elif message == b"cancel":
                 self._drop_successor()
+            elif message == b"started":
+                child.due_s = float("inf")
             elif message == b"loaded":
                 self._promote(child)
             elif message == b"ending" and not self._is_ending:
@@ -265,6 +284,7 @@ class Keeper:
 
     def _become_successor(self, channel: int, peer: int) -> None:
         try:
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # until it has its `Link`
             errors = -1
             if peer >= 0:
                 errors = os.dup(2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
+import re
 import select
 import signal
 import socket
@@ -12,11 +13,14 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NoReturn
 
 from nokv.mounts import Made
-from nokv_fuse.kernel.notifier import PR_SET_PDEATHSIG
 from nokv_fuse.process import keeper
+
+SEARCHED: Final = re.compile(r"LD_|PYTHON|.*SSL|.*PATH$")
+"""The variables that name files which a program may read while it starts."""
 
 
 class Link:
@@ -31,7 +35,8 @@ class Link:
         """Called when `stops` has grown."""
         self._channel = channel
         self._directory = directory
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)  # or a stopped one would remain
+        # A stopped process would not notice the end of its keeper.
+        ctypes.CDLL(None).prctl(keeper.PR_SET_PDEATHSIG, signal.SIGCONT)
         threading.Thread(target=self._end_with_keeper, name="link", daemon=True).start()
 
     def _end_with_keeper(self) -> None:
@@ -86,6 +91,7 @@ class Link:
 def split(directory: str, started: Callable[[], None]) -> Link:
     """Continue in a child. This process calls `started` after the mount, and becomes its keeper."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    environment = _without(directory)
     sys.stdout.flush()
     sys.stderr.flush()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, keeper.STOPS)
@@ -95,7 +101,7 @@ def split(directory: str, started: Callable[[], None]) -> Link:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda arrived, _: os.kill(server, arrived))
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        _keep(server, here, directory, started)
+        _keep(server, here, directory, started, environment)
     here.close()
     os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to the process that it started
     link = Link(there, directory)
@@ -103,8 +109,26 @@ def split(directory: str, started: Callable[[], None]) -> Link:
     return link
 
 
+def _without(directory: str) -> dict[str, str]:
+    """Return the environment without paths below the mount, where a successor would hang."""
+
+    def is_hidden(path: str) -> bool:
+        return bool(path) and Path(os.path.realpath(path)).is_relative_to(directory)
+
+    found = dict(os.environ)
+    found.pop("NOTIFY_SOCKET", None)
+    for name in filter(SEARCHED.match, os.environ):
+        if kept := [one for one in found.pop(name).split(":") if not is_hidden(one)]:
+            found[name] = ":".join(kept)
+    return found
+
+
 def _keep(
-    server: int, channel: socket.socket, directory: str, started: Callable[[], None]
+    server: int,
+    channel: socket.socket,
+    directory: str,
+    started: Callable[[], None],
+    environment: dict[str, str],
 ) -> NoReturn:
     message, files, _, _ = socket.recv_fds(channel, 64, 3)
     signal.pthread_sigmask(signal.SIG_BLOCK, keeper.HANDLED)
@@ -124,4 +148,4 @@ def _keep(
         *arguments,
         *sys.orig_argv[1:],
     ]
-    os.execv(sys.executable, command)  # noqa: S606
+    os.execve(sys.executable, command, environment)  # noqa: S606

@@ -418,6 +418,11 @@ def avoid(directory: str) -> None:
         if path := os.environ.get(name, "").strip():
             os.environ[name] = str(Path(path).expanduser().absolute())
     os.chdir("/")
+    avoid_imports(directory)
+
+
+def avoid_imports(directory: str) -> None:
+    """Make sure that no later import searches the mount."""
     sys.path[:] = [
         path for path in sys.path if path and not Path(path).resolve().is_relative_to(directory)
     ]
