@@ -110,7 +110,7 @@ class SnapshotDirectory:
             self._trees[number].forget(node, count)
             return
         self._lookups[number] -= count
-        self._touch(self)
+        self._touch(number)
         if self._lookups[number] <= 0:
             del self._trees[number], self._lookups[number]
             self._numbers = {key: one for key, one in self._numbers.items() if one != number}
@@ -155,7 +155,7 @@ class SnapshotDirectory:
             number, self._next = self._next, self._next + 1
             self.add(number, snapshot, 0)
         self._lookups[number] += 1
-        self._touch(self)
+        self._touch(number)
         node = number << TREE_BITS | ROOT_NODE
         try:
             return await self._trees[number].getattr(who, node, None)

@@ -51,6 +51,7 @@ class Tables:
     handles: dict[tuple[int, int], rows.HandleRow] = field(default_factory=dict)
     listings: dict[tuple[int, int], rows.ListingRow] = field(default_factory=dict)
     snapshots: rows.SnapshotsRow | None = None
+    trees: dict[int, rows.TreeRow] = field(default_factory=dict)
 
     def apply(self, row: Row) -> None:
         """Take over a row."""
@@ -79,6 +80,8 @@ class Tables:
                 self.listings.pop((row.node >> TREE_BITS, row.number), None)
             case rows.SnapshotsRow():
                 self.snapshots = row
+            case rows.TreeRow():
+                self.trees[row.number] = row
             case rows.Risks():
                 self.risks = row
             case rows.Start():

@@ -90,6 +90,7 @@ class Recorder:
         trees = [self._live]
         if self._snapshots is not None:
             found.append(_snapshots_row(self._snapshots))
+            found += (_tree_row(self._snapshots, number) for number in self._snapshots._trees)
             trees += self._snapshots._trees.values()
         self._bodies.clear()
         for tree in trees:
@@ -127,6 +128,8 @@ class Recorder:
                 changed.append(rows.ListingClosed(one.node.id, one.handle))
         elif type(one) is SnapshotDirectory:
             changed.append(_snapshots_row(one))
+        elif type(one) is int and self._snapshots is not None:
+            changed.append(_tree_row(self._snapshots, one))
         elif (risks := self._risks_row(is_whole=False)) != self._risks:
             self._risks = risks
             changed.append(risks)
@@ -243,9 +246,10 @@ def _listing_row(listing: Listing, start: int) -> rows.ListingRow:
 
 
 def _snapshots_row(one: SnapshotDirectory) -> rows.SnapshotsRow:
-    trees = [
-        (number, tree.tree.top.snapshot, one._lookups[number])
-        for number, tree in one._trees.items()
-        if tree.tree.top.snapshot is not None
-    ]
-    return rows.SnapshotsRow(trees, one._next, one._listings, one._next_handle, one._begun_ns)
+    return rows.SnapshotsRow(one._next, one._listings, one._next_handle, one._begun_ns)
+
+
+def _tree_row(one: SnapshotDirectory, number: int) -> rows.TreeRow:
+    if (tree := one._trees.get(number)) is None:
+        return rows.TreeRow(number, None, 0)
+    return rows.TreeRow(number, tree.tree.top.snapshot, one._lookups[number])

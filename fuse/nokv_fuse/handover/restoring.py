@@ -67,20 +67,26 @@ class Restorer:
             self.loss = Loss(lost_ns, set(risks.notified if self.is_reload else ()))
         if live.journal is not None:
             live.journal.failure = _error(risks.failure)
-        live.table.incomplete.update({node: lost_in_crash() for node in risks.incomplete})
+        for node in tables.nodes.keys() & risks.incomplete:
+            live.table.incomplete[node] = lost_in_crash()
         trees = {0: live}
         if snapshots is not None and (own := tables.snapshots) is not None:
-            for tree in own.trees:
-                snapshots.add(*tree)
-            snapshots._next, snapshots._begun_ns = own.next_tree, own.begun_ns
+            for tree in tables.trees.values():
+                if tree.snapshot is not None:
+                    snapshots.add(tree.number, tree.snapshot, tree.lookups)
+            snapshots._next = max(own.next_tree, max(tables.trees, default=0) + 1)
+            snapshots._begun_ns = own.begun_ns
             snapshots._listings, snapshots._next_handle = own.listings, own.next_handle
             trees |= snapshots._trees
+        found: defaultdict[int, list[rows.NodeRow]] = defaultdict(list)
+        for row in tables.nodes.values():
+            found[row.id >> TREE_BITS].append(row)
         for number, one in trees.items():
-            self._restore_tree(number, one)
+            self._restore_tree(number, one, found[number])
+        self._restore_handles(trees)
 
-    def _restore_tree(self, number: int, tree: Operations) -> None:
+    def _restore_tree(self, number: int, tree: Operations, found: list[rows.NodeRow]) -> None:
         tables, nodes = self.tables, tree.nodes
-        found = [row for row in tables.nodes.values() if row.id >> TREE_BITS == number]
         others = [_node(row) for row in found if row.id != nodes.root.id]
         nodes.restore(others, tables.last.get(number, 0))
         now_ns = time.monotonic_ns()
@@ -91,8 +97,11 @@ class Restorer:
             nodes.root.gid, nodes.root.acl_groups = root.gid, root.acl_groups
         first = tables.checkpoint << HANDLES_BITS
         tree.table.numbers, tree.directories.numbers = count(first), count(first)
-        for (key, _), opened in tables.listings.items():
-            if key == number and (node := nodes.known(opened.node)) is not None:
+
+    def _restore_handles(self, trees: dict[int, Operations]) -> None:
+        tables = self.tables
+        for (number, _), opened in tables.listings.items():
+            if (tree := trees.get(number)) and (node := tree.nodes.known(opened.node)):
                 listing = tree.directories.listings[opened.number] = Listing(tree.requests, node)
                 listing.handle = opened.number
                 listing.names.extend(opened.names)
@@ -100,7 +109,8 @@ class Restorer:
         for handle in tables.handles.values():
             handles[handle.node].append(handle)
         for file in tables.files.values():
-            if file.node >> TREE_BITS == number and (node := nodes.known(file.node)) is not None:
+            tree = trees.get(file.node >> TREE_BITS)
+            if tree and (node := tree.nodes.known(file.node)):
                 self._restore_file(tree, node, file, handles[file.node])
 
     def _survivors(

@@ -213,12 +213,19 @@ class ListingClosed(Plain, tag=9):
 class SnapshotsRow(Plain, tag=10):
     """The directory `.nokv`."""
 
-    trees: list[tuple[int, SnapshotReply, int]]
-    """The number of each snapshot that the kernel knows, and the lookups of its root."""
     next_tree: int
     listings: dict[int, list[tuple[bytes, int]]]
     next_handle: int
     begun_ns: int
+
+
+class TreeRow(Plain, tag=11):
+    """A snapshot in `.nokv` that the kernel knows, and the lookups of its root."""
+
+    number: int
+    snapshot: SnapshotReply | None
+    """None: the kernel has forgotten it."""
+    lookups: int
 
 
 Row = (
@@ -233,4 +240,5 @@ Row = (
     | ListingRow
     | ListingClosed
     | SnapshotsRow
+    | TreeRow
 )
