@@ -31,7 +31,7 @@ KEEPER_XATTR: Final = "system.nokv.keeper"
 """The same for the process that was started, and that replaces the serving one after a crash."""
 
 RELOAD_XATTR: Final = "system.nokv.reload"
-"""Reading this one replaces the serving process. The value says why that failed, or is empty."""
+"""Reading this one replaces the serving process. The value is the reason of a failure, or empty."""
 
 NAMESPACE_XATTR: Final = "system.nokv.namespace"
 """An extended attribute of the mounted directory: the PID namespace of these ids."""

@@ -128,7 +128,7 @@ class Binding:
         self._suspended: set[int] = set()
         """Running requests for locks that get no answer if they leave the queue."""
         self._unanswered: list[tuple[protocol.Header, Callable[[], Coroutine[Any, Any, None]]]] = []
-        """What repeats each one that has left it."""
+        """Those that have left it, each with the call that repeats it."""
         self._is_suspended = False
         self._withdrawals = 0
         self.reload: Callable[[protocol.Header, int], None] | None = None

@@ -22,7 +22,7 @@ class Plain(Struct, array_like=True, gc=False):
 
 
 class Start(Plain, tag=0):
-    """What a successor needs before it connects."""
+    """The settings that a successor needs before it connects."""
 
     settings: str
     """As JSON, because paths need not be UTF-8."""
@@ -59,7 +59,7 @@ class SessionRow(Plain):
 
 
 class Risks(Plain, tag=1):
-    """What concerns the whole mount after a crash."""
+    """The sessions and losses of the whole mount."""
 
     sessions: list[SessionRow]
     has_unsent: bool

@@ -50,7 +50,7 @@ def _lapsed(core: Core, number: int, ttl_ns: int) -> Session:
 
 
 def ended(core: Core) -> Session:
-    """Return a session that stands for any one that has ended."""
+    """Return a session that represents all that have ended."""
     session = _lapsed(core, 0, 1)
     session._closing = True  # so it logs no warning
     return session

@@ -79,7 +79,7 @@ def offered_by(kernel: protocol.Init) -> tuple[int, list[str]]:
 
 
 class Agreed(NamedTuple):
-    """What INIT has settled for the life of a connection."""
+    """The result of INIT, which holds for the life of a connection."""
 
     skipped: tuple[int, ...]
     """The requests that the kernel does without, once they got ENOSYS."""

@@ -115,7 +115,7 @@ class Child:
         return time.monotonic() > self.due_s
 
     def send(self, text: str) -> None:
-        """Send a message, unless the process has ended or stands still."""
+        """Send a message, unless the process has ended or does not read."""
         with suppress(OSError):
             self.channel.send(text.encode())
 
@@ -166,7 +166,7 @@ class Keeper:
         self._is_ending = False
         self._crashes: list[float] = []
         self._code = 0
-        """That of the last crash."""
+        """The exit code of the last crash."""
         self._stops = self._restarts = self._reloads = 0
 
     def run(self) -> None:

@@ -97,7 +97,7 @@ class Reloader:
             self._answer(request, str(error) or repr(error))
 
     async def _hand_over(self, peer: socket.socket) -> None:
-        """Return only by an exception."""
+        """Pause for the successor. Raise if it fails; otherwise the keeper kills this process."""
         try:
             await self._prepare(peer)
             self.device.pause()
@@ -157,7 +157,7 @@ class Reloader:
         return not self.device.is_notifying and all(sessions.is_quiet(core, one) for one in used)
 
     def _block(self, peer: socket.socket) -> bytes:
-        """Let the successor load. Return what it has said, once it has certainly ended."""
+        """Let the successor load. Return its output, once it has certainly ended."""
         said, end_s = b"", time.monotonic() + LOAD_S
         with suppress(ConnectionError):
             peer.send(PAUSED)
