@@ -129,7 +129,7 @@ test-images: venv
 ## make test-kubernetes  the chart and the driver, with failures, on the cluster of KUBECONFIG
 .PHONY: test-kubernetes
 test-kubernetes: venv
-	@$(BIN)/python -m pytest --target test-kubernetes tests/kubernetes -v -rP --durations 0
+	@$(BIN)/python -m pytest --target test-kubernetes tests/kubernetes -x -v -rP --durations 0
 
 # The servers that `make test-stores` starts, one after the other.
 SERVERS ?= minio minio-2024 seaweedfs garage ceph

@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
@@ -61,7 +61,7 @@ class Child:
         assert self._process is not None
         return "; ".join([f"nokv mount ended with code {self._process.returncode}", *self._lines])
 
-    async def start(self, arguments: Sequence[str]) -> None:
+    async def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Return when programs can use the mount. After an error or cancellation, call `stop`."""
         reading, writing = os.pipe()
         output = asyncio.StreamReader()
@@ -75,6 +75,7 @@ class Child:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=writing,
                 stderr=writing,
+                env=environment,
                 start_new_session=True,
             )
         finally:

@@ -72,6 +72,10 @@ def add_csi(parser: argparse.ArgumentParser) -> None:
     secrets.add_argument("prefix", type=_name, metavar="NAME", help="the beginning of their names")
     secrets.set_defaults(run=_secrets)
 
+    unblock = add_action(actions, "unblock", "replace nodes that are outdated and not ready")
+    unblock.add_argument("nodes", type=_name, metavar="NAME", help="their StatefulSet")
+    unblock.set_defaults(run=_unblock)
+
 
 def _add_identity(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
@@ -112,6 +116,12 @@ def _add_mounter(parser: argparse.ArgumentParser) -> None:
         type=size_bytes,
         metavar="SIZE",
         help="limit of that cache, for all volumes together (default: as for nokv mount)",
+    )
+    parser.add_argument(
+        "--variables",
+        type=Path,
+        metavar="DIR",
+        help="a mounted Secret: each new mount gets its present keys as variables",
     )
     parser.add_argument(
         "--metrics",
@@ -200,7 +210,7 @@ def _mounter(options: argparse.Namespace) -> int:
         f"--memory={options.memory}",
     )
     _start_logging()
-    settings = Settings(_connector(options), arguments, tuple(cache))
+    settings = Settings(_connector(options), arguments, tuple(cache), options.variables)
     asyncio.run(serve(options.socket, settings, options.metrics))
     return 0
 
@@ -211,4 +221,13 @@ def _secrets(options: argparse.Namespace) -> int:
 
     for name in provide(options.prefix):
         output.note(f"wrote the Secret {name}")
+    output.note("the Secrets are up to date")
+    return 0
+
+
+def _unblock(options: argparse.Namespace) -> int:
+    from nokv_csi.rollout import unblock
+
+    for name in unblock(options.nodes):
+        output.note(f"deleted the pod {name}, which was outdated and not ready")
     return 0

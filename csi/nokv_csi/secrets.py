@@ -12,13 +12,9 @@ Each follows from those above it, so the next run completes an interrupted one.
 from __future__ import annotations
 
 import datetime as dt
-import os
 import secrets
-import ssl
 import tempfile
 from collections.abc import Iterator, Mapping
-from http import HTTPStatus
-from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Final
 
@@ -26,12 +22,11 @@ import msgspec
 
 from nokv.admin import certs
 from nokv.errors import ConfigError
+from nokv_csi.api import request
 
 PARTS: Final = ("cluster", "authority", "node", "client")
 RENEW_DAYS: Final = 120
 """A certificate is replaced when it has fewer days left."""
-ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-TIMEOUT_S: Final = 30.0
 
 Data = Mapping[str, bytes]
 
@@ -88,38 +83,13 @@ def provide(name: str) -> Iterator[str]:
         ConfigError: this is no pod, or Kubernetes refuses a request. It does so if another run
             wrote a Secret meanwhile.
     """
-    stored = {part: one for part in PARTS if (one := _request("GET", f"/{name}-{part}"))}
+    answers = {part: request("GET", f"secrets/{name}-{part}") for part in PARTS}
+    stored = {part: msgspec.json.decode(one, type=_Secret) for part, one in answers.items() if one}
     found = {part: secret.data for part, secret in stored.items()}
     for part, data in changes(found, dt.datetime.now(dt.UTC)):
         if part in stored:
-            _request("PUT", f"/{name}-{part}", _Secret(stored[part].metadata, dict(data)))
+            request("PUT", f"secrets/{name}-{part}", _Secret(stored[part].metadata, dict(data)))
         else:
             metadata = {"name": f"{name}-{part}", "labels": {"app.kubernetes.io/name": "nokv"}}
-            _request("POST", "", _Secret(dict(metadata), dict(data)))
+            request("POST", "secrets", _Secret(dict(metadata), dict(data)))
         yield f"{name}-{part}"
-
-
-def _request(method: str, path: str, secret: _Secret | None = None) -> _Secret | None:
-    """Return the answer of the API for Secrets, or None if GET finds nothing."""
-    host = os.environ.get("KUBERNETES_SERVICE_HOST", "")
-    if not host or not ACCOUNT.exists():
-        raise ConfigError("this is no pod with a service account", hint="install the Helm chart")
-    port = int(os.environ["KUBERNETES_SERVICE_PORT"])
-    url = f"/api/v1/namespaces/{(ACCOUNT / 'namespace').read_text()}/secrets{path}"
-    headers = {
-        "Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}",
-        "Content-Type": "application/json",
-    }
-    context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
-    connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
-    try:
-        connection.request(method, url, msgspec.json.encode(secret) if secret else None, headers)
-        answer = connection.getresponse()
-        body = answer.read()
-    finally:
-        connection.close()
-    if method == "GET" and answer.status == HTTPStatus.NOT_FOUND:
-        return None
-    if answer.status not in {HTTPStatus.OK, HTTPStatus.CREATED}:
-        raise ConfigError(f"Kubernetes refused {method} {url}: {body.decode(errors='replace')}")
-    return msgspec.json.decode(body, type=_Secret)

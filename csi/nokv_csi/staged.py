@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -46,6 +48,14 @@ class Settings(NamedTuple):
     """For `nokv`: they include the word `mount`."""
     cache: tuple[str, ...]
     """Further ones for volumes that ask for the disk cache; empty if the node has none."""
+    variables: Path | None
+    """A folder with a file for each variable, such as the bucket's keys."""
+
+    def environment(self) -> dict[str, str]:
+        """Return that of a new mount. The files change while the mounter runs."""
+        files = self.variables.iterdir() if self.variables else ()
+        named = (one for one in files if one.name.isidentifier())
+        return os.environ | {one.name: os.fsdecode(one.read_bytes()) for one in named}
 
 
 class Record(Struct):
@@ -181,12 +191,12 @@ class Staged:
         binds.make_directory(mount.staging)
         child = self.child = Child(mount.volume, mount.staging)
         try:
-            await child.start(arguments)
+            await child.start(arguments, settings.environment())
         except Refusal:
             if not (source.write_back and await self._report_loss(has_gap=True)):
                 raise
             child = self.child = Child(mount.volume, mount.staging)
-            await child.start([*arguments, "--force"])
+            await child.start([*arguments, "--force"], settings.environment())
         if source.write_back:
             await self._compare_losses(source.path)
         for target in self.record.targets:

@@ -66,7 +66,8 @@ driver:
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.1
 
 storageClass:
-  # Also the name of the VolumeSnapshotClass. "" creates neither.
+  # Also the name of the VolumeSnapshotClass; each release needs its own. "" creates neither.
+  # Kubernetes fixes the other values: to change them, delete the class before the upgrade.
   name: nokv
   reclaimPolicy: Delete
   # cache, writeBack, maxEntries

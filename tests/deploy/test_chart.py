@@ -66,7 +66,7 @@ def test_the_objects_are_valid(values, tmp_path):
 def test_nokv_accepts_the_commands(values):
     containers = [one for pod in pods(render(values)).values() for one in pod["containers"]]
     lines = [one["command"][1:] + one.get("args", []) for one in containers if "command" in one]
-    assert len(lines) == (3 if values == EXTERNAL else 5)
+    assert len(lines) == (3 if values == EXTERNAL else 6)
     for words in lines:
         main.parser_of(words[0]).parse_args(words)
 

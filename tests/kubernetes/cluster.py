@@ -90,13 +90,15 @@ def install(*values, release="nokv", wait=True):
     run("helm", "upgrade", "--install", release, ROOT / "deploy" / "helm", *flags)
 
 
-def install_first():
+def install_first(*values, wait=True):
     install(
         *(f"image={IMAGE}", f"driver.name={NAME}.csi", f"storageClass.name={NAME}"),
         *("bucket.url=s3://nokv/test", "bucket.secret=bucket", "bucket.region=us-east-1"),
         f"bucket.endpoint=http://store.{NAME}.svc:8333",
         f"nodes.spread={len(machines()) >= 3}",
         f"driver.cacheDir=/var/cache/{NAME}",
+        *values,
+        wait=wait,
     )
 
 

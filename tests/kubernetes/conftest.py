@@ -9,6 +9,18 @@ import pytest
 from tests.kubernetes import cluster
 from tests.kubernetes.cluster import NAME, get, kubectl, until
 
+STORE = Path(__file__).with_name("store.yaml")
+
+
+def _install_after_mistakes():
+    """Begin with a wrong key and a wrong port. An upgrade must cure both."""
+    kubectl("patch", "secret", "bucket", '--patch={"stringData": {"AWS_SECRET_ACCESS_KEY": "x"}}')
+    cluster.install_first(f"bucket.endpoint=http://store.{NAME}.svc:8334", wait=False)
+    for pod in ("nokv-0", "nokv-1", "nokv-2"):
+        until(lambda pod=pod: ":8334" in kubectl("logs", pod), f"the complaint of {pod}")
+    kubectl("apply", "--filename", STORE)
+    cluster.install_first()
+
 
 @pytest.fixture(scope="session")
 def machines():
@@ -21,8 +33,8 @@ def machines():
     try:
         kubectl("label", "namespace", NAME, "pod-security.kubernetes.io/enforce=privileged")
         until(lambda: get("serviceaccount", "default"), "the namespace")
-        kubectl("apply", "--filename", Path(__file__).with_name("store.yaml"))
-        cluster.install_first()
+        kubectl("apply", "--filename", STORE)
+        _install_after_mistakes()
         yield found
     finally:
         if not os.environ.get("NOKV_TEST_KEEP"):

@@ -163,7 +163,7 @@ def test_the_data_outlasts_the_chart_and_a_backup_all_disks(machines):
     assert not get("statefulset", "nokv")["status"].get("readyReplicas")
 
     store = "--store=s3://nokv/test", f"--endpoint=http://store.{NAME}.svc:8333"
-    assert re.search("^last ", nokv("backup", "list", *store), re.MULTILINE)
+    assert re.search("^last/", nokv("backup", "list", *store), re.MULTILINE)
     original = base64.b64decode(get("secret", "nokv-cluster")["data"]["id"]).decode()
     kubectl("delete", "pvc", "data-nokv-0", "data-nokv-1", "data-nokv-2", "--wait=false")
     kubectl("delete", "secret", "nokv-cluster", "nokv-authority", "nokv-node", "nokv-client")

@@ -30,6 +30,9 @@ spec:
             - --cache-dir=/var/cache/nokv
             - --cache-size={{ .Values.driver.cacheSize }}
             - --metrics=0.0.0.0:9567
+            {{- if .Values.bucket.secret }}
+            - --variables=/etc/nokv/bucket
+            {{- end }}
           env: {{- include "nokv.clientEnv" . | nindent 12 }}
           {{- with .Values.bucket.secret }}
           envFrom:

@@ -74,6 +74,10 @@ spec:
       labels: {{- include "nokv.labels" $node | nindent 8 }}
       annotations:
         checksum/settings: {{ include "nokv.settings" . | sha256sum | quote }}
+        {{- with .Values.bucket.secret }} {{- /* so an upgrade also applies new keys */}}
+        {{- $secret := lookup "v1" "Secret" $.Release.Namespace . }}
+        checksum/bucket: {{ dig "metadata" "resourceVersion" "" $secret | quote }}
+        {{- end }}
     spec:
       {{- include "nokv.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-bucket

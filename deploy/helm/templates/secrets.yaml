@@ -1,4 +1,5 @@
-{{- /* A Job creates the Secrets, because a template would create other ones at each rendering. */ -}}
+{{- /* A Job creates the Secrets, because a template would create other ones at each rendering.
+It also replaces nodes that an earlier, wrong value keeps from becoming ready. */ -}}
 {{- define "nokv.secretsJob" -}}
 template:
   metadata:
@@ -10,15 +11,17 @@ template:
     nodeSelector: {{ toJson .Values.nodes.nodeSelector }}
     tolerations: {{ toJson .Values.nodes.tolerations }}
     containers:
-      - name: secrets
-        {{- include "nokv.image" . | nindent 8 }}
-        command: [nokv, csi, secrets, {{ include "nokv.name" . }}]
+      {{- range list "secrets" "unblock" }}
+      - name: {{ . }}
+        {{- include "nokv.image" $ | nindent 8 }}
+        command: [nokv, csi, {{ . }}, {{ include "nokv.name" $ }}]
         terminationMessagePolicy: FallbackToLogsOnError
         resources:
           requests: {cpu: 10m, memory: 64Mi}
-        {{- include "nokv.unprivileged" . | nindent 8 }}
+        {{- include "nokv.unprivileged" $ | nindent 8 }}
         volumeMounts:
           - {name: tmp, mountPath: /tmp}
+      {{- end }}
     volumes:
       - {name: tmp, emptyDir: {medium: Memory}}
 {{- end }}
@@ -45,6 +48,14 @@ rules:
     resources: [secrets]
     resourceNames: [{{ $name }}-authority, {{ $name }}-node, {{ $name }}-client]
     verbs: [get, update]
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    resourceNames: [{{ $name }}]
+    verbs: [get]
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames: [{{ $name }}-0, {{ $name }}-1, {{ $name }}-2]
+    verbs: [get, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

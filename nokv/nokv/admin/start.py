@@ -75,7 +75,8 @@ _REFUSALS: Final = (
 )  # fmt: skip
 """Errors that another attempt cannot cure."""
 _WAY_OUT: Final = (
-    "If most disks are lost for good, restore a backup under a new cluster id: nokv start --restore"
+    "If most disks are lost for good, restore a backup under a new cluster id"
+    " (--restore, or nodes.restore of the Helm chart)"
 )
 
 
@@ -121,7 +122,8 @@ def own_member(config: NodeConfig, wanted: Wanted) -> MemberAddress:
 def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
     """Return whether the data directory can serve. This needs neither bucket nor other nodes.
 
-    Raises DataDirectoryError if it belongs to another cluster, or has another token.
+    Raises DataDirectoryError if it belongs to another cluster, or has another token, and
+    ConfigError if it has another store.
     """
     data_dir = Path(config.data_dir)
     if not os.path.lexists(data_dir / datadir.IDENTITY_FILE):
@@ -135,6 +137,9 @@ def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
         message = f"{TOKEN_ENV} is not the token of the cluster in {data_dir}"
         hint = f"a token never changes: use worker_token of {data_dir / datadir.IDENTITY_FILE}"
         raise DataDirectoryError(message, hint=hint)
+    if (there := _location(found.volume)) != (given := _location(wanted.store)):
+        message = f"the files of this cluster are in {there}, not in {given}"
+        raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
     if (data_dir / STARTING_FILE).exists():
         (data_dir / FETCHED_FILE).unlink(missing_ok=True)
         (data_dir / STARTING_FILE).unlink()
@@ -162,7 +167,7 @@ async def attempt(config: NodeConfig, wanted: Wanted) -> str:
     except _REFUSALS:
         raise
     except ObjectStoreError as error:
-        return f"the object store cannot be used: {error.message}"
+        return f"the object store {_location(wanted.store)} cannot be used: {error.message}"
     except _NotYet as reason:
         return str(reason)
     finally:
@@ -376,10 +381,9 @@ class _Attempt:
             raise
         except NokvError as error:
             log.debug("cannot join: %s", error)
-            restored = f" Its first member restores {record.backup} first." if record.backup else ""
             raise _NotYet(
                 "this node's directory is empty, and its cluster was founded before: it joins once"
-                f" the other members have a majority.{restored} {_WAY_OUT}. Now: {error.message}"
+                f" the other members have a majority. {_WAY_OUT}. Now: {error.message}"
             ) from None
         cluster = self._cluster_file(record, others)
         with self._emptied():

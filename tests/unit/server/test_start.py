@@ -82,6 +82,14 @@ def test_nodes_agree_in_any_order(places: Places, order: tuple[int, ...]) -> Non
     assert len({one.cluster for one in identities}) == len(places.records()) == 1
 
 
+@pytest.mark.parametrize("change", [{"bucket": "/other"}, {"prefix": "other/"}])
+def test_another_store_is_refused(places: Places, change: dict[str, str]) -> None:
+    places.found()
+    with pytest.raises(ConfigError):
+        places.attempt(1, store=msgspec.structs.replace(places.wanted.store, **change))
+    assert places.attempt(1)
+
+
 @pytest.mark.long
 def test_the_founder_may_be_killed_at_each_sync(places: Places, monkeypatch) -> None:
     fsync = os.fsync

@@ -206,6 +206,7 @@ def _start(options: argparse.Namespace) -> int:
 
     from nokv.admin import init, start
     from nokv.cli.local import parse_store
+    from nokv.client.cluster.routing import waiting_log
     from nokv.server import logs
     from nokv.server.config import load
     from nokv.server.waiting import Waiting
@@ -228,6 +229,7 @@ def _start(options: argparse.Namespace) -> int:
     here = start.own_member(config, wanted)
     if not start.is_prepared(config, wanted):
         logs.configure(config.logging.level, config.logging.format, node=here.node, process="start")
+        waiting_log.disabled = True  # its repeated lines would bury the reason
         asyncio.run(start.prepare(config, wanted, Waiting(config.http).because))
     # A new program has neither the token in its environment nor the memory of a restore. Its
     # supervisor receives the signals that arrive meanwhile.
