@@ -133,6 +133,7 @@ def test_the_metrics_that_operators_watch(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs" / "operations" / "monitoring.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(nokv_[a-z_]+[a-z])(?:\{\w+\})?`", text))
     named -= {"nokv_tls_expires_seconds"}  # only with TLS
+    named = {name for name in named if not name.startswith("nokv_csi_")}  # see tests/csi
     shown: set[str] = set()
     for member in nokv_cluster.members:
         status, page = probe(member.http_address, "/metrics")

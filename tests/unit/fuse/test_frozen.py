@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import inspect
 import os
 import random
 import struct
@@ -252,6 +253,8 @@ def test_read_ahead_ends_when_a_file_is_idle(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("per_directory", [1, 50, 10**6])
 def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:
+    own = {__file__, inspect.getfile(KeptDirectories)}  # other threads allocate too
+    most_bytes = 0
     tracemalloc.start()
     try:
         kept = KeptDirectories(300_000)
@@ -261,7 +264,10 @@ def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:
             kept.keep_name(at, name, DirEntry(name, attr.inode, 8, 0, attr))
             kept.keep_map(at, attr, ())
             assert kept.chunk(at, attr, 0) is not None
-        most_bytes = tracemalloc.get_traced_memory()[1]
+            if number % 47 == 0:
+                files = tracemalloc.take_snapshot().statistics("filename")
+                used = sum(one.size for one in files if one.traceback[0].filename in own)
+                most_bytes = max(most_bytes, used)
     finally:
         tracemalloc.stop()
     assert kept.limit_bytes / 2 < most_bytes <= kept.limit_bytes
