@@ -53,7 +53,7 @@ from nokv.server.shard.membership import Membership, PeerNetwork, configured_mem
 from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.sessions import SessionAges
 from nokv.server.shard.watches import Watches
-from nokv.server.tls import CurrentTls
+from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.machine import StateMachine
 from nokv.types.commands import InitVolume
 from nokv.types.formats import STATE_FORMAT
@@ -151,7 +151,6 @@ class Shard:
         configured, overriding = configured_members(self.identity, config)
         node = node_of(self.identity.node)
         self._current_tls = CurrentTls(config.tls, self.identity.cluster.cluster, node)
-        self.tls = self._current_tls.tls
         try:
             self.kv: Final = LmdbKV(state_path(data_dir, shard))
         except StoreBusy as error:
@@ -322,6 +321,11 @@ class Shard:
     def _has_room(self) -> bool:
         """Return whether the disk has enough free space to store further entries."""
         return self.free_bytes >= self.config.disk.reserve_bytes // 2
+
+    @property
+    def tls(self) -> NodeTls | None:
+        """The TLS settings for new connections; None without TLS."""
+        return self._current_tls.tls
 
     def not_ready(self) -> str:
         """Return the reason why clients should not use this node; empty if they may."""
@@ -510,8 +514,7 @@ class Shard:
     def _keep_tls(self, status: Status) -> None:
         """Use renewed files for new connections, and step down if the certificate has expired."""
         is_renewed = self._current_tls.reload()
-        self.tls = tls = self._current_tls.tls
-        if tls is None:
+        if (tls := self.tls) is None:
             return
         if is_renewed:
             self.network.tls = tls.peers(self.number)
