@@ -17,15 +17,13 @@ from nokv.cli.arguments import add_action, count, filled, set_command, size_byte
 from nokv.cli.connection import connect_to, find_cluster
 from nokv.errors import UsageError
 from nokv.types.values import Caller
+from nokv_fuse.commands.mount import MEMORY_BYTES, check_memory
 
 if TYPE_CHECKING:
     from nokv_csi.volumes import Connect
 
 NAME: Final = "nokv.csi"
 VOLUMES_MAX: Final = 16
-MEMORY_BYTES: Final = 256 << 20
-MEMORY_BYTES_MIN: Final = 16 << 20
-"""As for `nokv mount`, which would refuse less only when a pod waits for it."""
 ROOT_BYTES_MAX: Final = 31
 """Leaves room for a name in the 128 bytes that the specification allows for an id."""
 
@@ -155,7 +153,7 @@ def _root(text: str) -> str:
 
 
 def _start_logging() -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(format=output.LOG_FORMAT)
     logging.getLogger("nokv.csi").setLevel(logging.INFO)
 
 
@@ -194,9 +192,7 @@ def _mounter(options: argparse.Namespace) -> int:
     from nokv_csi.mounter import serve
     from nokv_csi.staged import Settings
 
-    if options.memory < MEMORY_BYTES_MIN:
-        message = f"--memory {options.memory} is less than 16MiB"
-        raise UsageError(message, hint="write a size with its unit, such as 512MiB")
+    check_memory(options.memory)  # a mount would refuse it only when a pod waits
     if os.geteuid():
         raise UsageError("the mounter binds mounts, which needs root", hint="make it privileged")
     check()

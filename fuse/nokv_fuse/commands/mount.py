@@ -198,6 +198,13 @@ def is_on(variable: str) -> bool:
     return False
 
 
+def check_memory(n_bytes: int) -> None:
+    """Raise UsageError if this `--memory` is too small for a mount."""
+    if n_bytes < MEMORY_BYTES_MIN:
+        message = f"--memory {n_bytes} is less than 16MiB"
+        raise UsageError(message, hint="write a size with its unit, such as 512MiB")
+
+
 def _check_write_back(options: argparse.Namespace) -> None:
     if options.force and not options.write_back:
         raise UsageError("--force needs --write-back", hint="other mounts ignore the mark")
@@ -228,9 +235,7 @@ def _mount(options: argparse.Namespace) -> int:
     from nokv_fuse.process.link import split
     from nokv_fuse.process.serve import Settings, avoid, limits_of, run
 
-    if options.memory < MEMORY_BYTES_MIN:
-        message = f"--memory {options.memory} is less than 16MiB"
-        raise UsageError(message, hint="write a size with its unit, such as 512MiB")
+    check_memory(options.memory)
     if options.metrics and not is_loopback(parse_address(options.metrics)[0]):
         message = f"--metrics {options.metrics} is not a loopback address"
         raise UsageError(message, hint="write 127.0.0.1:9567, and let a local agent collect")
@@ -265,7 +270,7 @@ def _mount(options: argparse.Namespace) -> int:
         started()
 
     show_waiting()
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(format=output.LOG_FORMAT)
     how = Settings(
         wait_s=wait_s,
         subdir=options.subdir,
@@ -302,7 +307,7 @@ def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int
     path = real_path(options.directory)
     process = process_of(path)
     if process is None:
-        raise UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+        raise _no_mount(path)
     if not process:
         message = f"the process of the mount at {path} has died"
         raise Unavailable(message, hint="run nokv mount again at the same place")
@@ -311,6 +316,10 @@ def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int
         raise Unavailable(f"{path} was not reloaded: {reason}", hint=hint)
     print(f"{output.shown(path)} is reloaded")
     return 0
+
+
+def _no_mount(path: str) -> UsageError:
+    return UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
 
 
 def _read_environment(path: Path) -> None:
@@ -459,7 +468,7 @@ def _umount(options: argparse.Namespace) -> int:
     path = real_path(options.directory)
     mounted, process = find_mount(path), process_of(path)
     if mounted is None or process is None:
-        raise UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+        raise _no_mount(path)
     cause = _failure_of(path) if mounted.written and process else ""
     _end(path, process)
     return _report_loss(options, mounted, cause) if mounted.written else 0

@@ -13,6 +13,7 @@ import sys
 
 from nokv.cli.complaints import complain
 from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.cli.output import LOG_FORMAT
 
 
 def main() -> int:
@@ -26,7 +27,7 @@ def main() -> int:
     directory = sys.argv[1]
     channel, errors, connection, *files = map(int, sys.argv[2:7])
     link = Link(socket.socket(fileno=channel), directory)
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(format=LOG_FORMAT)
     avoid_imports(directory)
     link.send("started")
     try:
