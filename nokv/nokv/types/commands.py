@@ -11,8 +11,9 @@ from typing import Annotated, ClassVar
 
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
-from nokv.types.formats import WRITE_BACK_FORMAT, since
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.locks import CancelLock, SetLock, Unlock
+from nokv.types.merges import Bring, Check, Refill
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -521,6 +522,48 @@ class ReturnWrites(Strict, frozen=True, tag=95):
     """Mark the view as incomplete, with any token."""
 
 
+# ---------------------------------------------------------------- merges
+
+MergeStep = (
+    Bring | Refill | Link | Rename | Unlink | Rmdir | RemoveTree | SetAttr | SetXattr | RemoveXattr
+)
+
+
+class Merge(Strict, frozen=True, tag=96):
+    """Change a directory by all steps or none, if the checks hold. Result: Merged.
+
+    It also keeps snapshots for an undo, moves the clone's base, and adds a record to the log.
+    """
+
+    SINCE: ClassVar[int] = MERGE_FORMAT
+
+    seen: str
+    """The snapshot of the target that the steps were planned with."""
+    source: str
+    """A snapshot of the source, which becomes the clone's base; empty for an undo."""
+    checks: tuple[Check, ...]
+    steps: tuple[MergeStep, ...]
+    keep_ns: int
+    """Lease of the snapshots for an undo."""
+    message: str = ""
+    undoes: int = 0
+    """The id of the merge to reverse."""
+    replacement: str = ""
+    """Instead of steps: a snapshot of a copy of `seen`, which the target takes as in `Accept`."""
+    force: bool = False
+    """Merge the source even if it is incomplete (NotPermitted otherwise)."""
+
+
+class MergeSteps(Strict, frozen=True, tag=97):
+    """Apply steps and nothing else, to prepare the `replacement` of a merge. Result: Done."""
+
+    SINCE: ClassVar[int] = MERGE_FORMAT
+
+    source: str
+    """The snapshot that the steps copy from."""
+    steps: tuple[MergeStep, ...]
+
+
 # ---------------------------------------------------------------- internal: leader and worker only
 
 
@@ -681,6 +724,8 @@ Op = (
     | DelegateWrites
     | Replay
     | ReturnWrites
+    | Merge
+    | MergeSteps
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (

@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 15
+STATE_FORMAT: Final = 16
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -42,6 +42,9 @@ DELEGATIONS_FORMAT: Final = 14
 
 WRITE_BACK_FORMAT: Final = 15
 """From this format on, the writes of a view can be delegated."""
+
+MERGE_FORMAT: Final = 16
+"""From this format on, clones can be merged, and directories have logs."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

@@ -142,6 +142,28 @@ FLAG_SEARCH_MAX = 65_536
 way: one for each entry, or for each of the volume's directories with flags, two and one for each
 view in the tree. A read in a clone counts again for each origin."""
 
+MERGE_STEPS_MAX = 4096
+"""Steps of one merge: about one for each changed file or directory, and two for a replaced one."""
+
+MERGE_CHECKS_MAX = 32_768
+"""Inodes and names that one merge depends on."""
+
+MERGE_HOLDS_MAX = 32_768
+"""Objects and chunks of the files that one merge copies: about 120 GiB."""
+
+MERGE_WALK_MAX = 16_384
+"""Entries of removed directories that one merge compares. Beyond them it reads the recent changes
+of their views."""
+
+UNDOS_PER_USER_MAX = 100
+"""The newest merges of a user that can be undone."""
+
+LOG_RECORDS_MAX = 1000
+"""The newest records that the log of a directory retains."""
+
+MESSAGE_BYTES_MAX = 4096
+"""The message of a snapshot or merge, and the command line of a private copy."""
+
 VIEW_DEPTH_MAX = 64
 """Origins below a clone of a clone of a clone."""
 

@@ -17,6 +17,16 @@ from nokv.types.gc import (
     WaitingSessionsReply,
 )
 from nokv.types.locks import LockConflict, LocksWaited, TestLock, WaitLocks
+from nokv.types.logs import FindMerge, LogReply, ReadLog
+from nokv.types.merges import (
+    ChangesReply,
+    FindChanges,
+    GetSides,
+    ListNodes,
+    NodesReply,
+    ReadNodes,
+    SidesReply,
+)
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.trash import ListTrash, TrashPage
 from nokv.types.values import At, Attr, Lenient, StoredChunk, Strict
@@ -257,6 +267,12 @@ Read = (
     | ListPlaced
     | GetDelegation
     | GetWriteBack
+    | GetSides
+    | FindChanges
+    | ReadNodes
+    | ListNodes
+    | ReadLog
+    | FindMerge
 )
 
 
@@ -587,4 +603,8 @@ ReadValue = (
     | Compared
     | DelegationReply
     | WriteBackReply
+    | SidesReply
+    | ChangesReply
+    | NodesReply
+    | LogReply
 )

@@ -10,6 +10,7 @@ from typing import Annotated
 from nokv.types.copies import Copied
 from nokv.types.formats import since
 from nokv.types.locks import LockSet
+from nokv.types.merges import Merged
 from nokv.types.trash import Replaced, Trashed
 from nokv.types.values import Attr, Lenient
 from nokv.types.views import RolledBack, SnapshotMade, ViewMade
@@ -139,6 +140,7 @@ ResultValue = (
     | AtomicDone
     | WritesDelegated
     | Replayed
+    | Merged
 )
 
 

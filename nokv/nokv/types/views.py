@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import WRITE_BACK_FORMAT, since
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.values import At, Lenient, Strict, text_of
 
 HELD = 0
@@ -26,6 +26,9 @@ class SnapshotCreate(Strict, frozen=True, tag=44):
     """Absolute path of the directory, as the caller used it; for listings and reads by path."""
     ttl_ns: int = HELD
     """Lease in cluster time, after which the snapshot expires."""
+    message: Annotated[str, since(MERGE_FORMAT)] = ""
+    is_temporary: Annotated[bool, since(MERGE_FORMAT)] = False
+    """A program needs it only while it works, so the directory's log leaves it out."""
 
 
 class SnapshotRenew(Strict, frozen=True, tag=45):
@@ -53,6 +56,10 @@ class Clone(Strict, frozen=True, tag=47):
     snapshot_id: int = 0
     """If not 0, the id that the snapshot must have (`SnapshotReply.snapshot`). Fails with NotFound
     if the name now belongs to another one."""
+    keep_base: Annotated[bool, since(MERGE_FORMAT)] = False
+    """Keep a snapshot of the new clone, so that it can be merged after it is flattened."""
+    command: Annotated[bytes, since(MERGE_FORMAT)] = b""
+    """The command line that will work in it, for the logs."""
 
 
 class CloneFirst(Clone, frozen=True, tag=24):
@@ -218,7 +225,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     until_cluster_ns: int
     """End of its lease in cluster time; 0 if it does not expire."""
     automatic: bool
-    """Whether a rollback made it."""
+    """Whether a rollback or a merge made it, or it is the base of a clone."""
     views: int
     """Number of views that it keeps."""
     clones: int
@@ -238,6 +245,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     """Names of up to 16 of those backups."""
     identity: tuple[int, int] = (0, 0)
     """(view, inode) of the directory; it stays the same after moves and rollbacks."""
+    message: str = ""
 
     @property
     def path_text(self) -> str:
