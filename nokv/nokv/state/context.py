@@ -70,6 +70,8 @@ JOB_BACKUP = 5
 """Delete the pins of a released backup."""
 JOB_FLAGS = 6
 """Index the inode flags that were set under older state formats."""
+JOB_LOG = 7
+"""Delete the records of an ended log."""
 
 
 Chains = dict[tuple[int, ...], int]

@@ -16,6 +16,8 @@ from nokv.state.ops import (
     create,
     delegate,
     internal,
+    merge,
+    merge_steps,
     move_to_trash,
     place,
     publish,
@@ -99,6 +101,8 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **place.HANDLERS,
     **delegate.HANDLERS,
     **write_back.HANDLERS,
+    **merge.HANDLERS,
+    **merge_steps.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -120,6 +124,8 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **place.CHECKS,
     **delegate.CHECKS,
     **write_back.CHECKS,
+    **merge.CHECKS,
+    **merge_steps.CHECKS,
 }
 
 

@@ -77,7 +77,7 @@ class Merged(Lenient, frozen=True, tag=35):
     merge: int
     """Its id, which is the last version of the command."""
     moved_base: bool
-    """False only for an undo that could not restore the clone's base."""
+    """False if the clone is gone, or an undo could not restore its base."""
 
 
 class Region(Strict, frozen=True):

@@ -126,12 +126,13 @@ def _open(ctx: Context, at: At, version: int) -> _Body:
     elif version:
         source = PinnedSource(ctx.txn, version)
     found = resolve(source, ctx.caller, 0 if version else ctx.source_session(at), at)
-    _need_regular(found.inode, at)
+    need_regular(found.inode, at)
     access.need(found.inode, ctx.caller, access.R)
     return _Body(source, found)
 
 
-def _need_regular(inode: Inode, at: At, name: bytes = b"") -> None:
+def need_regular(inode: Inode, at: At, name: bytes = b"") -> None:
+    """Raise IsADirectory or NotSupported unless the inode is a regular file."""
     if is_directory(inode):
         message = "{0} is a directory"
         raise IsADirectory(message, told_at(at, name))
@@ -140,9 +141,9 @@ def _need_regular(inode: Inode, at: At, name: bytes = b"") -> None:
         raise NotSupported(message, told_at(at, name), special_kind(inode))
 
 
-def _may_write(ctx: Context, inode: Inode, at: At, name: bytes = b"") -> None:
+def may_write(ctx: Context, inode: Inode, at: At, name: bytes = b"") -> None:
     """Raise unless the caller may change the contents of a regular file."""
-    _need_regular(inode, at, name)
+    need_regular(inode, at, name)
     need_writable(ctx, inode, InodeFlag.IMMUTABLE | InodeFlag.APPEND, at, name)
 
 
@@ -161,14 +162,14 @@ def copy(ctx: Context, op: Copy) -> Published:
         raise AlreadyExists("{}: file exists", told_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
-    _may_write(ctx, inode, op.parent, op.name)
+    may_write(ctx, inode, op.parent, op.name)
     rows = _read_whole(body)
     drop_body(ctx, view, ino, inode)
-    after = _write_whole(ctx, body, rows, view, ino, inode)
+    after = write_whole(ctx, body.found.inode, rows, view, ino, inode)
     if ctx.caller.uid:
         after = replace(after, mode=access.clear_privileges(after.mode))
     ctx.store_inode(view, ino, after)
-    _account(ctx, view, ino, inode, after)
+    account(ctx, view, ino, inode, after)
     return _published(ctx, view, parent.ino, op.name, ino, after)
 
 
@@ -180,7 +181,7 @@ def _make(ctx: Context, op: Copy, body: _Body, parent: Found) -> Published:
     uid, now = ctx.caller.uid, ctx.wall_ns
     ino = ctx.new_inode()
     empty = Inode(mode, uid, gid, 1, 0, now, now, now, directory, name=op.name, acls=acls)
-    after = _write_whole(ctx, body, _read_whole(body), view, ino, empty)
+    after = write_whole(ctx, body.found.inode, _read_whole(body), view, ino, empty)
     ctx.store_inode(view, ino, after)
     ctx.put_dentry(view, directory, op.name, Dentry(FileType.REGULAR, ino))
     touch_directory(ctx, view, directory, parent.inode, children=1)
@@ -216,9 +217,9 @@ def _inline_bytes(chunk: StoredChunk) -> int:
     return sum(len(e.data) for e in chunk.extents)
 
 
-def _write_whole(
+def write_whole(
     ctx: Context,
-    body: _Body,
+    source: Inode,
     rows: list[tuple[bytes, StoredChunk]],
     view: int,
     ino: int,
@@ -232,17 +233,18 @@ def _write_whole(
         ctx.txn.set_record(_CHUNK, key, ctx.txn.encode(raised(chunk, ctx.version)))
     return replace(
         inode,
-        size=body.size,
+        size=source.size,
         mtime_ns=ctx.wall_ns,
         ctime_ns=ctx.wall_ns,
         generation=ctx.version,
         body=number,
         body_born=ctx.version if number else 0,
-        sha256=body.found.inode.sha256,
+        sha256=source.sha256,
     )
 
 
-def _account(ctx: Context, view: int, ino: int, before: Inode, after: Inode) -> None:
+def account(ctx: Context, view: int, ino: int, before: Inode, after: Inode) -> None:
+    """Count the change of a file's size."""
     delta = after.size - before.size
     ctx.counters.size_bytes += delta
     add_size(ctx, view, ino, before, delta)
@@ -251,12 +253,13 @@ def _account(ctx: Context, view: int, ino: int, before: Inode, after: Inode) -> 
 def _published(
     ctx: Context, view: int, directory: int, name: bytes, ino: int, after: Inode
 ) -> Published:
-    _announce(ctx, view, directory, name, ino, after)
+    announce(ctx, view, directory, name, ino, after)
     attr = load_attr(ctx.txn, view, ino)
     return Published(ino, after.generation, after.size, 0, attr)
 
 
-def _announce(ctx: Context, view: int, directory: int, name: bytes, ino: int, after: Inode) -> None:
+def announce(ctx: Context, view: int, directory: int, name: bytes, ino: int, after: Inode) -> None:
+    """Record the event of a new generation."""
     ctx.emit(
         EventKind.PUBLISH,
         view,
@@ -276,7 +279,7 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
     body = _open(ctx, op.source, op.at_version)
     target = resolve(ctx.txn, ctx.caller, ctx.session_id, op.target)
     view, ino, inode = target.view, target.ino, target.inode
-    _may_write(ctx, inode, op.target)
+    may_write(ctx, inode, op.target)
     same = (view, ino) == (body.found.view, body.found.ino) and not op.at_version
     if same and abs(op.source_offset - op.target_offset) < op.length:
         message = "the ranges overlap in one file"
@@ -299,8 +302,8 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
     if ctx.caller.uid:
         after = replace(after, mode=access.clear_privileges(after.mode))
     ctx.store_inode(view, ino, after)
-    _account(ctx, view, ino, inode, after)
-    _announce(ctx, view, *place_of(ctx, target), ino, after)
+    account(ctx, view, ino, inode, after)
+    announce(ctx, view, *place_of(ctx, target), ino, after)
     return Copied(ino, after.generation, after.size, done, load_attr(ctx.txn, view, ino))
 
 

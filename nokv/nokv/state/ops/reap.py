@@ -8,6 +8,7 @@ from nokv.state.bodies.drops import drop_body
 from nokv.state.context import (
     JOB_BACKUP,
     JOB_FLAGS,
+    JOB_LOG,
     JOB_ORPHAN,
     JOB_TRIM,
     JOB_UNPIN,
@@ -32,6 +33,7 @@ from nokv.state.store.records import (
     decode_job,
 )
 from nokv.state.tree.inodes import destroy, drop_name
+from nokv.state.tree.logs import reap_log
 from nokv.state.views.lifecycle import detach_tree
 from nokv.types.commands import Reap
 from nokv.types.results import Reaped
@@ -84,6 +86,8 @@ def _step(ctx: Context, key: bytes, job: Job, limit: int) -> tuple[int, bool]:
         return reap_view(ctx, job, limit)
     if job.kind == JOB_BACKUP:
         return unpin(ctx, key, job, limit)
+    if job.kind == JOB_LOG:
+        return reap_log(ctx, job.a, limit)
     if job.kind == JOB_FLAGS:
         scanned, finished = flag_index.scan(ctx.txn, limit * SCANNED_PER_RECORD)
         return scanned // SCANNED_PER_RECORD, finished

@@ -28,6 +28,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.tree.inodes import destroy
 from nokv.state.tree.lock_tables import end_view_locks
+from nokv.state.tree.logs import end_view_logs
 from nokv.state.views.lifecycle import detach_tree, end_view, kill_held
 
 _OWN = (Family.DENTRY, Family.XATTR, Family.USAGE, Family.BACKLINK)
@@ -169,6 +170,7 @@ def reap_view(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
         ctx.txn.forget(Family.INODE, key, death=death)
         done += 1
     done += end_view_locks(ctx, number, limit - done)
+    done += end_view_logs(ctx, number, limit - done)
     for notes in (keys.CHANGED_PREFIX, keys.FLATTEN_TODO_PREFIX):
         prefix = notes + start
         rows = ctx.txn.scan(Family.META, prefix, keys.after_prefix(prefix))

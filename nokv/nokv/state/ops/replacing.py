@@ -16,10 +16,11 @@ from nokv.state.ops.set_quota import set_limits
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
-from nokv.state.store.records import Dentry, Inode, Replacement, Usage, body_of
+from nokv.state.store.records import Dentry, Inode, Replacement, Usage
 from nokv.state.tree.access import may_delete, need_owner
 from nokv.state.tree.flags import need_no_flags_below
-from nokv.state.tree.inodes import drop_name, touch_directory
+from nokv.state.tree.inodes import drop_name, touch_directory, xattrs_of
+from nokv.state.tree.logs import move_log
 from nokv.state.tree.resolve import Found
 from nokv.state.tree.trash import discard, keep_ns
 from nokv.state.views.following import move_tracks
@@ -66,7 +67,7 @@ def put_away(
     if is_directory(inode):
         need_owner(inode, ctx.caller)
         need_no_flags_below(ctx, view, ino)
-        usage, xattrs = ctx.usage(view, ino), _xattrs(ctx, view, ino)
+        usage, xattrs = ctx.usage(view, ino), xattrs_of(ctx.txn, view, ino)
         identity, since = identity_of(ctx.txn, view, ino), replaced_at(ctx.txn, view, ino, inode)
     kept_ns, trash = keep_ns(ctx.txn) if to_trash else 0, 0
     if kept_ns:
@@ -86,15 +87,16 @@ def put_away(
 def take_over(ctx: Context, before: Before, view: int, ino: int, inode: Inode) -> Inode:
     """Return the inode of a directory's new contents with the attributes of the old one.
 
-    This writes the extended attributes and tracks, and the caller writes the inode. Call
+    This writes the extended attributes, tracks and log, and the caller writes the inode. Call
     `take_quota` once the name leads to the new inode.
     """
     prefix = keys.inode(view, ino)
-    for name, _ in _xattrs(ctx, view, ino):
+    for name, _ in xattrs_of(ctx.txn, view, ino):
         ctx.txn.delete(Family.XATTR, prefix + name)
     for name, value in before.xattrs:
         ctx.txn.put(Family.XATTR, prefix + name, value)
     move_tracks(ctx, (before.view, before.ino), (view, ino))
+    move_log(ctx, (before.view, before.ino), (view, ino))
     was = before.inode
     return replace(
         inode,
@@ -124,9 +126,3 @@ def replaced_at(source: Source, view: int, ino: int, inode: Inode) -> int:
         return 0
     record = view_of(source, view)
     return record.created if ino == record.root and record.identity != (view, ino) else 0
-
-
-def _xattrs(ctx: Context, view: int, ino: int) -> tuple[tuple[bytes, bytes], ...]:
-    prefix = keys.inode(view, ino)
-    rows = ctx.txn.scan(Family.XATTR, prefix, keys.after_prefix(prefix))
-    return tuple((key[len(prefix) :], body_of(value)) for key, value in rows)

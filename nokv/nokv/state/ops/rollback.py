@@ -23,9 +23,11 @@ from nokv.state.store.records import Snapshot
 from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need_owner
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
+from nokv.state.tree.logs import add_record, move_log
 from nokv.state.tree.resolve import Found
 from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
+from nokv.state.views.bases import move_cloned
 from nokv.state.views.following import move_tracks
 from nokv.state.views.lifecycle import (
     detach,
@@ -34,11 +36,15 @@ from nokv.state.views.lifecycle import (
     need_here,
     need_room,
     plan_copy,
+    shown_by,
+    subject_of,
 )
+from nokv.state.views.sides import cloned_of, source_fields
 from nokv.state.views.snapshots import need_snapshot
 from nokv.state.views.touched import need_unchanged
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.logs import RecordKind
 from nokv.types.views import Accept, Rollback, RolledBack
 
 
@@ -60,11 +66,36 @@ def rollback(ctx: Context, op: Rollback) -> RolledBack:
             hint = f"copy it to a new path: nokv clone --at {op.snapshot} {quoted(path)} NEW"
             raise InvalidArgument(message, op.snapshot, path, hint=hint)
         snapshots.need_say(snapshot, ctx.caller)
-    return _replace(ctx, op, parent, before, snapshot)
+    done = _replace(ctx, op, parent, before, snapshot, _automatic(ctx))
+    fields = {"snapshot": op.snapshot, "source_record": snapshot.snapshot, "base": snapshot.version}
+    add_record(ctx, done.view, done.inode, RecordKind.ROLLBACK, before=done.name, **fields)
+    return done
 
 
 def accept(ctx: Context, op: Accept) -> RolledBack:
     """Replace the contents of an unchanged directory by those of a copy."""
+    fields = _of_copy(ctx, op) if ctx.counters.format >= MERGE_FORMAT else {}
+    done = take_copy(ctx, op, _automatic(ctx))
+    add_record(ctx, done.view, done.inode, RecordKind.ACCEPT, before=done.name, **fields)
+    return done
+
+
+def _of_copy(ctx: Context, op: Accept) -> dict[str, object]:
+    """Return what the log records of an accepted copy; nothing if its snapshot is unknown."""
+    snapshot = snapshots.stored(ctx.txn, op.snapshot)
+    if snapshot is None:
+        return {}
+    cloned = cloned_of(ctx.txn, snapshot)
+    first = view_of(ctx.txn, snapshot.view).created if cloned is None else cloned.created
+    return {"first": first, **source_fields(ctx.txn, snapshot, cloned)}
+
+
+def _automatic(ctx: Context) -> str:
+    return f"{snapshots.AUTOMATIC}{ctx.version}"
+
+
+def take_copy(ctx: Context, op: Accept, name: str) -> RolledBack:
+    """Apply an `Accept` without its record. The snapshot of the previous state gets `name`."""
     parent, before = _directory(ctx, op)
     since = need_snapshot(ctx.txn, op.since, ctx.cluster_ns)
     if (since.view, since.inode) != (before.view, before.ino):
@@ -78,7 +109,7 @@ def accept(ctx: Context, op: Accept) -> RolledBack:
         raise InvalidArgument(message, op.snapshot)
     if not op.force:
         need_complete(ctx.txn, snapshot)
-    done = _replace(ctx, op, parent, before, snapshot)
+    done = _replace(ctx, op, parent, before, snapshot, name)
     root = need_inode(ctx.txn, done.view, done.inode)
     own = before.inode
     kept = replace(root, mode=own.mode, uid=own.uid, gid=own.gid, acls=own.acls)
@@ -105,18 +136,17 @@ def _directory(ctx: Context, op: Rollback | Accept) -> tuple[Found, Found]:
 
 
 def _replace(
-    ctx: Context, op: Rollback | Accept, parent: Found, before: Found, snapshot: Snapshot
+    ctx: Context, op: Rollback | Accept, parent: Found, before: Found, snapshot: Snapshot, name: str
 ) -> RolledBack:
     """Let the name lead to a new view over a snapshot, with the identity and quota of before."""
     identity = identity_of(ctx.txn, before.view, before.ino)
-    name = f"{snapshots.AUTOMATIC}{ctx.version}"
-    subject = snapshots.subject_of(ctx, before.view, before.ino, before.inode)
+    subject = subject_of(ctx, before.view, before.ino, before.inode)
     kept = snapshots.hold(ctx, name, op.path, subject, op.keep_ns, automatic=True)
     replaced = before.view if before.view != parent.view else None
     more = int(replaced is None) + len(snapshot.nested) - len(subject.nested)
     need_room(ctx, parent.view, parent.ino, more)
     holder = (parent.view, parent.ino, op.name)
-    shown = snapshots.shown_by(snapshot)
+    shown = shown_by(snapshot)
     maker = 0 if replaced is None else view_of(ctx.txn, replaced).maker
     newer = ctx.counters.format > FIRST_STATE_FORMAT
     restorer = ctx.caller.uid if newer else None
@@ -124,6 +154,9 @@ def _replace(
         ctx, shown, holder, identity=identity, replaces=replaced, maker=maker, restorer=restorer
     )
     move_tracks(ctx, (before.view, before.ino), (copy.number, snapshot.inode))
+    move_log(ctx, (before.view, before.ino), (copy.number, snapshot.inode))
+    if replaced is not None:
+        move_cloned(ctx, replaced, copy.number)
     was = ctx.usage(before.view, before.ino)
     replaces = None
     if newer:

@@ -22,8 +22,9 @@ from nokv.state.context import (
     view_of,
 )
 from nokv.state.ops.create import place
+from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource
-from nokv.state.store.records import Inode, Snapshot, View
+from nokv.state.store.records import Cloned, Inode, Snapshot, View
 from nokv.state.tree.access import (
     PERMISSIONS,
     R,
@@ -33,24 +34,35 @@ from nokv.state.tree.access import (
 )
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.inodes import touch_directory
+from nokv.state.tree.logs import add_record, check_text, newest_record
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
+from nokv.state.views.bases import base_name, store_cloned
+from nokv.state.views.following import place_of
 from nokv.state.views.lifecycle import (
+    Copy,
     Shown,
+    first_number,
+    identity_of,
     make_copy,
     need_room,
     need_room_in_itself,
     nested_below,
     plan_copy,
     put_graft,
+    shown_by,
+    subject_of,
 )
 from nokv.state.views.snapshots import need_snapshot
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.logs import RecordKind
+from nokv.types.merges import Region
 from nokv.types.results import Done, Reaped
 from nokv.types.values import At
 from nokv.types.views import (
+    HELD,
     Clone,
     CloneFirst,
     ExpireSnapshots,
@@ -78,6 +90,7 @@ def check_snapshot_create(op: SnapshotCreate) -> None:
     snapshots.check_name(op.name)
     snapshots.check_path(op.path)
     snapshots.check_lease(op.ttl_ns, may_hold=True)
+    check_text(op.message.encode(), "the message")
 
 
 def check_snapshot_renew(op: SnapshotRenew) -> None:
@@ -90,8 +103,11 @@ def snapshot_create(ctx: Context, op: SnapshotCreate) -> SnapshotMade:
     found = _readable(ctx, op.at, session=0)
     snapshots.need_may_hold(found.inode.uid, ctx.caller, op.ttl_ns)
     ctx.needs_complete = found.view
-    subject = snapshots.subject_of(ctx, found.view, found.ino, found.inode)
-    made = snapshots.hold(ctx, op.name, op.path, subject, op.ttl_ns)
+    subject = subject_of(ctx, found.view, found.ino, found.inode)
+    made = snapshots.hold(ctx, op.name, op.path, subject, op.ttl_ns, message=op.message)
+    if not op.is_temporary:
+        kind = RecordKind.SNAPSHOT
+        add_record(ctx, found.view, found.ino, kind, snapshot=op.name, message=op.message)
     _announce_snapshot(ctx, found, op.name)
     return snapshots.made(made)
 
@@ -168,42 +184,101 @@ def check_clone(op: Clone) -> None:
     check_at(op.source)
     check_at(op.parent)
     check_name(op.name)
+    check_text(op.command, "the command line")
+    if isinstance(op, CloneFirst) and (op.keep_base or op.command):
+        message = "a clone that is part of a move has no base and no command line"
+        raise InvalidArgument(message)
 
 
 def clone(ctx: Context, op: Clone) -> ViewMade:
     """Create a writable copy of a directory, from its current state or from a snapshot."""
+    txn, created = ctx.txn, ctx.version
+    ctx.counters.version += op.keep_base
     parent = place(ctx, op.parent, op.name)
-    if op.snapshot:
-        snapshot = _snapshot_of(ctx, op)
+    snapshot = _snapshot_of(ctx, op) if op.snapshot else None
+    if snapshot is not None:
         if ctx.counters.format > FIRST_STATE_FORMAT:
-            need_open(ctx.txn, ctx.caller, snapshot)
-        shown = snapshots.shown_by(snapshot)
-        then = PinnedSource(ctx.txn, shown.version)
-        root = need_inode(then, shown.view, shown.ino)
+            need_open(txn, ctx.caller, snapshot)
+        shown = shown_by(snapshot)
+        root = need_inode(PinnedSource(txn, shown.version), shown.view, shown.ino)
         need(root, ctx.caller, R | X)
-        _need_reachable(ctx, parent)
+        need_reachable(ctx, parent)
     else:
         source = _readable(ctx, op.source, session=ctx.source_session(op.source))
         if op.source.inode:  # otherwise it lies in the trash
-            _need_reachable(ctx, source)
-        _need_reachable(ctx, parent)
+            need_reachable(ctx, source)
+        need_reachable(ctx, parent)
         ctx.needs_complete = source.view
         nested = nested_below(ctx, source.view, source.ino)
-        shown, root = Shown(source.view, source.ino, ctx.version - 1, nested), source.inode
+        shown, root = Shown(source.view, source.ino, created - 1, nested), source.inode
+    is_moved = isinstance(op, CloneFirst)
+    copy = add_clone(ctx, shown, root, parent, op.name, moved=is_moved)
+    if ctx.counters.format >= MERGE_FORMAT and not is_moved:
+        _record_origin(ctx, op, snapshot, shown, root, copy)
+    return ViewMade(copy.number, shown.ino, created)
+
+
+def add_clone(
+    ctx: Context, shown: Shown, root: Inode, parent: Found, name: bytes, *, moved: bool = False
+) -> Copy:
+    """Create a copy under a free name, with its event. `root` is the inode that is copied."""
     more = 1 + len(shown.nested)
     need_room(ctx, parent.view, parent.ino, more)
     need_room_in_itself(ctx, (shown.view, shown.ino), parent.view, parent.ino, more)
-    place_of = (parent.view, parent.ino, op.name)
+    holder = (parent.view, parent.ino, name)
     foreign = root.uid != ctx.caller.uid and ctx.counters.format > FIRST_STATE_FORMAT
-    maker = ctx.caller.uid if foreign else 0
-    copy = plan_copy(ctx, shown, place_of, maker=maker, moved=isinstance(op, CloneFirst))
+    copy = plan_copy(ctx, shown, holder, maker=ctx.caller.uid if foreign else 0, moved=moved)
     make_copy(ctx, copy)
     touch_directory(ctx, parent.view, parent.ino, parent.inode, children=1, nlink=1)
     inside = ctx.usage(copy.number, shown.ino)
     entries, grafts = inside.entries + 1, inside.grafts + 1
     ctx.add_usage(parent.view, parent.ino, entries, inside.size_bytes, grafts)
-    ctx.emit(EventKind.CLONE, *place_of, shown.ino, inode_view=copy.number)
-    return ViewMade(copy.number, shown.ino, ctx.version)
+    ctx.emit(EventKind.CLONE, *holder, shown.ino, inode_view=copy.number)
+    return copy
+
+
+def _record_origin(
+    ctx: Context, op: Clone, snapshot: Snapshot | None, shown: Shown, root: Inode, copy: Copy
+) -> None:
+    """Record what a clone was made from, begin its log, and keep its base if that is wanted."""
+    txn, uid, created = ctx.txn, ctx.caller.uid, ctx.version
+    if snapshot is None:
+        there = shown.view, shown.ino
+        identity, record = identity_of(txn, *there), newest_record(txn, *there)
+    else:
+        there, identity, record = place_of(txn, snapshot), snapshot.identity, snapshot.snapshot
+    path = path_of(txn, *there)
+    add_record(
+        *(ctx, copy.number, shown.ino, RecordKind.CLONE),
+        snapshot=op.snapshot,
+        source=path,
+        source_record=record,
+        base=shown.version,
+        command=op.command,
+        command_uid=uid if op.command else 0,
+    )
+    base = 0
+    if op.keep_base:
+        ctx.settle_usage()
+        txn.version = base = created + 1
+        subject = subject_of(ctx, copy.number, shown.ino, root)
+        own_path = path_of(txn, copy.number, shown.ino)
+        snapshots.hold(ctx, base_name(base), own_path, subject, HELD, automatic=True)
+    number, regions = first_number(shown.ino, root), _origins(copy)
+    cloned = Cloned(identity, path, number, shown.version, regions, created, uid, op.command, base)
+    store_cloned(ctx, copy.number, cloned)
+
+
+def _origins(copy: Copy) -> tuple[Region, ...]:
+    """Return the state that a new copy shows, as the regions that its views pin."""
+    index = {number: at for at, (number, _) in enumerate(copy.views)}
+    regions: list[Region] = []
+    for number, view in copy.views:
+        assert view.origin is not None, f"copy {number} has no origin"
+        assert view.holder is not None, f"copy {number} has no entry"
+        entry = (index[view.holder[0]], *view.holder[1:]) if regions else (-1, 0, b"")
+        regions.append(Region(view.origin, view.root, view.origin_version, *entry))
+    return tuple(regions)
 
 
 def _snapshot_of(ctx: Context, op: Clone) -> Snapshot:
@@ -227,7 +302,7 @@ def check_workspace(op: WorkspaceCreate) -> None:
 def workspace_create(ctx: Context, op: WorkspaceCreate) -> ViewMade:
     """Create an empty directory that is a view of its own."""
     parent = place(ctx, op.parent, op.name)
-    _need_reachable(ctx, parent)
+    need_reachable(ctx, parent)
     need_room(ctx, parent.view, parent.ino, 1)
     mode, gid = inherit(parent.inode, ctx.caller, DIRECTORY | op.mode)
     mode, acls = inherited(parent.inode, mode, 0)
@@ -249,7 +324,7 @@ def workspace_create(ctx: Context, op: WorkspaceCreate) -> ViewMade:
     return ViewMade(number, ino, ctx.version)
 
 
-def _need_reachable(ctx: Context, found: Found) -> None:
+def need_reachable(ctx: Context, found: Found) -> None:
     """Raise CrossesView for a directory in a staged tree."""
     if chain(ctx.txn, found.view, found.ino)[-1] != root_of(ctx.txn, found.view):
         message = "a staged tree has no views, and none is made of it"

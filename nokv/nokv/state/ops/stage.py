@@ -39,6 +39,7 @@ from nokv.state.store.records import Dentry, Inode, Session, Usage
 from nokv.state.tree import access
 from nokv.state.tree.acl import inherited, passed_on
 from nokv.state.tree.inodes import touch_directory
+from nokv.state.tree.logs import add_record
 from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.state.views.lifecycle import detach_tree, need_here
 from nokv.types.commands import StageBegin, StageDrop, StageMode, StageSwap
@@ -46,6 +47,7 @@ from nokv.types.copies import NO_LIMIT
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import STAGES_MAX, UINT63_MAX
+from nokv.types.logs import RecordKind
 from nokv.types.results import Done, Made, Published
 from nokv.types.trash import Replaced
 
@@ -259,6 +261,8 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
         generation=ctx.version,
         replaces=None if same is None else same.event,
     )
+    if directory:
+        add_record(ctx, op.view, op.stage, RecordKind.PUBLISH)
     attr = load_attr(ctx.txn, op.view, op.stage)
     return Published(op.stage, ctx.version, after.size, 0, attr, replaced)
 

@@ -123,12 +123,12 @@ def is_reachable(source: Source, view: int) -> bool:
     return True
 
 
-def need_complete(source: Source, snapshot: Snapshot) -> None:
+def need_complete(source: Source, snapshot: Snapshot, verb: str = "accept") -> None:
     """Raise NotPermitted if a view that a snapshot shows is incomplete."""
     views = snapshot.view, *(one.view for one in snapshot.nested)
     if any(is_incomplete(source, view_of(source, view)) for view in views):
         message = "the copy is incomplete: its mount ended before all changes were stored"
-        raise NotPermitted(message, hint="check its files, then accept it with --force")
+        raise NotPermitted(message, hint=f"check its files, then {verb} it with --force")
 
 
 # ---------------------------------------------------------------- the fence

@@ -33,7 +33,7 @@ _INODE = b"\x01"
 """The first bytes of cursors. Names that lead to views come first, then inodes, in key order."""
 
 _CURSOR_BYTES = 1 + 8
-_SKIPS = 16
+SKIPS = 16
 """Skipping this many inodes costs as much as comparing one."""
 
 _Found = tuple[int, bool]
@@ -64,7 +64,7 @@ def diff(txn: Txn, caller: Caller, request: Diff) -> DiffReply:
         hint = "compare one with its snapshot or clone, or compare their directories"
         raise InvalidArgument(message, hint=hint)
     pages = _Page(left, right)
-    left_over, after, present = request.limit * _SKIPS, request.after, txn.counters.version
+    left_over, after, present = request.limit * SKIPS, request.after, txn.counters.version
     for cursor, examine in pages.candidates(*start):
         if left_over <= 0:
             return DiffReply(tuple(pages.rows), more=True, after=after, version=present)
@@ -77,7 +77,7 @@ def diff(txn: Txn, caller: Caller, request: Diff) -> DiffReply:
                 raise
             del pages.rows[rows:]
             return DiffReply(tuple(pages.rows), more=True, after=after, version=present)
-        left_over -= 1 if examine is None else _SKIPS
+        left_over -= 1 if examine is None else SKIPS
         after = cursor
     return DiffReply(tuple(pages.rows), more=False, after=b"", version=present)
 
@@ -99,7 +99,7 @@ def _read_cursor(after: bytes) -> tuple[Slot | None, int]:
 # ---------------------------------------------------------------- finding candidates
 
 
-class _Span:
+class Span:
     """The views, and ranges of versions, in which two states can differ.
 
     Each state depends on a view and its origins. A flattened view has no origin any more. Two
@@ -132,13 +132,13 @@ class _Span:
 def related(shard: Shard, left: tuple[int, int], right: tuple[int, int]) -> bool:
     """Whether two views, each at a version, can be compared. Their common view must be pinned."""
     try:
-        _Span(shard, left, right)
+        Span(shard, left, right)
     except NokvError:
         return False
     return True
 
 
-def changed_inodes(shard: Shard, span: _Span, after: int) -> Iterator[_Found]:
+def changed_inodes(shard: Shard, span: Span, after: int) -> Iterator[_Found]:
     """Yield each inode above `after` that may differ or is skipped, once and ascending."""
     pins = pins_since(shard, span.view, span.low, span.high)
     streams = [_changed(touched(shard, span.view, pin, after)) for pin in pins]
@@ -183,7 +183,7 @@ class _Page:
     def __init__(self, left: Side, right: Side) -> None:
         self.left, self.right = left, right
         self.rows: list[DiffRow] = []
-        self._span = _Span(left.shard, (left.view, left.version), (right.view, right.version))
+        self._span = Span(left.shard, (left.view, left.version), (right.view, right.version))
         self._leave_out_entered()
 
     def _leave_out_entered(self) -> None:

@@ -18,6 +18,7 @@ from nokv.state.store.records import (
     decode_inode,
 )
 from nokv.state.tree.access import R, X, may, need
+from nokv.state.tree.inodes import xattrs_of
 from nokv.state.tree.reserved import reserved_in
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.visiting import visit
@@ -47,7 +48,15 @@ class Look(msgspec.Struct, frozen=True, gc=False):
 class Side:
     """One side of a comparison. It caches everything it reads, for one page."""
 
-    def __init__(self, shard: Shard, caller: Caller, address: At, version: int) -> None:
+    def __init__(
+        self,
+        shard: Shard,
+        caller: Caller,
+        address: At,
+        version: int,
+        *,
+        may_be_closed: bool = False,
+    ) -> None:
         if not 0 <= version < PRESENT:
             message = f"no version {version}"
             raise VersionNotPinned(message)
@@ -57,10 +66,12 @@ class Side:
         if version:
             self.source = visit(shard, caller, address.view, version)
         found = resolve(self.source, caller, 0, address)
-        need(found.inode, caller, R | X if is_directory(found.inode) else R)
+        wanted = R | X if is_directory(found.inode) else R
+        if not may_be_closed:
+            need(found.inode, caller, wanted)
         self.view, self.root = found.view, found.ino
         self.version = version or PRESENT
-        self._places: dict[int, Place | None] = {self.root: (b"", True)}
+        self._places: dict[int, Place | None] = {self.root: (b"", may(found.inode, caller, wanted))}
         self._looks: dict[int, Look | None] = {}
         reserved = reserved_in(self.source, self.view, self.root)
         if reserved is not None:
@@ -204,11 +215,9 @@ class Side:
             inode.mtime_ns,
         )
 
-    def xattrs(self, ino: int) -> list[tuple[bytes, bytes]]:
+    def xattrs(self, ino: int) -> tuple[tuple[bytes, bytes], ...]:
         """Return the extended attributes of an inode."""
-        prefix = keys.inode(self.view, ino)
-        rows = self.source.scan(Family.XATTR, prefix, keys.after_prefix(prefix))
-        return [(key[len(prefix) :], body_of(value)) for key, value in rows]
+        return xattrs_of(self.source, self.view, ino)
 
     # ------------------------------------------------------------------ views below it
 

@@ -16,7 +16,7 @@ import msgspec
 
 from nokv.state.bodies.extents import holds_of, size_of
 from nokv.state.bodies.packs import count_holds
-from nokv.state.context import JOB_FLAGS, JOB_ORPHAN, JOB_TRIM, JOB_UNPIN, JOB_VIEW
+from nokv.state.context import JOB_FLAGS, JOB_LOG, JOB_ORPHAN, JOB_TRIM, JOB_UNPIN, JOB_VIEW
 from nokv.state.ops.backup import backups_of, given_name
 from nokv.state.ops.collect import (
     CHUNKS_A_STEP,
@@ -74,6 +74,7 @@ _JOBS = {
     JOB_TRIM: "session",
     JOB_VIEW: "view",
     JOB_FLAGS: "flags",
+    JOB_LOG: "log",
 }
 
 _PinRow = tuple[int, int, Pin]

@@ -94,6 +94,7 @@ def _snapshot_reply(
         tuple(_paths_of_views(source, caller, clones[:HOLDERS_MAX])),
         tuple(given_name(number, need_backup(source, number)) for number in backups[:HOLDERS_MAX]),
         s.identity,
+        s.message,
     )
 
 

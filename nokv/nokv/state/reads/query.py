@@ -42,6 +42,8 @@ from nokv.state.reads import (
     history,
     list_trash,
     list_views,
+    log,
+    merging,
     route,
 )
 from nokv.state.reads.body_map import Holes, whole_map
@@ -376,6 +378,8 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **compare.HANDLERS,
     **diff.HANDLERS,
     **history.HANDLERS,
+    **log.HANDLERS,
+    **merging.HANDLERS,
     **gc.HANDLERS,
     **list_views.HANDLERS,
     **route.HANDLERS,

@@ -50,6 +50,10 @@ PLACED_PREFIX = b"placed/"
 FLAGGED_PREFIX = b"flagged/"
 FLAG_SCAN = b"flag-scan"
 DELEGATION_PREFIX = b"delegation/"
+CLONED_PREFIX = b"cloned/"
+LOG_OF_PREFIX = b"log-of/"
+LOGGED_PREFIX = b"logged/"
+LOG_RECORD_PREFIX = b"record/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -196,6 +200,26 @@ def track(number: int) -> bytes:
 def tracked(view: int, ino: int, number: int) -> bytes:
     """Return the META key that lists a track by its directory."""
     return TRACKED_PREFIX + pack2(view, ino) + pack(number)
+
+
+def cloned(view: int) -> bytes:
+    """Return the META key of what a clone was made from."""
+    return CLONED_PREFIX + pack(view)
+
+
+def log_of(view: int, directory: int) -> bytes:
+    """Return the META key of a directory's log."""
+    return LOG_OF_PREFIX + pack2(view, directory)
+
+
+def logged(log: int, version: int) -> bytes:
+    """Return the META key that lists a record by its log."""
+    return LOGGED_PREFIX + pack2(log, version)
+
+
+def log_record(version: int) -> bytes:
+    """Return the META key of a record of any log."""
+    return LOG_RECORD_PREFIX + pack(version)
 
 
 def lease(until_cluster_ns: int, name: str) -> bytes:

@@ -16,6 +16,8 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from nokv.types.formats import FIRST_STATE_FORMAT, since
+from nokv.types.logs import LogRecord
+from nokv.types.merges import Region
 from nokv.types.values import Lease, StoredChunk, StoredObject, Strict
 
 BORN_BYTES = 8
@@ -335,6 +337,41 @@ class Snapshot(Strict, frozen=True):
     """uid of the user who made it, and who may renew and delete it without owning the directory."""
     track: Annotated[int, since(12)] = 0
     """Number of the track that follows its directory; 0 if it was made under state format 1."""
+    message: Annotated[str, since(16)] = ""
+
+
+class Cloned(Strict, frozen=True):
+    """What a clone was made from, and its base for merges. Key META (b"cloned/", view)."""
+
+    SINCE: ClassVar[int] = 16
+
+    identity: tuple[int, int]
+    path: bytes
+    first_number: int
+    """Identity, path in the shard and first inode number of the cloned directory."""
+    version: int
+    """The version that was cloned."""
+    regions: tuple[Region, ...]
+    """That state, as the origins of the new views show it."""
+    created: int
+    maker: int
+    command: bytes = b""
+    base: int = 0
+    """Id of the snapshot that is its base; 0: the state that was cloned."""
+    moved: int = 0
+    """Version of the last merge that changed `base`."""
+
+
+class Log(Strict, frozen=True):
+    """The log of a directory. Key META (b"log-of/", view, inode)."""
+
+    SINCE: ClassVar[int] = 16
+
+    number: int
+    """Id of its first record."""
+    newest: int
+    records: int
+    """How many it ever had."""
 
 
 class Track(Strict, frozen=True):
@@ -449,7 +486,7 @@ class Job(Strict, frozen=True):
     view: int
     a: int
     """ORPHAN: the directory or file. UNPIN: the pin's version. TRIM: the session. VIEW: the version
-    at which it died. BACKUP: its number."""
+    at which it died. BACKUP, LOG: its number."""
     b: int = 0
     """ORPHAN: the version at which it was detached."""
     pin: tuple[int, int] = (0, 0)
@@ -574,6 +611,9 @@ decode_flattening = msgspec.msgpack.Decoder(Flattening).decode
 decode_flatten_todo = msgspec.msgpack.Decoder(FlattenTodo).decode
 decode_trash_entry = msgspec.msgpack.Decoder(TrashEntry).decode
 decode_snapshot = msgspec.msgpack.Decoder(Snapshot).decode
+decode_cloned = msgspec.msgpack.Decoder(Cloned).decode
+decode_log = msgspec.msgpack.Decoder(Log).decode
+decode_log_record = msgspec.msgpack.Decoder(LogRecord).decode
 decode_track = msgspec.msgpack.Decoder(Track).decode
 decode_counters = msgspec.msgpack.Decoder(Counters).decode
 decode_position = msgspec.msgpack.Decoder(Position).decode

@@ -163,6 +163,8 @@ class Txn:
         """(view, version, pin, 1 or -1) for each one that the running command wrote or deleted."""
         self._snapshot_names: dict[int, str] = {}
         """Version -> name of the snapshot that shows it. Some may no longer exist."""
+        self._has_renamed = False
+        """Whether the running command gave a snapshot another name."""
         self._views: dict[int, View] = {}
         self._own_views: dict[int, View | None] = {}
         """The views that the running command has written or deleted."""
@@ -237,7 +239,7 @@ class Txn:
             overlay[family].update(own)
             own.clear()
             self._own_order[family].clear()
-        self._replanted = False
+        self._replanted = self._has_renamed = False
 
     def abort(self) -> None:
         """Drop the command's writes. The caller restores the counters."""
@@ -251,6 +253,9 @@ class Txn:
         for family in compress(_NUMBERS, self._own):
             self._own[family].clear()
             self._own_order[family].clear()
+        if self._has_renamed:
+            self._load_snapshots()
+            self._has_renamed = False
         while self._pin_changes:
             view, version, pin, change = self._pin_changes.pop()
             self._count_pin(view, version, pin, -change)
@@ -589,6 +594,7 @@ class Txn:
     def set_snapshot(self, name: str, snapshot: Snapshot) -> None:
         """Write the record of a snapshot."""
         self.set_row(Family.META, keys.snapshot(name), self.encode(snapshot))
+        self._has_renamed |= self._snapshot_names.get(snapshot.version, name) != name
         self._snapshot_names[snapshot.version] = name
         if len(self._snapshot_names) > 2 * SNAPSHOTS_MAX:
             self._load_snapshots()

@@ -25,6 +25,15 @@ _IMMUTABLE = int(InodeFlag.IMMUTABLE)
 _FROZEN = int(InodeFlag.IMMUTABLE | InodeFlag.APPEND)
 
 
+class Owner(Caller, frozen=True):
+    """A caller with all permissions on the caller's own inodes, which chmod could grant anyway."""
+
+
+def as_owner(caller: Caller) -> Owner:
+    """Return the caller for a merge, which must also copy read-only files and directories."""
+    return Owner(caller.uid, caller.gid, caller.groups, caller.principal)
+
+
 def in_group(caller: Caller, gid: int) -> bool:
     """Whether the group is the caller's own or a supplementary one."""
     return gid == caller.gid or gid in caller.groups
@@ -42,7 +51,7 @@ def may(inode: Inode, caller: Caller, mask: int) -> bool:
         return True
     mode = inode.mode
     if uid == inode.uid:
-        mode >>= 6
+        mode = mask if type(caller) is Owner else mode >> 6
     elif inode.acls is not None and inode.acls.access:
         return allows(inode.acls.access, inode.gid, caller, mask)
     elif in_group(caller, inode.gid):

@@ -13,13 +13,22 @@ from nokv.state.bodies.drops import drop_body
 from nokv.state.context import Context, above, chain, is_directory, names_inside, root_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, body_of, decode_count
 from nokv.state.tree.lock_tables import end_inode_locks
+from nokv.state.tree.logs import end_log
 from nokv.state.tree.resolve import Found
 from nokv.state.views.flatten import moved
 from nokv.types.events import EventKind
 
 _BACKLINK = Family.BACKLINK
+
+
+def xattrs_of(source: Source, view: int, ino: int) -> tuple[tuple[bytes, bytes], ...]:
+    """Return the names and encoded values of an inode's extended attributes."""
+    prefix = keys.inode(view, ino)
+    rows = source.scan(Family.XATTR, prefix, keys.after_prefix(prefix))
+    return tuple((key[len(prefix) :], body_of(value)) for key, value in rows)
 
 
 def add_size(ctx: Context, view: int, ino: int, inode: Inode, delta: int) -> None:
@@ -169,6 +178,7 @@ def destroy(ctx: Context, view: int, ino: int, inode: Inode, *, death: int | Non
     """
     if is_directory(inode):
         ctx.settle_usage()
+        end_log(ctx, view, ino)
     drop_body(ctx, view, ino, inode, death=death)
     end_inode_locks(ctx, view, ino)
     key = keys.inode(view, ino)

@@ -32,9 +32,12 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.records import Dentry, Inode, Nested, Pin, View, Writer
+from nokv.state.store.records import Dentry, Inode, Nested, Pin, Snapshot, View, Writer
+from nokv.state.views.bases import end_cloned
+from nokv.state.views.pins import add_pin
+from nokv.state.views.snapshots import Subject
 from nokv.types.formats import FIRST_STATE_FORMAT
-from nokv.types.limits import NESTED_VIEWS_MAX, PINS_MAX, VIEW_DEPTH_MAX
+from nokv.types.limits import NESTED_VIEWS_MAX, VIEW_DEPTH_MAX
 from nokv.types.values import FileType
 
 CLONE_PIN = 1 << 63
@@ -194,26 +197,7 @@ def is_below(source: Source, view: int, directory: int, below: dict[int, bool]) 
     return found
 
 
-# ---------------------------------------------------------------- pins and grafts
-
-
-def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> None:
-    """Pin a view at a version. Raises ResultTooLarge."""
-    if ctx.txn.limited_pins(view) >= PINS_MAX:
-        raise too_many_pins(ctx, view, "delete snapshots, or end readers, of it")
-    ctx.txn.put_pin(view, version, pin_id, pin)
-
-
-def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
-    """Return the error for a view with PINS_MAX pins. `first_hint` is that of state format 1."""
-    if ctx.counters.format == FIRST_STATE_FORMAT:
-        return ResultTooLarge(f"view {view} has {PINS_MAX} pins", hint=first_hint)
-    what = f"view {view}" if view else "the tree outside of workspaces"
-    hint = (
-        "delete some: see nokv snapshot list and nokv workspace list; "
-        "a removed clone counts during the grace period, and while a backup has it"
-    )
-    return ResultTooLarge("{} has {} snapshots, clones and readers", what, PINS_MAX, hint=hint)
+# ---------------------------------------------------------------- grafts
 
 
 def put_graft(ctx: Context, number: int, record: View) -> None:
@@ -258,6 +242,17 @@ class Shown(msgspec.Struct, frozen=True):
     nested: tuple[Nested, ...]
 
 
+def subject_of(ctx: Context, view: int, ino: int, inode: Inode) -> Subject:
+    """Return a directory as the subject of a snapshot. Raises ResultTooLarge."""
+    nested = nested_below(ctx, view, ino)
+    return Subject(view, ino, inode.uid, identity_of(ctx.txn, view, ino), nested)
+
+
+def shown_by(snapshot: Snapshot) -> Shown:
+    """Return what a copy of a snapshot shows."""
+    return Shown(snapshot.view, snapshot.inode, snapshot.version, snapshot.nested)
+
+
 class Copy(msgspec.Struct, frozen=True):
     """The views that a copy consists of, before they are written."""
 
@@ -279,7 +274,7 @@ def plan_copy(
 ) -> Copy:
     """Pin the origins of a copy, and return its views, which `make_copy` writes.
 
-    Call this before the command writes anything, because the pins must protect the state before it.
+    Unless the version is pinned already, call this before the command writes anything.
     Raises ResultTooLarge.
     """
     number, source = _plan(ctx, shown.view, shown.version), view_of(ctx.txn, shown.view)
@@ -437,6 +432,7 @@ def need_all_here(ctx: Context, view: int, ino: int) -> None:
 def _kill_one(ctx: Context, number: int) -> None:
     """Mark a view as dead. If its trash has entries, delete only the tree below its root."""
     need_here(ctx, number)
+    end_cloned(ctx, number)
     record = view_of(ctx.txn, number)
     if not record.trash or ctx.counters.format == FIRST_STATE_FORMAT:
         _end(ctx, number, ctx.version)

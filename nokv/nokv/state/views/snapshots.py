@@ -21,7 +21,6 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import (
-    Inode,
     Nested,
     Pin,
     Snapshot,
@@ -29,7 +28,7 @@ from nokv.state.store.records import (
     decode_snapshot,
 )
 from nokv.state.views.following import join_track, leave_track
-from nokv.state.views.lifecycle import Shown, add_pin, identity_of, nested_below
+from nokv.state.views.pins import add_pin
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import (
     PATH_BYTES_MAX,
@@ -47,6 +46,8 @@ AUTOMATIC = "rollback-"
 """Prefix for the names of automatic snapshots."""
 
 _NAME = re.compile(rf"[A-Za-z0-9_-][A-Za-z0-9._:-]{{0,{SNAPSHOT_NAME_CHARACTERS_MAX - 1}}}")
+_OF_MERGES = re.compile(r"[a-z]{1,9}\+[0-9]{1,20}(\.[a-z]{1,9})?")
+"""The names of automatic snapshots that merges make. Users cannot choose one, because of the +."""
 
 
 # ---------------------------------------------------------------- arguments
@@ -89,7 +90,7 @@ def is_over(snapshot: Snapshot, cluster_ns: int) -> bool:
 
 def stored(source: Source, name: str) -> Snapshot | None:
     """Return a snapshot's record, even if its lease has ended, or None if it does not exist."""
-    if _NAME.fullmatch(name) is None:
+    if _NAME.fullmatch(name) is None and _OF_MERGES.fullmatch(name) is None:
         return None
     value = source.get(Family.META, keys.snapshot(name))
     return None if value is None else decode_snapshot(value)
@@ -154,35 +155,31 @@ class Subject(msgspec.Struct, frozen=True):
     """The views below it."""
 
 
-def subject_of(ctx: Context, view: int, ino: int, inode: Inode) -> Subject:
-    """Return a directory as the subject of a snapshot. Raises ResultTooLarge."""
-    nested = nested_below(ctx, view, ino)
-    return Subject(view, ino, inode.uid, identity_of(ctx.txn, view, ino), nested)
-
-
-def shown_by(snapshot: Snapshot) -> Shown:
-    """Return what a copy of a snapshot shows."""
-    return Shown(snapshot.view, snapshot.inode, snapshot.version, snapshot.nested)
-
-
 def hold(
-    ctx: Context, name: str, path: bytes, subject: Subject, ttl_ns: int, *, automatic: bool = False
+    ctx: Context,
+    name: str,
+    path: bytes,
+    subject: Subject,
+    ttl_ns: int,
+    *,
+    automatic: bool = False,
+    message: str = "",
 ) -> Snapshot:
     """Create a snapshot of a directory and the views below it, as they were before this command.
 
     Raises AlreadyExists or ResultTooLarge.
     """
     if stored(ctx.txn, name) is not None:
-        message = "snapshot {!r} already exists"
+        text = "snapshot {!r} already exists"
         hint = "choose another name, or delete the snapshot: nokv snapshot delete"
-        raise AlreadyExists(message, name, hint=hint)
+        raise AlreadyExists(text, name, hint=hint)
     if ctx.counters.snapshots >= SNAPSHOTS_MAX:
-        message = f"the volume has {SNAPSHOTS_MAX} snapshots"
-        raise ResultTooLarge(message, hint="delete some: nokv snapshot delete")
+        text = f"the volume has {SNAPSHOTS_MAX} snapshots"
+        raise ResultTooLarge(text, hint="delete some: nokv snapshot delete")
     uid = ctx.caller.uid
     if uid and made_by(ctx.txn, uid) >= SNAPSHOTS_PER_MAKER_MAX:
-        message = f"uid {uid} made {SNAPSHOTS_PER_MAKER_MAX} snapshots that are still there"
-        raise ResultTooLarge(message, hint="delete some of them: nokv snapshot delete")
+        text = f"uid {uid} made {SNAPSHOTS_PER_MAKER_MAX} snapshots that are still there"
+        raise ResultTooLarge(text, hint="delete some of them: nokv snapshot delete")
     tracked = ctx.counters.format > FIRST_STATE_FORMAT
     snapshot = Snapshot(
         ctx.version,
@@ -198,6 +195,7 @@ def hold(
         subject.nested,
         uid,
         join_track(ctx, subject.view, subject.ino) if tracked else 0,
+        message,
     )
     for view in _views(snapshot):
         pin = Pin(0, snapshot.snapshot, until_cluster_ns=snapshot.until_cluster_ns)
@@ -222,6 +220,14 @@ def renew(ctx: Context, name: str, snapshot: Snapshot, ttl_ns: int) -> Snapshot:
     _note_lease(ctx, name, after, 1)
     _save(ctx, name, after)
     return after
+
+
+def adopt(ctx: Context, name: str, snapshot: Snapshot, new_name: str) -> None:
+    """Make a snapshot an automatic one, with a name that its maker will not delete."""
+    ctx.txn.delete_row(Family.META, keys.snapshot(name))
+    _note_lease(ctx, name, snapshot, -1)
+    _note_lease(ctx, new_name, snapshot, 1)
+    _save(ctx, new_name, msgspec.structs.replace(snapshot, automatic=True))
 
 
 def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:

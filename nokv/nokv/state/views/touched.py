@@ -14,7 +14,7 @@ from nokv.state.store.records import Snapshot
 from nokv.state.views.lifecycle import is_below
 
 TOUCHED_MAX = 4096
-"""Limit of changed inodes that `need_unchanged` looks at."""
+"""Limit of changed inodes that `need_same_trees` looks at."""
 
 
 def pins_since(shard: Shard, view: int, low: int, high: int = PRESENT) -> Iterator[int]:
@@ -38,25 +38,28 @@ def touched(shard: Shard, view: int, pin: int, after: int = 0) -> Iterator[int]:
 
 
 def need_unchanged(ctx: Context, snapshot: Snapshot) -> None:
-    """Raise PredicateFailed if a directory changed since a snapshot of it.
+    """Raise PredicateFailed if a directory may have changed since a snapshot of it."""
+    nested = {one.view: [view_of(ctx.txn, one.view).root] for one in snapshot.nested}
+    need_same_trees(ctx, snapshot.version, {snapshot.view: [snapshot.inode], **nested})
 
-    Also do so if its views changed in too many other places since, so that the cost has a limit.
+
+def need_same_trees(ctx: Context, version: int, tops: dict[int, list[int]]) -> None:
+    """Raise PredicateFailed if directories, listed by their view, changed since a pinned version.
+
+    Also do so if the views changed in too many other places since, so that the cost has a limit.
     """
     left = TOUCHED_MAX
-    then = PinnedSource(ctx.txn, snapshot.version, leased=True)
-    tops = [(snapshot.view, snapshot.inode)]
-    for view, top in tops:  # the loop extends this list
-        here, there = {0: False, top: True}, {0: False, top: True}
-        for pin in pins_since(ctx.txn, view, snapshot.version):
+    then = PinnedSource(ctx.txn, version, leased=True)
+    for view, directories in tops.items():
+        here = {0: False, **dict.fromkeys(directories, True)}
+        there = dict(here)
+        for pin in pins_since(ctx.txn, view, version):
             for ino in touched(ctx.txn, view, pin):
                 left -= 1
                 is_inside = _is_inside(ctx.txn, view, ino, here)
                 if is_inside or not left or _is_inside(then, view, ino, there):
                     message = "the directory may have changed since the snapshot"
                     raise PredicateFailed(message)
-        # All of them exist, or a directory in `view` would have changed.
-        nested = [one.view for one in snapshot.nested if one.in_view == view]
-        tops += [(one, view_of(ctx.txn, one).root) for one in nested]
 
 
 def _is_inside(source: Source, view: int, ino: int, below: dict[int, bool]) -> bool:

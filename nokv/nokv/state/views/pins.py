@@ -1,0 +1,28 @@
+"""Pin a version of a view, within the limit of pins."""
+
+from __future__ import annotations
+
+from nokv.errors import ResultTooLarge
+from nokv.state.context import Context
+from nokv.state.store.records import Pin
+from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.limits import PINS_MAX
+
+
+def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> None:
+    """Pin a view at a version. Raises ResultTooLarge."""
+    if ctx.txn.limited_pins(view) >= PINS_MAX:
+        raise too_many_pins(ctx, view, "delete snapshots, or end readers, of it")
+    ctx.txn.put_pin(view, version, pin_id, pin)
+
+
+def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
+    """Return the error for a view with PINS_MAX pins. `first_hint` is that of state format 1."""
+    if ctx.counters.format == FIRST_STATE_FORMAT:
+        return ResultTooLarge(f"view {view} has {PINS_MAX} pins", hint=first_hint)
+    what = f"view {view}" if view else "the tree outside of workspaces"
+    hint = (
+        "delete some: see nokv snapshot list and nokv workspace list; "
+        "a removed clone counts during the grace period, and while a backup has it"
+    )
+    return ResultTooLarge("{} has {} snapshots, clones and readers", what, PINS_MAX, hint=hint)

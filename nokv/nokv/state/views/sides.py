@@ -1,0 +1,123 @@
+"""Find the target, the source and the clone of a merge (docs/namespace.md: Merges)."""
+
+from __future__ import annotations
+
+from nokv.errors import InvalidArgument, NotFound, PredicateFailed
+from nokv.state.context import is_alive, load_inode, load_usage, view_of
+from nokv.state.store.naming import told
+from nokv.state.store.paths import path_of
+from nokv.state.store.pinned import PinnedSource, Shard
+from nokv.state.store.records import Cloned, Snapshot
+from nokv.state.tree.logs import load_log, load_record
+from nokv.state.tree.reach import may_reach
+from nokv.state.tree.visiting import need_open
+from nokv.state.views.bases import load_cloned
+from nokv.state.views.lifecycle import first_number, identity_of
+from nokv.state.views.snapshots import need_snapshot
+from nokv.types.limits import UNDOS_PER_USER_MAX
+from nokv.types.logs import LogRecord, RecordKind
+from nokv.types.merges import Region
+from nokv.types.values import Caller
+
+
+def open_snapshot(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snapshot:
+    """Return a snapshot that the caller may read. Raises NotFound or PermissionDenied."""
+    snapshot = need_snapshot(shard, name, cluster_ns)
+    need_open(shard, caller, snapshot)
+    return snapshot
+
+
+def open_target(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snapshot:
+    """Return the snapshot of a target. Also raises PredicateFailed if its inode has no path."""
+    seen = open_snapshot(shard, caller, name, cluster_ns)
+    if not may_reach(shard, Caller(), seen.view, seen.inode):
+        raise PredicateFailed("{} was replaced or removed meanwhile", told(seen.path))
+    return seen
+
+
+def merge_to_undo(shard: Shard, seen: Snapshot, merge: int) -> LogRecord:
+    """Return the record of a merge into the target. Raises NotFound."""
+    record, log = load_record(shard, merge), load_log(shard, seen.view, seen.inode)
+    if record is None or log is None or (record.kind, record.log) != (RecordKind.MERGE, log.number):
+        message = "the log of {} has no merge {}"
+        raise NotFound(message, told(seen.path), merge, hint="list its merges: nokv log")
+    return record
+
+
+def open_undo(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snapshot:
+    """Return one of the two snapshots that a merge has kept for its undo."""
+    try:
+        return open_snapshot(shard, caller, name, cluster_ns)
+    except NotFound as error:
+        hint = f"a merge can be undone for a week, among its author's newest {UNDOS_PER_USER_MAX}"
+        raise error.reworded(hint=hint) from None
+
+
+def find_clone(shard: Shard, source: Snapshot, seen: Snapshot) -> tuple[int, Cloned]:
+    """Return the view and the record of the side that is a clone of the other one.
+
+    Raises InvalidArgument if neither is, and PredicateFailed if a snapshot is out of date.
+    """
+    if not is_alive(shard, source.view):
+        raise PredicateFailed("{} was replaced or removed meanwhile", told(source.path))
+    for clone, origin in ((source, seen), (seen, source)):
+        cloned = cloned_of(shard, clone)
+        if cloned is None or clone.view == origin.view or not _is_origin(shard, cloned, origin):
+            continue
+        if cloned.moved > min(source.snapshot, seen.snapshot):
+            raise PredicateFailed("{} was merged meanwhile", told(clone.path))
+        return clone.view, cloned
+    hint = "a clone can be merged into the directory that it was made from, and that one into it"
+    message = "neither of {} and {} is a clone of the other"
+    raise InvalidArgument(message, told(source.path), told(seen.path), hint=hint)
+
+
+def cloned_of(shard: Shard, snapshot: Snapshot) -> Cloned | None:
+    """Return what a snapshot's directory was cloned from, or None if it is no clone."""
+    number, view = snapshot.view, view_of(shard, snapshot.view)
+    if not number or snapshot.inode != view.root:
+        return None
+    cloned = load_cloned(shard, number)
+    is_clone = view.identity == (number, view.root) and view.restorer is None and not view.moved
+    if cloned is not None or view.origin is None or not is_clone:
+        return cloned
+    then = PinnedSource(shard, view.origin_version)
+    root = load_inode(then, view.origin, view.root)
+    if root is None:
+        return None
+    # Only a record knows the views that were below it.
+    version = 0 if load_usage(then, view.origin, view.root).grafts else view.origin_version
+    return Cloned(
+        identity_of(then, view.origin, view.root),
+        b"",
+        first_number(view.root, root),
+        view.origin_version,
+        (Region(view.origin, view.root, version),),
+        view.created,
+        view.maker,
+    )
+
+
+def _is_origin(shard: Shard, cloned: Cloned, snapshot: Snapshot) -> bool:
+    """Whether a directory was cloned, or a rollback above it has put it in that one's place."""
+    if snapshot.identity == cloned.identity:
+        return True
+    inode = load_inode(shard, snapshot.view, snapshot.inode)
+    if inode is None or first_number(snapshot.inode, inode) != cloned.first_number:
+        return False
+    return path_of(shard, snapshot.view, snapshot.inode) == cloned.path
+
+
+def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:
+    """Return what a log records of the directory whose changes are accepted or merged."""
+    log = load_log(shard, source.view, source.inode)
+    fields: dict[str, object] = {
+        "source": path_of(shard, source.view, source.inode),
+        "source_record": 0 if log is None else log.newest,
+    }
+    if cloned is not None:
+        fields["base"] = cloned.base - 1 if cloned.base else cloned.version
+    own = load_cloned(shard, source.view)
+    if own is not None and own.command and source.inode == view_of(shard, source.view).root:
+        fields |= {"command": own.command, "command_uid": own.maker}
+    return fields
