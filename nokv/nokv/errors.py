@@ -17,7 +17,7 @@ import copy
 import errno
 import shlex
 from enum import StrEnum
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 
 class Remedy(StrEnum):
@@ -346,6 +346,16 @@ class GenerationMismatch(PredicateFailed):
     """The file has changed: it does not have the expected generation."""
 
     code = 41
+
+
+class MergeConflict(NokvError):
+    """Both sides of a merge have changes that cannot both be kept; nothing was changed."""
+
+    code, errno_value = 105, errno.EBUSY
+    default_hint = "choose a side with ours or theirs, merge lines with text, or use ignore"
+
+    conflicts: tuple[Any, ...] = ()
+    """Each `nokv.Conflict` that is not resolved, ordered by path."""
 
 
 class SessionExpired(NokvError):

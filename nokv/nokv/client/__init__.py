@@ -15,6 +15,7 @@ from nokv.client.files.file_objects import (
 from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
+from nokv.client.merging.results import Conflict, MergeResult
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.trees.outcomes import Outcome
 from nokv.client.watch import Change, Watch
@@ -28,10 +29,12 @@ __all__ = [
     "AsyncWriter",
     "Change",
     "ClientConfig",
+    "Conflict",
     "Difference",
     "Entry",
     "FileInfo",
     "Generation",
+    "MergeResult",
     "Outcome",
     "PinnedView",
     "Published",

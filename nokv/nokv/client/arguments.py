@@ -16,7 +16,7 @@ import os
 import random
 import reprlib
 import ssl
-from collections.abc import AsyncIterable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias, TypeVar
 
 import msgspec
@@ -48,6 +48,12 @@ Encoding: TypeAlias = str
 
 CacheDir: TypeAlias = str | os.PathLike[str]
 """A local directory, or an empty text for none."""
+
+Globs: TypeAlias = str | Sequence[str]
+"""A pattern of paths as in `.gitignore`, or a list of them."""
+
+Words: TypeAlias = Sequence[str]
+"""A command line, as `sys.argv` has it."""
 
 Size: TypeAlias = int | str
 """A number of bytes, or a text such as `100GiB`."""
@@ -129,6 +135,10 @@ def _several(value: object) -> bool:
     return isinstance(value, Iterable) and not isinstance(value, (str, bytes))
 
 
+def _words(value: object) -> bool:
+    return isinstance(value, (list, tuple)) and all(isinstance(one, str) for one in value)
+
+
 def _pairs(
     first: Callable[[object], bool], second: Callable[[object], bool]
 ) -> Callable[[object], bool]:
@@ -185,6 +195,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "Encoding": Rule(_encoding, "the name of a text encoding, such as utf-8"),
     "Entry": Rule(_entry, "an entry returned by trash.put or trash.list"),
     "FaultPoint": Rule(callable, "a coroutine function that takes a str"),
+    "Globs": Rule(lambda value: isinstance(value, str) or _words(value), "a pattern, or a list"),
     "Iterable[AnyPath]": Rule(_several, "an iterable of paths, such as a list"),
     "Iterable[Entry]": Rule(_several, "entries returned by trash.list"),
     "Iterable[str | bytes]": Rule(_several, "an iterable of names, such as a list"),
@@ -218,6 +229,7 @@ RULES: Final[Mapping[str, Rule]] = {
         _whole(TIME_NOW, UINT63_MAX), "nanoseconds since 1970, or NOW", remedy=Remedy.GIVE_TIME
     ),
     "TlsFiles": Rule(lambda value: isinstance(value, TlsFiles), "nokv.TlsFiles(ca, cert, key)"),
+    "Words": Rule(_words, "a list of str"),
     "bool": Rule(lambda value: isinstance(value, bool), "True or False", frozenset({bool})),
     "bytes": Rule(_buffer, "bytes", _BYTES),
     "bytes | bytearray | memoryview": Rule(_buffer, "bytes", _BYTES),

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, Self, TypeVar
 
 from nokv.client import arguments, copies
-from nokv.client.arguments import Device, Encoding, Time, checked_methods
+from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
 from nokv.client.cluster.calls import change, on_its_shard, on_shard
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.session import Session
@@ -40,6 +40,9 @@ from nokv.client.files.upload import (
     file_info,
     uploading,
 )
+from nokv.client.merging import merger
+from nokv.client.merging.merger import Directory, Wishes
+from nokv.client.merging.results import MergeResult
 from nokv.client.paths import (
     AnyPath,
     Paths,
@@ -1029,7 +1032,9 @@ class AsyncClient(ReadHandle):
         options = self._options._replace(at_version=PRESENT, snapshot=snapshot)
         return SnapshotView(self._core, options)
 
-    async def clone(self, source: AnyPath, target: AnyPath, *, at: str | None = None) -> ViewMade:
+    async def clone(
+        self, source: AnyPath, target: AnyPath, *, at: str | None = None, keep_base: bool = False
+    ) -> ViewMade:
         """Create a writable copy of a directory of any size, without copying data.
 
         Args:
@@ -1037,6 +1042,8 @@ class AsyncClient(ReadHandle):
             target: a path that is free.
             at: copy this snapshot of `source`. It must be a snapshot of that path or of the same
                 directory, not of an ancestor.
+            keep_base: keep the cloned state as a snapshot, so that `merge` still works after the
+                cluster has flattened the clone.
 
         Raises:
             AlreadyExists: the target exists.
@@ -1044,7 +1051,88 @@ class AsyncClient(ReadHandle):
             QuotaExceeded: the copy exceeds a quota above the target.
         """
         parent, name = split(target)
-        return await clone_to(self._core, self._options, source, At(0, 1, parent), name, at)
+        core, options = self._core, self._options
+        return await clone_to(
+            core, options, source, At(0, 1, parent), name, at, keep_base=keep_base
+        )
+
+    async def merge(
+        self,
+        source: AnyPath,
+        target: AnyPath,
+        *,
+        dry_run: bool = False,
+        ours: Globs = (),
+        theirs: Globs = (),
+        ignore: Globs = (),
+        text: bool = False,
+        replace: bool = False,
+        message: str = "",
+        keep_s: float = LEASE_S,
+        force: bool = False,
+    ) -> MergeResult:
+        """Bring the changes of a clone into its origin, or those of the origin into the clone.
+
+        The target keeps its own changes. It changes in place, all at once or not at all, and the
+        cost follows the source's changes. A later merge brings only what is new.
+
+        Args:
+            source: the directory whose changes are taken. It remains as it is.
+            target: the directory that changes.
+            dry_run: only find the changes and conflicts.
+            ours: patterns, as in `.gitignore`, of conflicts that the target wins.
+            theirs: those that the source wins. The longer pattern decides, then `ours`.
+            ignore: patterns of what to leave out.
+            text: first try to merge text files by lines, with `git merge-file`.
+            replace: if the merge is too large for one command, replace the target as
+                `runs.accept` does. Files that are open in it become Stale.
+            message: for the log.
+            keep_s: how long `undo_merge` is possible, in seconds.
+            force: merge the source even if it is incomplete (`workspaces.is_incomplete`).
+
+        Raises:
+            InvalidArgument: neither directory is a clone of the other.
+            MergeConflict: its `conflicts` lists them all.
+            NotFound: the base is gone, because the clone was flattened.
+            PermissionDenied: the caller may not read a change, or may not make it in the target.
+            PredicateFailed: the target has changed again and again where the merge depends on it.
+            QuotaExceeded: the result is too large for a quota.
+            ResultTooLarge: the merge needs `replace`.
+        """
+        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s, force)
+        sides = Directory.of(source), Directory.of(target)
+        return await merger.merge(self._core, self._options, *sides, wishes)
+
+    async def undo_merge(
+        self,
+        path: AnyPath,
+        merge: int,
+        *,
+        dry_run: bool = False,
+        ours: Globs = (),
+        theirs: Globs = (),
+        ignore: Globs = (),
+        text: bool = False,
+        replace: bool = False,
+        message: str = "",
+        keep_s: float = LEASE_S,
+    ) -> MergeResult:
+        """Reverse a merge, and keep what has changed since. The clone can then be merged again.
+
+        This is a merge whose source is the state before, with the options and errors of `merge`.
+
+        Args:
+            path: the merge's target.
+            merge: its `id`.
+
+        Raises:
+            NotFound: the directory has no such merge, or it is too old.
+        """
+        if not merge:
+            reason = "0 is no merge: it was a dry run, or there was nothing to merge"
+            raise InvalidArgument(reason)
+        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s)
+        return await merger.merge(self._core, self._options, merge, Directory.of(path), wishes)
 
     async def rollback(self, path: AnyPath, snapshot: str, *, keep_s: float = LEASE_S) -> str:
         """Restore a directory from its snapshot, in one atomic change for any size.

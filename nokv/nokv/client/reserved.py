@@ -40,6 +40,11 @@ def own(
     return At(path=(*path, *below), follow=False, top=len(path))
 
 
+def snapshot_of(uid: int, name: str) -> str:
+    """Return the name of the snapshot with what a user's private copy began with."""
+    return f"run-{uid}-{name}"
+
+
 async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:
     """Return the address of the caller's directory for a use. Create it if it is missing.
 

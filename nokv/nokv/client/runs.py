@@ -9,26 +9,32 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shlex
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
+from msgspec import structs
 
 from nokv.client import reserved
-from nokv.client.arguments import checked_methods
-from nokv.client.cluster.calls import find_snapshot, query
+from nokv.client.arguments import Globs, Words, checked_methods
+from nokv.client.cluster.calls import find_snapshot, on_shard
 from nokv.client.cluster.confine import inside
+from nokv.client.cluster.core import Core
 from nokv.client.diff import Comparison, Difference
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
+from nokv.client.merging.merger import Directory, Wishes, merge
+from nokv.client.merging.results import MergeResult
 from nokv.client.paths import AnyPath, Components, components, decode_name, join
+from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle, shown_path
 from nokv.client.views import (
     LEASE_S,
     Snapshots,
     claiming,
     clone_to,
+    differs,
     lease_ns,
     plain_path,
     replace_contents,
@@ -50,14 +56,14 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Op, RemoveTree
-from nokv.types.formats import WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.reads import DirPage, ReadDir
+from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     Accept,
-    Compare,
-    Compared,
     SnapshotCreate,
     SnapshotReply,
 )
@@ -97,13 +103,17 @@ class Run(NamedTuple):
 class Runs(Part):
     """The caller's private copies of directories."""
 
-    async def start(self, path: AnyPath, name: str = "", *, at: str | None = None) -> Run:
+    async def start(
+        self, path: AnyPath, name: str = "", *, at: str | None = None, command: Words = ()
+    ) -> Run:
         """Copy a directory of any size, without copying data. The copy is kept for a week.
 
         Args:
             path: the directory, which must belong to the caller.
             name: up to 50 letters, digits, '.', '_' and '-'; empty: the next free number.
             at: copy the state in this snapshot of the directory.
+            command: the command line that will work in it, for `fs.log` and `fs.lineage`. Only the
+                caller and root can read it there.
 
         Raises:
             AlreadyExists: the caller has a copy of this name.
@@ -125,7 +135,8 @@ class Runs(Part):
         shard = (await self._core.shards.find(At(path=original)))[0] if sharded else 0
         directory = await reserved.prepare(self._core, USE, shard)
         chosen = name or await self._free(directory, shard)
-        while not await self._copy(join(original), directory, shard, chosen, at):
+        line = os.fsencode(shlex.join(command))[:MESSAGE_BYTES_MAX]
+        while not await self._copy(join(original), directory, shard, chosen, at, line):
             if name:
                 message = f"you have a copy named {name}"
                 hint = f"choose another name, or discard it: nokv run --discard {name}"
@@ -134,7 +145,7 @@ class Runs(Part):
         return await self.get(chosen)
 
     async def _copy(
-        self, original: bytes, directory: At, shard: int, name: str, at: str | None
+        self, original: bytes, directory: At, shard: int, name: str, at: str | None, command: bytes
     ) -> bool:
         """Make a copy with its snapshot. Return False if the name is in use."""
         core, options, last = self._core, self._options, name.encode()
@@ -142,7 +153,7 @@ class Runs(Part):
             if is_taken or (not core.router.sharded and await self._has_snapshot(name)):
                 return False
             try:
-                await clone_to(core, options, original, directory, last, at)
+                await clone_to(core, options, original, directory, last, at, command=command)
             except AlreadyExists:
                 return False
             there, lease = reserved.own(core, USE, last, shard=shard), lease_ns(LEASE_S, hold=False)
@@ -230,8 +241,8 @@ class Runs(Part):
     async def is_changed(self, name: str) -> bool:
         """Return whether a copy was changed, also if files were made anew with the same bytes."""
         run = await self.get(name)
-        now, lease = f"{run.snapshot}-{os.urandom(4).hex()}-new", lease_ns(ACCEPT_S, hold=False)
-        made = await self._do(SnapshotCreate(_address(run), now, plain_path(run.path), lease))
+        now = f"{run.snapshot}-{os.urandom(4).hex()}-new"
+        made = await self._pin(_address(run), now, run.path)
         try:
             return await self._differs(shard_of(made.version), run.snapshot, now)
         finally:
@@ -326,16 +337,15 @@ class Runs(Part):
         snapshots = Snapshots(self._core, self._options)
         mark = f"{run.snapshot}-{os.urandom(4).hex()}"
         changed, since, made = f"{mark}-new", run.snapshot, []
-        lease = lease_ns(ACCEPT_S, hold=False)
         try:
-            end = await self._do(SnapshotCreate(_address(run), changed, plain_path(target), lease))
+            end = await self._pin(_address(run), changed, target)
             made.append(changed)
             if force:  # older formats refuse the field, and have no incomplete copies
                 home = await self._core.shards.core(shard_of(end.version))
                 force = await home.speaks(WRITE_BACK_FORMAT)
             for attempt in range(TRIES):
                 now = f"{mark}-{attempt}"
-                present = await snapshots.create(target, now, ttl_s=ACCEPT_S)
+                present = await self._pin(address(target), now, target)
                 made.append(now)
                 if await self._differs(shard_of(present.version), since, now):
                     message = f"{shown_path(target)} differs from the state that was copied"
@@ -343,6 +353,8 @@ class Runs(Part):
                     back = f"nokv rollback {word} {run.snapshot}"
                     some = f"nokv cp {run.copy}/FILE {word.rstrip('/')}/FILE"
                     hint = f"copy what you need: {some}; or undo the original's changes: {back}"
+                    if await self._core.speaks(MERGE_FORMAT):
+                        hint = f"keep the changes of both: nokv run --merge {run.name}"
                     if shown_path(target) != run.path:
                         hint = f"check that it is the renamed {run.path}; if so, {hint}"
                     raise PredicateFailed(message, hint=hint)
@@ -359,12 +371,56 @@ class Runs(Part):
                     await snapshots.delete(one)
         return undo
 
+    async def _pin(self, at: At, name: str, path: AnyPath) -> Result:
+        """Create a snapshot for a moment. Logs leave it out."""
+        op = SnapshotCreate(at, name, plain_path(path), lease_ns(ACCEPT_S, hold=False))
+
+        async def create(core: Core) -> Result:
+            quiet = structs.replace(op, is_temporary=await core.speaks(MERGE_FORMAT))
+            return await core.propose(quiet, (), self._options.deadline_s)
+
+        return await on_shard(self._core, self._options, op, create)
+
     async def _differs(self, shard: int, since: str, until: str) -> bool:
-        core, reply = await self._core.shards.core(shard), Compared(changed=False, more=True)
-        while reply.more:
-            read = Compare(since, until, reply.after)
-            reply = await query(core, self._options, read, Compared)
-        return reply.changed
+        return await differs(await self._core.shards.core(shard), self._options, since, until)
+
+    async def merge(
+        self,
+        name: str,
+        path: AnyPath | None = None,
+        *,
+        dry_run: bool = False,
+        ours: Globs = (),
+        theirs: Globs = (),
+        ignore: Globs = (),
+        text: bool = False,
+        replace: bool = False,
+        message: str = "",
+        keep_s: float = LEASE_S,
+        force: bool = False,
+    ) -> MergeResult:
+        """Bring the changes of a copy into the original, which keeps its own.
+
+        The copy remains, and a later merge brings only what is new. The options, the result and the
+        errors are those of `fs.merge`.
+
+        Args:
+            name: the copy.
+            path: the original, if it was renamed.
+
+        Raises:
+            LockHeld: a command works in the copy, unless this is a dry run.
+        """
+        run = await self.get(name)
+        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s, force)
+        source = Directory(_address(run), plain_path(run.copy))
+        target = Directory.of(run.path if path is None else path)
+        async with nullcontext() if dry_run else self._idle(run):
+            result = await merge(self._core, self._options, source, target, wishes, run.snapshot)
+        if not dry_run:
+            with suppress(DeadlineExceeded, NotFound, Unavailable):
+                await self.renew(name)
+        return result
 
     async def renew(self, name: str) -> None:
         """Keep a copy for another week, unless its snapshot is held."""
@@ -387,17 +443,12 @@ class Runs(Part):
     async def _remove(self, run: Run) -> None:
         there = _address(run)
         with suppress(NotFound):
-            await self._do(RemoveTree(replace(there, path=there.path[:-1]), there.path[-1]))
+            await self._do(RemoveTree(structs.replace(there, path=there.path[:-1]), there.path[-1]))
         await Snapshots(self._core, self._options).delete(run.snapshot)
 
     def _snapshot(self, name: str) -> str:
         """Return the name of the snapshot with what a copy began with."""
-        return snapshot_of(self._core.caller.uid, name)
-
-
-def snapshot_of(uid: int, name: str) -> str:
-    """Return the name of the snapshot with what a user's copy began with."""
-    return f"run-{uid}-{name}"
+        return reserved.snapshot_of(self._core.caller.uid, name)
 
 
 def _address(run: Run) -> At:

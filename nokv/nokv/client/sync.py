@@ -645,6 +645,7 @@ class SyncRuns(Facade[Runs]):
     is_incomplete = _sync(Runs.is_incomplete)
     conflicts = _sync_iterator(Runs.conflicts)
     accept = _sync(Runs.accept)
+    merge = _sync(Runs.merge)
     renew = _sync(Runs.renew)
     discard = _sync(Runs.discard)
 
@@ -710,6 +711,8 @@ class Client(SyncReadHandle[AsyncClient]):
     publish = _sync(AsyncClient.publish)
     publish_tree = _sync(AsyncClient.publish_tree)
     clone = _sync(AsyncClient.clone)
+    merge = _sync(AsyncClient.merge)
+    undo_merge = _sync(AsyncClient.undo_merge)
     rollback = _sync(AsyncClient.rollback)
     copy = _sync(AsyncClient.copy)
     copy_range = _sync(AsyncClient.copy_range)

@@ -39,12 +39,13 @@ from nokv.errors import (
     NotADirectory,
     NotEmpty,
     NotFound,
+    NotSupported,
     PermissionDenied,
     PredicateFailed,
     Unavailable,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
-from nokv.types.formats import WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -60,6 +61,8 @@ from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     HELD,
     Clone,
+    Compare,
+    Compared,
     ListSnapshots,
     ListViews,
     RolledBack,
@@ -417,7 +420,15 @@ async def replace_contents(
 
 
 async def clone_to(
-    core: Core, options: Options, source: AnyPath, parent: At, name: bytes, at: str | None
+    core: Core,
+    options: Options,
+    source: AnyPath,
+    parent: At,
+    name: bytes,
+    at: str | None,
+    *,
+    keep_base: bool = False,
+    command: bytes = b"",
 ) -> ViewMade:
     """Clone a directory, or its snapshot `at`, to a free name. Raises the errors of `fs.clone`."""
     op = Clone(address(source), parent, name)
@@ -427,7 +438,20 @@ async def clone_to(
             hint = f"it is a snapshot of {shown_path(shown.path)}"
             raise NotFound("{!r} is not a snapshot of {}", at, shown_path(source), hint=hint)
         op = Clone(snapshot_address(core, shown, ()), parent, name, at, shown.snapshot)
+    if (keep_base or command) and await core.speaks(MERGE_FORMAT):
+        op = replace(op, keep_base=keep_base, command=command)
+    elif keep_base:
+        message = "this cluster is too old to keep the base of a clone"
+        raise NotSupported(message, hint="upgrade all nodes")
     return expect((await change(core, options, op)).value, ViewMade)
+
+
+async def differs(core: Core, options: Options, since: str, until: str) -> bool:
+    """Return whether a directory has changed between two snapshots on the shard of `core`."""
+    reply = Compared(changed=False, more=True)
+    while reply.more:
+        reply = await query(core, options, Compare(since, until, reply.after), Compared)
+    return reply.changed
 
 
 async def _is_of(core: Core, options: Options, snapshot: SnapshotReply, path: AnyPath) -> bool:

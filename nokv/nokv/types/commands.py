@@ -355,6 +355,8 @@ class Atomic(Strict, frozen=True, tag=32):
     """Run all of the operations or none, each with its own version. Result: AtomicDone."""
 
     ops: tuple[InnerOp, ...]
+    published: Annotated[At | None, since(MERGE_FORMAT)] = None
+    """A directory whose log records the command as a publish."""
 
 
 class StageBegin(Strict, frozen=True, tag=33):
@@ -552,6 +554,8 @@ class Merge(Strict, frozen=True, tag=96):
     """Instead of steps: a snapshot of a copy of `seen`, which the target takes as in `Accept`."""
     force: bool = False
     """Merge the source even if it is incomplete (NotPermitted otherwise)."""
+    ignored: tuple[bytes, ...] = ()
+    """Patterns of what the merge has left out, which merges in the other direction must know."""
 
 
 class MergeSteps(Strict, frozen=True, tag=97):

@@ -155,6 +155,9 @@ MERGE_WALK_MAX = 16_384
 """Entries of removed directories that one merge compares. Beyond them it reads the recent changes
 of their views."""
 
+IGNORED_BYTES_MAX = 16_384
+"""All patterns that the merges of a clone have ignored, in one direction."""
+
 UNDOS_PER_USER_MAX = 100
 """The newest merges of a user that can be undone."""
 

@@ -18,7 +18,7 @@ class RecordKind(IntEnum):
     MERGE = 4
     CLONE = 5
     PUBLISH = 6
-    """A staged directory became visible."""
+    """A staged directory became visible, or an `Atomic` has filled a directory."""
 
 
 class LogRecord(Strict, frozen=True):
@@ -54,7 +54,7 @@ class LogRecord(Strict, frozen=True):
     """For an accept or merge: the version of the state that the changes began with; 0: unknown.
     For a clone or rollback: the version that it shows."""
     first: int = 0
-    """For an accept or merge: the generations that it made are not older than this version."""
+    """For an accept, merge or `Atomic`: the generations that it made are not older than this."""
     is_replaced: bool = False
     """A merge that replaced the directory, so that other commands lie after `first` too."""
     command: bytes = b""

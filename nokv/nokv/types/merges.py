@@ -114,6 +114,9 @@ class SidesReply(Lenient, frozen=True, tag=43):
     """A region whose version is 0 cannot be read any more."""
     source: tuple[Region, ...]
     target: tuple[Region, ...]
+    ignored: tuple[bytes, ...] = ()
+    """`Merge.ignored` of earlier merges in the other direction. The base has changes there that
+    the source never got, so they would look as if the source had reversed them."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

@@ -27,6 +27,7 @@ from nokv.errors import (
 )
 from nokv.types.commands import (
     Atomic,
+    Merge,
     RemoveXattr,
     Rename,
     SetAttr,
@@ -68,6 +69,7 @@ CHANGING_WAYS: Final = (
     Accept,
     Atomic,
     Displace,
+    Merge,
     Place,
     RemoveXattr,
     Rename,

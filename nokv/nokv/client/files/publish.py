@@ -66,6 +66,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import GetQuota, QuotaReply
+from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import ATOMIC_MAX, COMMAND_BYTES_MAX, DEPTH_MAX, PATH_BYTES_MAX
 from nokv.types.reads import AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.results import AtomicDone, InnerValue, Result
@@ -287,7 +288,7 @@ class _Job:
             ops += _file_ops(base, stored, PublishMode.CREATE)
             ops += finish_ops(base, plan)
             try:
-                version, values = await self._send(session, ops, _uploads(stored))
+                version, values = await self._send(session, ops, _uploads(stored), is_whole=True)
             except TooLarge:
                 return await self.staged(session, StageMode.CREATE, stored)
             self._note(stored, values[first_file:])
@@ -308,10 +309,20 @@ class _Job:
         return Published(version, self._shown(), files)
 
     async def _send(
-        self, session: Session, ops: Iterable[InnerOp], carried: Sequence[Carried] = ()
+        self,
+        session: Session,
+        ops: Iterable[InnerOp],
+        carried: Sequence[Carried] = (),
+        *,
+        is_whole: bool = False,
     ) -> tuple[int, tuple[InnerValue, ...]]:
-        """Run operations as one command. Return its version and their results."""
-        op, deadline_s = Atomic(tuple(ops)), self._options.deadline_s
+        """Run operations as one command. Return its version and their results.
+
+        `is_whole`: it is the whole publish, which the directory's log records.
+        """
+        is_recorded = is_whole and await self._core.speaks(MERGE_FORMAT)
+        op = Atomic(tuple(ops), self._target if is_recorded else None)
+        deadline_s = self._options.deadline_s
         result = await propose_uploads(self._core, session, op, carried, (), deadline_s)
         return result.version, _values(result, op, self._target)
 
@@ -335,7 +346,9 @@ class _Job:
                     )
                     return Published(version, self._shown(), self._files)
                 with suppress(AlreadyExists, NotFound):
-                    version, values = await self._send(session, ops, _uploads(stored))
+                    version, values = await self._send(
+                        session, ops, _uploads(stored), is_whole=True
+                    )
                     self._note(stored, values[first_file:])
                     return self._published(version)
             message = f"{self._shown()!r} kept changing while files were merged into it"

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 from nokv.client import AsyncClient
-from nokv.client.runs import snapshot_of
+from nokv.client.reserved import snapshot_of
 from nokv.errors import NotFound
 
 log = logging.getLogger("nokv.worker")

@@ -9,7 +9,9 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Any
 
-from nokv.errors import InvalidArgument, NotPermitted, TooLarge
+from msgspec.structs import replace
+
+from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge, TooLarge
 from nokv.state.arguments import check_name
 from nokv.state.context import Context, is_alive, need_inode, view_of
 from nokv.state.ops.merge_checks import need_as_seen
@@ -31,7 +33,7 @@ from nokv.state.views.sides import (
     source_fields,
 )
 from nokv.types.commands import Merge
-from nokv.types.limits import MERGE_CHECKS_MAX, UNDOS_PER_USER_MAX
+from nokv.types.limits import IGNORED_BYTES_MAX, MERGE_CHECKS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, Merged
 from nokv.types.values import At
@@ -70,6 +72,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
     else:
         source = _own_source(ctx, op)
         (clone, cloned), base = find_clone(txn, source, seen), source.snapshot
+        cloned = _with_ignored(cloned, op.ignored, is_target=clone == seen.view)
         fields = source_fields(txn, source, cloned)
     is_author = caller.uid == (undone.uid if op.undoes else cloned and cloned.maker)
     if not (is_author or owns(top, caller)):
@@ -110,6 +113,16 @@ def _own_source(ctx: Context, op: Merge) -> Snapshot:
     if not op.force:
         need_complete(ctx.txn, source, "merge")
     return source
+
+
+def _with_ignored(cloned: Cloned, more: tuple[bytes, ...], *, is_target: bool) -> Cloned:
+    """Return a clone's record with the patterns of a merge. Raises ResultTooLarge."""
+    out, back = cloned.ignored
+    patterns = tuple(dict.fromkeys((back if is_target else out) + more))
+    if sum(len(one) + 1 for one in patterns) > IGNORED_BYTES_MAX:
+        message = f"the ignored patterns of this clone would have over {IGNORED_BYTES_MAX} bytes"
+        raise ResultTooLarge(message, hint="use fewer and wider patterns, or a new clone")
+    return replace(cloned, ignored=(out, patterns) if is_target else (patterns, back))
 
 
 def _restorable(ctx: Context, undone: LogRecord) -> Cloned | None:

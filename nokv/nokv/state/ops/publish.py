@@ -18,7 +18,7 @@ from nokv.errors import (
     NotSupported,
     ResultTooLarge,
 )
-from nokv.state.arguments import check_name, check_parent, check_umask
+from nokv.state.arguments import check_at, check_name, check_parent, check_umask
 from nokv.state.bodies.drops import created_of, drop_body, load_chunk, write_chunk
 from nokv.state.bodies.extents import from_publish, move, name_of, overlay, refreshed
 from nokv.state.context import (
@@ -44,8 +44,9 @@ from nokv.state.tree import access
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.directories import Directory, searchable
 from nokv.state.tree.inodes import add_size
+from nokv.state.tree.logs import add_record, load_record
 from nokv.state.tree.parents import home
-from nokv.state.tree.resolve import Found, resolve
+from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.views.flatten_copy import Copier
 from nokv.types.commands import TIME_NOW, Publish, PublishMode
 from nokv.types.events import EventKind
@@ -61,6 +62,7 @@ from nokv.types.limits import (
     SUM_BYTES,
     UINT63_MAX,
 )
+from nokv.types.logs import RecordKind
 from nokv.types.results import Published
 from nokv.types.values import At, Attr, ChunkMap, FileType, InodeFlag, ObjectPart, StoredChunk
 
@@ -236,6 +238,17 @@ def _make(ctx: Context, op: Publish, parent: Directory) -> Published:
     count_entries(ctx, view, directory, 1, op.size)
     ctx.emit(_PUBLISH, view, directory, op.name, ino, size=op.size, generation=version)
     return _result(ctx, make_attr(view, ino, after, version), 0, map(fullness, op.chunks))
+
+
+def record_atomic(ctx: Context, at: At, first: int) -> None:
+    """Record an `Atomic` as a publish, in the log of a directory that the caller may change."""
+    check_at(at)
+    found = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, at)
+    may_record = access.owns(found.inode, ctx.caller) or access.may(
+        found.inode, ctx.caller, access.W
+    )
+    if may_record and load_record(ctx.txn, ctx.version) is None:
+        add_record(ctx, found.view, found.ino, RecordKind.PUBLISH, first=first)
 
 
 def place_of(ctx: Context, found: Found) -> tuple[int, bytes]:

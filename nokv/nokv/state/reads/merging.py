@@ -67,18 +67,20 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     """Answer `GetSides`."""
     shard, now_ns = txn.present, txn.counters.cluster_ns
     seen = open_target(shard, caller, request.seen, now_ns)
+    ignored: tuple[bytes, ...] = ()
     if request.undoes:
         source = open_undo(shard, caller, merge_to_undo(shard, seen, request.undoes).before, now_ns)
         base = _regions(shard, open_undo(shard, caller, f"{UNDO_PREFIX}{request.undoes}", now_ns))
     else:
         source = open_snapshot(shard, caller, request.source, now_ns)
         clone, cloned = find_clone(shard, source, seen)
+        ignored = cloned.ignored[clone == source.view]
         if request.start and not cloned.base:
             base = _regions(shard, open_snapshot(shard, caller, request.start, now_ns))
         else:
             base = _base(shard, cloned, source if clone == source.view else seen, now_ns)
-    sides = base, _regions(shard, source), _regions(shard, seen)
-    return SidesReply(*(_shown(shard, caller, regions) for regions in sides))
+    theirs, ours = (_shown(shard, caller, _regions(shard, one)) for one in (source, seen))
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored)
 
 
 def _base(shard: Shard, cloned: Cloned, clone: Snapshot, now_ns: int) -> list[Region]:

@@ -360,6 +360,8 @@ class Cloned(Strict, frozen=True):
     """Id of the snapshot that is its base; 0: the state that was cloned."""
     moved: int = 0
     """Version of the last merge that changed `base`."""
+    ignored: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
+    """Patterns that merges have left out: from the clone, and into it."""
 
 
 class Log(Strict, frozen=True):

@@ -1,0 +1,94 @@
+"""Describe what a merge changes in its target, as `fs.diff` would."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from nokv.client.diff import Difference
+from nokv.client.merging.parts import SOURCE, TARGET
+from nokv.client.merging.states import Item
+from nokv.client.merging.steps import depths, is_cloned, new_attributes
+from nokv.client.merging.things import Slot, Thing, in_order
+from nokv.client.paths import decode_name
+from nokv.types.diffs import Changed, Seen
+
+
+def changes_of(things: list[Thing]) -> tuple[Difference, ...]:
+    """Return the changes of the target, ordered by path."""
+    depth = depths(things)
+    rows = [row for thing in things for row in _rows(thing, depth)]
+    return tuple(sorted(rows, key=lambda row: (row.path.split("/"), row.kind != "D")))
+
+
+def path_of(thing: Thing) -> str:
+    """Return a path of a thing after the merge, or before it if it is removed."""
+    slots = thing.final or thing.names[TARGET]
+    return _path(in_order(slots)[0], is_old=not thing.final) if slots else ""
+
+
+def _rows(thing: Thing, depth: dict[Thing, int]) -> Iterator[Difference]:
+    old, target = thing.names[TARGET], thing.items[TARGET]
+    lost = in_order(old - thing.final)
+    gained = [one for one in in_order(thing.final - old) if not is_cloned(one[0], depth)]
+    what = _what(thing) if thing.exists and target is not None else Changed(0)
+    if not (lost or gained or what):
+        return
+    before = None if target is None else _seen(target)
+    after = _after(thing) if thing.exists else None
+    kind = "M" if before and after and before.file_type == after.file_type else "T"
+    if len(lost) == len(gained) == 1:
+        yield Difference(
+            "R", _path(gained.pop()), _path(lost.pop(), is_old=True), before, after, what
+        )
+    if what and not old:
+        yield Difference(kind, "", None, before, after, what)
+    for slot in in_order(old & thing.final) if what else ():
+        yield Difference(kind, _path(slot), None, before, after, what)
+    for slot in gained:
+        yield Difference("A", _path(slot), None, None, after, Changed(0))
+    for slot in lost:
+        if slot[0].exists:
+            yield Difference("D", _path(slot, is_old=True), None, before, None, Changed(0))
+
+
+def _what(thing: Thing) -> Changed:
+    names = set(new_attributes(thing))
+    what = Changed(0)
+    if thing.is_brought or thing.is_refilled or thing.text is not None:
+        what |= Changed.DATA
+    if thing.mtime_ns is not None or any(isinstance(name, str) for name in names):
+        what |= Changed.ATTRIBUTES
+    if any(isinstance(name, bytes) for name in names):
+        what |= Changed.XATTRS
+    return what
+
+
+def _after(thing: Thing) -> Seen:
+    source = thing.items[SOURCE]
+    seen = _seen(source if thing.is_refilled and source is not None else thing.item)
+    if thing.text is not None:
+        seen = replace(seen, size=len(thing.text))
+    attributes = thing.attributes or {}
+    if isinstance(mode := attributes.get("mode"), tuple):
+        seen = replace(seen, mode=mode[0], uid=attributes["uid"], gid=attributes["gid"])
+    return seen
+
+
+def _seen(item: Item) -> Seen:
+    one = item.node
+    kind, mode = one.mode >> 12, stat.S_IMODE(one.mode)
+    counts = one.size, one.generation, one.entries
+    return Seen(item.view, one.inode, kind, *counts, mode, one.uid, one.gid, one.mtime_ns)
+
+
+def _path(slot: Slot, *, is_old: bool = False) -> str:
+    names = []
+    above: Slot | None = slot
+    while above is not None:
+        directory, name = above
+        names.append(name)
+        above = next(iter(directory.names[TARGET] if is_old else directory.final), None)
+    return decode_name(b"/".join(reversed(names)))
