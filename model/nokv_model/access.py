@@ -73,6 +73,10 @@ def check_at(at: At) -> None:
 # ---------------------------------------------------------------- permissions
 
 
+class Merger(Caller, frozen=True):
+    """A caller in the steps of a merge, who has r, w and x on the caller's own inodes."""
+
+
 def is_root(caller: Caller) -> bool:
     """Return whether the caller is root, whom only inode flags restrict."""
     return caller.uid == 0
@@ -90,7 +94,7 @@ def owns(caller: Caller, inode: Inode) -> bool:
 
 def allowed(caller: Caller, inode: Inode, mask: int) -> bool:
     """Return whether mode bits or access list grant the caller all of `mask` (R | W | X)."""
-    if is_root(caller):
+    if is_root(caller) or (isinstance(caller, Merger) and caller.uid == inode.uid):
         return True
     if inode.access_list is not None:
         return acls.allowed(inode.access_list, inode.uid, inode.gid, caller, mask)

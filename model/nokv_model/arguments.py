@@ -10,6 +10,7 @@ from nokv.errors import (
     NameTooLong,
     NotSupported,
     ResultTooLarge,
+    TooLarge,
 )
 from nokv.types import commands as c
 from nokv.types import shards as s
@@ -21,6 +22,9 @@ from nokv.types.limits import (
     BLOCK_BYTES,
     BULK_NAMES_MAX,
     FILE_BYTES_MAX,
+    MERGE_CHECKS_MAX,
+    MERGE_STEPS_MAX,
+    MESSAGE_BYTES_MAX,
     NAME_BYTES_MAX,
     PATH_BYTES_MAX,
     SESSION_TTL_NS_MAX,
@@ -33,6 +37,7 @@ from nokv.types.limits import (
     UINT63_MAX,
     XATTR_VALUE_BYTES_MAX,
 )
+from nokv.types.merges import Bring, Refill
 from nokv.types.values import FileType
 from nokv.types.write_back import INODES_MAX
 from nokv_model import acls
@@ -77,6 +82,36 @@ def check_xattr_name(name: bytes) -> None:
     if (space not in {b"user", b"trusted", b"security"} or not rest) and not of_list:
         message = "an attribute outside user., trusted. and security."
         raise NotSupported(message)
+
+
+def check_merge(op: c.Merge | c.MergeSteps) -> None:
+    """Check the arguments of a merge, and those of its steps."""
+    checks = op.checks if isinstance(op, c.Merge) else ()
+    if len(op.steps) > MERGE_STEPS_MAX or len(checks) > MERGE_CHECKS_MAX:
+        message = "a merge over its limits"
+        raise TooLarge(message)
+    if isinstance(op, c.Merge):
+        _check_lease(op.keep_ns, held=False)
+        _check_message(op.message.encode())
+        _require(bool(op.source) != bool(op.undoes), "a source and an undo, or neither")
+        _require(not op.replacement or not (op.steps or checks), "a replacement with steps")
+    for name in (check.name for check in checks if check.name):
+        check_name(name)
+    for step in op.steps:
+        if isinstance(step, Bring):
+            check_at(step.source)
+            check_name(step.source_name)
+            check_at(step.parent)
+            check_name(step.name)
+        elif isinstance(step, Refill):
+            check_at(step.source)
+            check_at(step.target)
+        else:
+            check_arguments(step)
+
+
+def _check_message(text: bytes) -> None:
+    _require(len(text) <= MESSAGE_BYTES_MAX, "a text over the limit")
 
 
 def check_arguments(op: c.Op | c.InnerOp) -> None:
@@ -175,12 +210,11 @@ def _check_copies_and_views(op: c.Op | c.InnerOp) -> None:
             _require(is_snapshot_name(op.name), "no name for a snapshot")
             _check_shown_path(op.path)
             _check_lease(op.ttl_ns, held=True)
+            _check_message(op.message.encode())
         case v.SnapshotRenew():
             _check_lease(op.ttl_ns, held=True)
         case v.Clone():
-            check_at(op.source)
-            check_at(op.parent)
-            check_name(op.name)
+            _check_clone(op)
         case v.WorkspaceCreate() | s.Place():
             check_at(op.parent)
             check_name(op.name)
@@ -196,6 +230,15 @@ def _check_copies_and_views(op: c.Op | c.InnerOp) -> None:
             _check_trash(op)
         case _:
             check_lock(op)
+
+
+def _check_clone(op: v.Clone) -> None:
+    check_at(op.source)
+    check_at(op.parent)
+    check_name(op.name)
+    _check_message(op.command)
+    is_plain = not op.keep_base and not op.command
+    _require(is_plain or not isinstance(op, v.CloneFirst), "a move has no record")
 
 
 def _check_shard(op: s.AddShard | s.JoinShard | s.MakeTree) -> None:

@@ -16,16 +16,19 @@ from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import ATOMIC_MAX
+from nokv.types.merges import Bring, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
 from nokv_model import (
     attributes,
+    bringing,
     control,
     copying,
     delegating,
     locking,
+    merging,
     ops,
     placing,
     publishing,
@@ -35,11 +38,11 @@ from nokv_model import (
     views,
     write_back,
 )
-from nokv_model.arguments import check_arguments
+from nokv_model.arguments import check_arguments, check_merge
 from nokv_model.control import check_predicates
 from nokv_model.sessions import Results, admit
 from nokv_model.state import State
-from nokv_model.step import Step
+from nokv_model.step import Choices, Step
 from nokv_model.tree import Key
 
 HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
@@ -63,6 +66,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     SetQuota: quotas.set_quota,
     Copy: copying.copy,
     CopyRange: copying.copy_range,
+    Bring: bringing.bring,
+    Refill: bringing.refill,
     c.StageBegin: publishing.stage_begin,
     c.StageSwap: publishing.stage_swap,
     c.StageDrop: publishing.stage_drop,
@@ -130,6 +135,7 @@ class Model:
         """Version of a command that an implementation held back -> what it recalled.
 
         It may do that whenever a command writes their records, even without a visible change."""
+        self.choices = Choices()
 
     def apply(self, wall_ns: int, cluster_ns: int, commands: list[c.Command]) -> list[Result]:
         """Apply one entry; return the result of each command, in order."""
@@ -172,6 +178,7 @@ class Model:
             sender,
             command.seq,
             first,
+            choices=self.choices,
         )
         recalled: set[Key] = set()
         wanted: set[int] = set()
@@ -208,9 +215,12 @@ class Model:
             replayed = write_back.replay(step, op, command.predicates, _run)
             quotas.require_room(step.forest, step.limited)
             return replayed
+        if isinstance(op, c.Merge | c.MergeSteps):
+            return self._merge(step, op, command.predicates)
         if not isinstance(op, c.Atomic):
             check_arguments(op)
             check_predicates(step, command.predicates)
+            self.version += isinstance(op, v.Clone) and op.keep_base
             value: ResultValue = _run(step, op)
             quotas.require_room(step.forest, step.limited)
             return value
@@ -233,13 +243,36 @@ class Model:
         quotas.require_room(step.forest, step.limited)
         return AtomicDone(step.version, tuple(values))
 
+    def _merge(
+        self, step: Step, op: c.Merge | c.MergeSteps, predicates: tuple[c.Predicate, ...]
+    ) -> ResultValue:
+        check_merge(op)
+        check_predicates(step, predicates)
+        self.version += len(op.steps) + 1 if isinstance(op, c.Merge) else max(0, len(op.steps) - 1)
+        step.limited |= quotas.limited(step.forest)
+        value: ResultValue
+        if isinstance(op, c.Merge):
+            value = merging.merge(step, op, _run)
+        else:
+            value = merging.merge_steps(step, op, _run)
+        _note_inodes(step)
+        step.check_depth()
+        quotas.require_room(step.forest, step.limited)
+        return value
 
-def _run(step: Step, op: c.Op | c.InnerOp) -> Any:  # noqa: ANN401  the handler's result
+
+def _run(step: Step, op: c.Op | c.InnerOp | c.MergeStep) -> Any:  # noqa: ANN401  its result
     before = quotas.limited(step.forest)
     step.limited |= before | step.limited
     value = HANDLERS[type(op)](step, op)
     step.limited |= {n: step.limited[o] for n, o in step.continued.items() if o in step.limited}
     if step.state.format == FIRST_STATE_FORMAT:
         quotas.require_room(step.forest, before)
+    _note_inodes(step)
     step.check_depth()
     return value
+
+
+def _note_inodes(step: Step) -> None:
+    new = step.forest.inodes.keys() - step.state.appeared.keys()
+    step.state.appeared |= dict.fromkeys(new, step.version)

@@ -32,9 +32,10 @@ from nokv.types.commands import (
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
+from nokv.types.logs import RecordKind
 from nokv.types.results import Done, Made, Published
 from nokv.types.values import FileType, InodeFlag
-from nokv_model import access
+from nokv_model import access, logs
 from nokv_model.access import FROZEN, R, X
 from nokv_model.body import (
     WHOLE,
@@ -296,6 +297,8 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
     step.touch(root)
     if root.is_regular:
         root.generation = step.version
+    else:
+        logs.add(step, root, RecordKind.PUBLISH)
     kind = EventKind.MOVE_IN if root.is_directory else EventKind.PUBLISH
     step.event(kind, root, (parent, op.name), generation=step.version)
     attr = step.forest.attr(root)

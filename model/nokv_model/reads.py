@@ -25,6 +25,7 @@ from nokv.types import views as v
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.delegations import GetDelegation
 from nokv.types.limits import CHUNK_BYTES, PAGE_MAX, RANGES_PAGE_MAX, SUM_BYTES
+from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.values import (
     ROOT_INODE,
     At,
@@ -37,7 +38,7 @@ from nokv.types.values import (
     StoredObject,
 )
 from nokv.types.write_back import GetWriteBack
-from nokv_model import access, acls, delegating, locking, placing, trash, write_back
+from nokv_model import access, acls, delegating, locking, logs, placing, trash, write_back
 from nokv_model.access import R, Resolver, X, check_name
 from nokv_model.arguments import check_xattr_name
 from nokv_model.attributes import list_names
@@ -157,6 +158,10 @@ def _of_forest(state: State, resolver: Resolver, read: r.Read) -> r.ReadValue:
             return r.UsageReply(entries, size)
         case r.Access():
             return _access(resolver, read)
+        case ReadLog():
+            return logs.read_log(Resolver(state.forest, resolver.caller), read)
+        case FindMerge():
+            return logs.find_merge(Resolver(state.forest, resolver.caller), read)
         case GetQuota():
             directory = resolver.parent(read.at)
             return QuotaReply(*resolver.forest.usage(directory), *directory.quota)
@@ -476,6 +481,7 @@ def _snapshot_reply(state: State, cluster_ns: int, snapshot: Snapshot) -> v.Snap
         cluster_ns=cluster_ns,
         maker=snapshot.maker,
         identity=snapshot.identity,
+        message=snapshot.message,
     )
 
 

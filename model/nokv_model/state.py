@@ -49,6 +49,10 @@ class View:
     """Version at which it was removed; 0 while it is alive."""
     restorer: int | None = None
     """The user whose rollback made it."""
+    inherited: Origin | None = None
+    """Of a clone or a view below it: its origin, as long as it has no record."""
+    is_flattened: bool = False
+    """Whether flattening has begun."""
 
 
 @dataclass(frozen=True)
@@ -72,10 +76,40 @@ class Snapshot:
     """uid of the user who created it."""
     place: Key | None
     """The newest inode of the directory; None if it was made under state format 1."""
+    message: str = ""
 
     def is_over(self, cluster_ns: int) -> bool:
         """Return whether its lease has expired."""
         return 0 < self.until_cluster_ns <= cluster_ns
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The directory that a view was cloned from, and the base of merges between the two."""
+
+    identity: Key
+    first: int
+    """The number of its first inode."""
+    path: bytes
+    version: int
+    """Of the state that was cloned."""
+    created: int
+    command: bytes = b""
+    uid: int = 0
+    """The user who made the clone."""
+    base: int = 0
+    """The id of the snapshot that is the base; 0: the state that was cloned."""
+    moved: int = 0
+    """The id of the merge that made it the base."""
+
+
+@dataclass(frozen=True)
+class Undo:
+    """A merge whose snapshots a later one of the same user may delete."""
+
+    uid: int
+    base: str = ""
+    """The snapshot that was the base before it."""
 
 
 @dataclass(frozen=True)
@@ -166,6 +200,13 @@ class State:
     incomplete: set[int] = field(default_factory=set)
     """The marked views."""
 
+    origins: dict[int, Origin] = field(default_factory=dict)
+    """By the living view of a clone."""
+    undos: dict[int, Undo] = field(default_factory=dict)
+    """By the id of the merge, oldest first."""
+    appeared: dict[Key, int] = field(default_factory=dict)
+    """The version at which a view first had an inode with this number."""
+
     def copy(self) -> State:
         """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
         return replace(
@@ -186,6 +227,9 @@ class State:
             delegations=dict(self.delegations),
             writers=dict(self.writers),
             incomplete=set(self.incomplete),
+            origins=dict(self.origins),
+            undos=dict(self.undos),
+            appeared=dict(self.appeared),
         )
 
     # ------------------------------------------------------------------ views

@@ -10,6 +10,7 @@ from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.locks import LockKind
+from nokv.types.merges import BASE_PREFIX
 from nokv.types.reads import Event
 from nokv.types.values import ROOT_VIEW, At, Caller, FileType
 from nokv_model import acls
@@ -25,8 +26,29 @@ from nokv_model.access import (
 )
 from nokv_model.body import EMPTY, Content
 from nokv_model.sessions import Session
-from nokv_model.state import State
+from nokv_model.state import Snapshot, State
 from nokv_model.tree import Forest, Inode, Key, file_type
+
+
+@dataclass
+class Choices:
+    """What an implementation did. The model follows it only where the rules are open."""
+
+    renumbered: set[int] = field(default_factory=set)
+    """Versions of the Bring steps that took a new inode number."""
+    forgotten: set[int] = field(default_factory=set)
+    """The merges whose records it has deleted."""
+
+
+@dataclass
+class Merging:
+    """What the steps of one merge share."""
+
+    source: Snapshot
+    brought: dict[Key, Key] = field(default_factory=dict)
+    """New inode -> its source."""
+    holds: int = 0
+    inline_bytes: int = 0
 
 
 @dataclass
@@ -55,6 +77,8 @@ class Step:
     """In a batch: what the holder has chosen for the inode that the step makes."""
     taken: set[int] = field(default_factory=set)
     """Views that the command snapshots, clones or delegates."""
+    merging: Merging | None = None
+    choices: Choices = field(default_factory=Choices)
 
     @property
     def forest(self) -> Forest:
@@ -190,6 +214,8 @@ class Step:
         for view in self.state.live_views():
             if self.state.root_of(view.number) not in self.forest.inodes:
                 self.state.views[view.number] = replace(view, dead=self.version)
+                if origin := self.state.origins.pop(view.number, None):
+                    self.state.snapshots.pop(f"{BASE_PREFIX}{origin.base}", None)
                 kept = None
                 if self.state.format > FIRST_STATE_FORMAT:
                     kept = self.forest.hidden(view.number)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from nokv.errors import VersionNotPinned
 from nokv.types.limits import DEPTH_MAX
+from nokv.types.logs import LogRecord
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, Attr, FileType
 from nokv_model.acls import Acl
 from nokv_model.body import EMPTY, Content
@@ -71,6 +72,8 @@ class Inode:
     """Of the root of a view: the shard that has its contents, if that is another one."""
     maker: int = 0
     """Of the root of a clone of another user's directory: the user who made the clone."""
+    log: tuple[LogRecord, ...] = ()
+    """Of a directory: every record that it ever had, oldest first."""
 
     @property
     def key(self) -> Key:
@@ -211,6 +214,14 @@ class Forest:
             found.append(parent)
         return found
 
+    def path(self, directory: Inode | None) -> bytes:
+        """Return a directory's path in its shard; `...` replaces an unknown or long beginning."""
+        above = self.all_ancestors(directory) if directory else []
+        names = [name for key in reversed(above) for _, name in self.inodes[key].names]
+        if above[-1:] == [ROOT] and len(names) < DEPTH_MAX:
+            return b"/" + b"/".join(names)
+        return b"/".join([b"...", *names[-DEPTH_MAX:]])
+
     def event_chain(self, directory: Inode) -> tuple[int, ...]:
         """Return the directory and all its ancestors as events report them.
 
@@ -321,6 +332,7 @@ class Forest:
         copied = Forest()
         for inode in self.walk(source):
             copy = replace(inode.copy(), view=numbers[inode.view], names=set(), identity=None)
+            copy.log = ()
             copy.entries = {name: (numbers[v], n) for name, (v, n) in inode.entries.items()}
             copied.inodes[copy.key] = copy
         for copy in copied.inodes.values():

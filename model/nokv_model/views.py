@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -13,7 +16,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
 from nokv.types.limits import (
     NESTED_VIEWS_MAX,
     PINS_MAX,
@@ -21,6 +24,8 @@ from nokv.types.limits import (
     SNAPSHOTS_MAX,
     SNAPSHOTS_PER_MAKER_MAX,
 )
+from nokv.types.logs import RecordKind
+from nokv.types.merges import BASE_PREFIX
 from nokv.types.results import Done, Reaped
 from nokv.types.values import FileType
 from nokv.types.views import (
@@ -39,9 +44,9 @@ from nokv.types.views import (
     ViewMade,
     WorkspaceCreate,
 )
-from nokv_model import access
+from nokv_model import access, logs
 from nokv_model.access import R, Resolver, X
-from nokv_model.state import Snapshot, State, View
+from nokv_model.state import Origin, Snapshot, State, View
 from nokv_model.step import Step, require_here
 from nokv_model.tree import ROOT, Forest, Inode, Key
 from nokv_model.visiting import require_open
@@ -53,12 +58,15 @@ def snapshot_create(step: Step, op: SnapshotCreate) -> SnapshotMade:
     """Snapshot a directory and all views below it, as they were before this command."""
     directory = Resolver(step.forest, step.caller).parent(op.at)
     access.require(step.caller, directory, R | X)
-    _require_may_hold(step, directory, op.ttl_ns)
+    require_may_hold(step, directory, op.ttl_ns)
     if op.name in step.state.snapshots:
         message = "a snapshot of that name"
         raise AlreadyExists(message)
     until = step.cluster_ns + op.ttl_ns if op.ttl_ns != HELD else 0
-    snapshot = _taken(step, directory, op.name, op.path, until, automatic=False)
+    snapshot = take(step, directory, op.name, op.path, until, automatic=False)
+    step.state.snapshots[op.name] = replace(snapshot, message=op.message)
+    if not op.is_temporary:
+        logs.add(step, directory, RecordKind.SNAPSHOT, snapshot=op.name, message=op.message)
     step.taken.add(directory.view)
     [(parent, name)] = directory.names or {(directory.key, b"")}
     place = (step.forest.inodes[parent], name)
@@ -69,7 +77,7 @@ def snapshot_create(step: Step, op: SnapshotCreate) -> SnapshotMade:
 def snapshot_renew(step: Step, op: SnapshotRenew) -> SnapshotMade:
     """Replace a snapshot's lease."""
     snapshot = _own(step, op.name)
-    _require_may_hold(step, snapshot.shown.inodes[snapshot.root], op.ttl_ns)
+    require_may_hold(step, snapshot.shown.inodes[snapshot.root], op.ttl_ns)
     until = step.cluster_ns + op.ttl_ns if op.ttl_ns != HELD else 0
     return _made(step.state.renewed(snapshot, until))
 
@@ -89,7 +97,7 @@ def expire_snapshots(step: Step, op: ExpireSnapshots) -> Reaped:
     return Reaped(min(op.limit, len(over)), more=len(over) > op.limit)
 
 
-def _taken(
+def take(
     step: Step, directory: Inode, name: str, path: bytes, until: int, *, automatic: bool
 ) -> Snapshot:
     """Create a snapshot; raise ResultTooLarge if that exceeds a limit."""
@@ -133,7 +141,8 @@ def _made(snapshot: Snapshot) -> SnapshotMade:
     )
 
 
-def _known(step: Step, name: str) -> Snapshot:
+def known(step: Step, name: str) -> Snapshot:
+    """Return a snapshot; raise NotFound if it is missing or over."""
     snapshot = step.state.snapshot(name, step.cluster_ns)
     if snapshot is None:
         message = "no such snapshot"
@@ -143,13 +152,13 @@ def _known(step: Step, name: str) -> Snapshot:
 
 def _own(step: Step, name: str) -> Snapshot:
     """Return a snapshot if the caller created it or owned its directory."""
-    snapshot = _known(step, name)
+    snapshot = known(step, name)
     if snapshot.maker != step.caller.uid:
         _require_owner(step, snapshot.shown.inodes[snapshot.root])
     return snapshot
 
 
-def _require_may_hold(step: Step, directory: Inode, ttl_ns: int) -> None:
+def require_may_hold(step: Step, directory: Inode, ttl_ns: int) -> None:
     """Raise NotPermitted if the caller may not keep a directory for so long."""
     if ttl_ns == HELD or ttl_ns > SNAPSHOT_FOREIGN_TTL_NS_MAX:
         _require_owner(step, directory)
@@ -245,77 +254,170 @@ def clone(step: Step, op: Clone) -> ViewMade:
     parent = step.resolver.parent(op.parent)
     access.require_makeable(step.caller, parent, op.name)
     if op.snapshot:
-        snapshot = _known(step, op.snapshot)
+        snapshot = known(step, op.snapshot)
         if op.snapshot_id and op.snapshot_id != snapshot.number:
             message = "another snapshot of that name"
             raise NotFound(message)
         if step.state.format > FIRST_STATE_FORMAT:
             require_open(step.state, step.caller, snapshot)
         shown, version = snapshot.shown, snapshot.version
-        source = shown.inodes[snapshot.root]
+        source, record = shown.inodes[snapshot.root], snapshot.number
+        place = step.forest.inodes.get(snapshot.place or snapshot.root)
     else:
         shown, version = step.forest, step.version - 1
         source = step.source_resolver(op.source).parent(op.source)
+        place, record = source, logs.newest(source)
         step.taken.add(source.view)
     access.require(step.caller, source, R | X)
     if not op.snapshot and op.source.inode:
         access.require_depth(step.forest, source)
         access.require_unstaged(step.forest, source)
     access.require_unstaged(step.forest, parent)
+    root = graft_copy(step, shown, source, version, parent, op.name)
+    if isinstance(op, CloneFirst):
+        _keep_marks(step.state, root.view)
+    elif step.state.format >= MERGE_FORMAT:
+        path = step.forest.path(place)
+        origin = _origin(step, source, version)
+        _record(step, op, root, replace(origin, path=path, command=op.command), record)
+    return ViewMade(root.view, root.number, step.version)
+
+
+def _keep_marks(state: State, first: int) -> None:
+    """Mark the copies of incomplete views. A moved view is no clone."""
+    for copy in range(first, state.next_view):
+        view = state.views[copy] = replace(state.views[copy], inherited=None)
+        origin = view.origins[0][0]
+        if view.root == state.views[origin].root and state.is_incomplete(origin):
+            state.incomplete.add(copy)
+
+
+def _origin(step: Step, source: Inode, version: int) -> Origin:
+    """Return the record for a new copy of a directory, without a path."""
+    identity, first = step.state.identity(source), source.first or source.number
+    return Origin(identity, first, b"", version, step.version, uid=step.caller.uid)
+
+
+def _record(step: Step, op: Clone, root: Inode, origin: Origin, source_record: int) -> None:
+    """Note where a clone comes from, and keep its base if the command asks for that."""
+    logs.add(
+        step,
+        root,
+        RecordKind.CLONE,
+        snapshot=op.snapshot,
+        source=origin.path,
+        source_record=source_record,
+        base=origin.version,
+        command=op.command,
+        command_uid=step.caller.uid if op.command else 0,
+    )
+    if op.keep_base:
+        second = replace(step, version=step.version + 1)
+        name = f"{BASE_PREFIX}{second.version}"
+        take(second, root, name, step.forest.path(root), HELD, automatic=True)
+        origin = replace(origin, base=second.version)
+    step.state.origins[root.view] = origin
+
+
+def graft_copy(
+    step: Step, shown: Forest, source: Inode, version: int, parent: Inode, name: bytes
+) -> Inode:
+    """Let a free name lead to a copy of a directory; return the copy."""
     more = len(shown.views_below(source))
     require_room(step, parent, more)
     _require_room_in_itself(step, source.key, parent, more)
     root = _copied(step, shown, source, version)
-    for copy in range(root.view, step.state.next_view) if isinstance(op, CloneFirst) else ():
-        view = step.state.views[copy]
-        origin = view.origins[0][0]
-        if view.root == step.state.views[origin].root and step.state.is_incomplete(origin):
-            step.state.incomplete.add(copy)
     foreign = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
     root.maker = step.caller.uid if foreign else 0
-    step.attach(parent, op.name, root)
-    step.event(EventKind.CLONE, root, (parent, op.name))
-    return ViewMade(root.view, root.number, step.version)
+    step.attach(parent, name, root)
+    step.event(EventKind.CLONE, root, (parent, name))
+    return root
 
 
 def rollback(step: Step, op: Rollback) -> RolledBack:
     """Restore a directory from a snapshot of it."""
     parent, directory = _replaceable(step, op)
-    snapshot = _known(step, op.snapshot)
+    snapshot = known(step, op.snapshot)
     if snapshot.identity != step.state.identity(directory):
         if step.state.format == FIRST_STATE_FORMAT or snapshot.path != op.path:
             message = "the snapshot is of another directory"
             raise InvalidArgument(message)
         _own(step, op.snapshot)
-    return _replace(step, op, parent, directory, snapshot)
+    done = _replace(step, op, parent, directory, snapshot, f"rollback-{step.version}")
+    fields = {"snapshot": op.snapshot, "source_record": snapshot.number, "base": snapshot.version}
+    root = step.forest.inodes[done.view, done.inode]
+    logs.add(step, root, RecordKind.ROLLBACK, before=f"rollback-{step.version}", **fields)
+    return done
 
 
 def accept(step: Step, op: Accept) -> RolledBack:
     """Replace the contents of a directory by those of a copy, if nothing changed since."""
+    before, fields = f"rollback-{step.version}", _described(step, op)
+    done = accepted(step, op, before)
+    root = step.forest.inodes[done.view, done.inode]
+    logs.add(step, root, RecordKind.ACCEPT, before=before, **fields)
+    return done
+
+
+def _described(step: Step, op: Accept) -> dict[str, Any]:
+    """Return the fields of the record that describe the copy."""
+    snapshot = step.state.snapshots.get(op.snapshot)
+    if snapshot is None:
+        return {}
+    origin = origin_of(step.state, snapshot.root)
+    first = (origin or step.state.views[snapshot.root[0]]).created
+    return {"first": first, **source_fields(step, snapshot, origin)}
+
+
+def source_fields(step: Step, source: Snapshot, origin: Origin | None) -> dict[str, Any]:
+    """Return the fields of a record that describe where accepted or merged changes come from."""
+    directory = step.forest.inodes.get(source.root)
+    path = step.forest.path(directory)
+    fields: dict[str, Any] = {"source": path, "source_record": logs.newest(directory)}
+    if origin is not None:
+        fields["base"] = origin.base - 1 if origin.base else origin.version
+    if (own := origin_of(step.state, source.root)) and own.command:
+        fields |= {"command": own.command, "command_uid": own.uid}
+    return fields
+
+
+def origin_of(state: State, directory: Key) -> Origin | None:
+    """Return what a directory was cloned from, or None if it is no clone."""
+    view = state.views[directory[0]]
+    return state.origins.get(view.number, view.inherited) if directory[1] == view.root else None
+
+
+def accepted(step: Step, op: Accept, before: str) -> RolledBack:
+    """Apply an Accept without a record; the snapshot `before` keeps what was there."""
     parent, directory = _replaceable(step, op)
-    since = _known(step, op.since)
-    if since.root != directory.key or _versions(since.shown, since.root) != _versions(
+    since = known(step, op.since)
+    if since.root != directory.key or versions(since.shown, since.root) != versions(
         step.forest, directory.key
     ):
         message = "the directory has changed"
         raise PredicateFailed(message)
-    snapshot = _known(step, op.snapshot)
+    snapshot = known(step, op.snapshot)
     require_open(step.state, step.caller, snapshot)
     if snapshot.root[1] != directory.number:
         message = "the snapshot is not of a copy"
         raise InvalidArgument(message)
-    views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
-    if not op.force and any(map(step.state.is_incomplete, views)):
-        message = "the copy is incomplete"
-        raise NotPermitted(message)
-    done = _replace(step, op, parent, directory, snapshot)
+    require_complete(step.state, snapshot, force=op.force)
+    done = _replace(step, op, parent, directory, snapshot, before)
     root = step.forest.inodes[done.view, done.inode]
     root.mode, root.uid, root.gid = directory.mode, directory.uid, directory.gid
     root.access_list, root.default_list = directory.access_list, directory.default_list
     return done
 
 
-def _versions(forest: Forest, top: Key) -> dict[Key, int]:
+def require_complete(state: State, snapshot: Snapshot, *, force: bool) -> None:
+    """Raise NotPermitted if a snapshot shows an incomplete view, unless that is forced."""
+    views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
+    if not force and any(map(state.is_incomplete, views)):
+        message = "the copy is incomplete"
+        raise NotPermitted(message)
+
+
+def versions(forest: Forest, top: Key) -> dict[Key, int]:
     """Return the version of a directory and of everything below it, also in other views."""
     found, waiting = {}, [top]
     while waiting:
@@ -348,28 +450,36 @@ def _replaceable(step: Step, op: Rollback | Accept) -> tuple[Inode, Inode]:
 
 
 def _replace(
-    step: Step, op: Rollback | Accept, parent: Inode, directory: Inode, snapshot: Snapshot
+    step: Step,
+    op: Rollback | Accept,
+    parent: Inode,
+    directory: Inode,
+    snapshot: Snapshot,
+    name: str,
 ) -> RolledBack:
     """Let the name lead to a copy of the snapshot, which is the same directory as before."""
-    name = f"rollback-{step.version}"
     identity = step.state.identity(directory)
     replaces = directory.view if directory.view != parent.view else -1
-    _taken(step, directory, name, op.path, step.cluster_ns + op.keep_ns, automatic=True)
+    take(step, directory, name, op.path, step.cluster_ns + op.keep_ns, automatic=True)
     source = snapshot.shown.inodes[snapshot.root]
     more = len(snapshot.shown.views_below(source)) - len(step.forest.views_below(directory))
     require_room(step, parent, more + int(replaces < 0))
+    origin = step.state.origins.pop(replaces, None)
     step.remove(parent, op.name)
     root = _copied(step, snapshot.shown, source, snapshot.version, identity, replaces)
     step.state.follow(directory.key, root.key)
-    root.quota, root.maker = directory.quota, directory.maker
+    root.quota, root.maker, root.log = directory.quota, directory.maker, directory.log
+    if origin is not None:
+        step.state.origins[root.view] = origin
     step.attach(parent, op.name, root)
     step.event(EventKind.ROLLBACK, root, (parent, op.name), to_name=op.snapshot.encode())
     return RolledBack(root.view, root.number, step.version, name)
 
 
 def flatten(step: Step, op: Flatten) -> Reaped:
-    """Change nothing: the model's copies depend on nothing."""
-    del step, op
+    """Change nothing that a reader sees: the model's copies depend on nothing."""
+    if op.view in step.state.views:
+        step.state.views[op.view] = replace(step.state.views[op.view], is_flattened=True)
     return Reaped(0, more=False)
 
 
@@ -401,6 +511,9 @@ def _copied(
             replaces if top else -1,
             ((origin, version), *step.state.views[origin].origins),
             restorer=step.caller.uid if by_rollback else None,
+            inherited=None
+            if identity
+            else _origin(step, shown.inodes[origin, root.number], version),
         )
         enter(step, view)
     for inode in copied.inodes.values():

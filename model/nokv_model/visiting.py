@@ -81,6 +81,11 @@ def visitor(
     return resolver
 
 
+def confined_to(snapshot: Snapshot, forest: Forest, caller: Caller) -> Resolver:
+    """Return a resolver for addresses in a snapshot."""
+    return Resolver(forest, caller, top=(snapshot.root, _names(snapshot.path)))
+
+
 def _names(path: bytes) -> tuple[bytes, ...]:
     return tuple(name for name in path.split(b"/") if name)
 

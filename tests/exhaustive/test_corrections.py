@@ -11,7 +11,7 @@ PROGRAMS: dict[str, tuple[str, ...]] = {
     "nlink": ("link /a/a /b", "clone /a /a/b"),
     "nested": ("clone /a /a/b", "clone / /b"),
     "whist": ("clone /a /b", "delete /b/a", "snapshot /b u", "publish /b/a"),
-    "zombie": ("clone /a /b", "snapshot /b u", "delete tree /b", "reap"),
+    "zombie": ("clone /a /b", "snapshot /b u", "delete tree /b", "reap", "reap"),
     "born": ("patch /a/a", "patch the tail of /a/a"),
     "patch": ("patch /a/a", "patch the tail of /a/a"),
     "hold": ("stretch /a/a", "append to /a/a", "stretch /a/a", "collect"),

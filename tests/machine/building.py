@@ -291,7 +291,11 @@ def snapshot_create(d: Drawing, s: int) -> c.Op:
     s = s if d.chance(8) else 0
     name = d.often(SNAPSHOTS, BAD_SNAPSHOTS)
     path = d.often((b"/a", b"/a/\xff"), (b"a", b"", b"/" * 4097))
-    return SnapshotCreate(d.parent(s), name, path, d.lease())
+    op = SnapshotCreate(d.parent(s), name, path, d.lease())
+    if not d.merges:
+        return op
+    message = d.often(("", "why"), ("é" * 2049,))
+    return msgspec.structs.replace(op, message=message, is_temporary=d.chance(4))
 
 
 def snapshot_renew(d: Drawing, s: int) -> c.Op:
@@ -309,7 +313,11 @@ def clone(d: Drawing, s: int) -> c.Op:
         return snapshot_delete(d, s)
     snapshot = d.snapshot() if d.chance(2) else ""
     where = d.parent(s if d.chance(8) else 0), *d.place(s if d.chance(8) else 0)
-    return Clone(*where, snapshot, d.snapshot_id(snapshot))
+    op = Clone(*where, snapshot, d.snapshot_id(snapshot))
+    if not d.merges:
+        return op
+    command = d.often((b"", b"make"), (b"x" * 4097,))
+    return msgspec.structs.replace(op, keep_base=d.chance(2), command=command)
 
 
 def workspace_create(d: Drawing, s: int) -> c.Op:

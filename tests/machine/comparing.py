@@ -14,6 +14,7 @@ from nokv.state.store.records import is_whiteout
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.copies import GetQuota
+from nokv.types.logs import ReadLog
 from nokv.types.shards import Displace, ListPlaced
 from nokv.types.trash import EmptyTrash, ListTrash
 from nokv.types.values import ROOT_VIEW, At, Caller
@@ -60,6 +61,7 @@ def compare(world: World) -> None:
     for inode in state.forest.inodes.values():
         if inode.is_directory and not state.forest.owner_session(inode):
             world.read(CALLER, GetQuota(At(*inode.key)))
+            world.read(CALLER, ReadLog(At(*inode.key), 0, MANY))
     compare_objects(world)
     check_replay(world.model, _all_events(world))
 

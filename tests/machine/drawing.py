@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from nokv.errors import NokvError
 from nokv.types import commands as c
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import (
     ROOT_INODE,
@@ -121,6 +121,11 @@ class Drawing:
     def newer(self) -> bool:
         """Whether commands may use what came after the first state format."""
         return self._model.state.format > FIRST_STATE_FORMAT
+
+    @property
+    def merges(self) -> bool:
+        """Whether commands may use what came with merges and logs."""
+        return self._model.state.format >= MERGE_FORMAT
 
     @property
     def sharded(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 # Not LINK_MAX: whether names in a removed tree count before the reaper comes by is open.
@@ -15,6 +15,7 @@ SMALL = {
     "DEPTH_MAX": 3,
     "EXTENTS_PER_CHUNK_MAX": 4,
     "LEASES_MAX": 2,
+    "LOG_RECORDS_MAX": 2,
     "MERGED_INLINE_BYTES_MAX": 5_000,
     "NESTED_VIEWS_MAX": 2,
     "PINS_PER_SESSION_MAX": 3,
@@ -30,18 +31,28 @@ SMALL = {
     "XATTR_LIST_BYTES_MAX": 17,
 }
 
+FOR_MERGES = SMALL | {
+    "MERGE_CHECKS_MAX": 2,
+    "MERGE_HOLDS_MAX": 5,
+    "MERGE_STEPS_MAX": 6,
+    "SNAPSHOTS_MAX": 12,
+    "SNAPSHOTS_PER_MAKER_MAX": 6,
+    "UNDOS_PER_USER_MAX": 2,
+}
+"""A merge needs four snapshots."""
+
 
 @contextmanager
-def small_limits() -> Iterator[None]:
+def small_limits(limits: Mapping[str, int] = SMALL) -> Iterator[None]:
     """Set every limit wherever the two sides have imported it, and put it back."""
     changed = []
     for name, module in list(sys.modules.items()):
         if name.startswith(("nokv.state.", "nokv_model.")):
-            for limit in SMALL.keys() & vars(module).keys():
+            for limit in limits.keys() & vars(module).keys():
                 changed.append((module, limit, getattr(module, limit)))
-                setattr(module, limit, SMALL[limit])
+                setattr(module, limit, limits[limit])
     places = {limit for _, limit, _ in changed}
-    assert places == set(SMALL), f"limits that nothing uses: {set(SMALL) - places}"
+    assert places == set(limits), f"limits that nothing uses: {set(limits) - places}"
     try:
         yield
     finally:

@@ -65,6 +65,8 @@ class Seen:
             )
             self._set(event, target, event.to_name, inode)
             return
+        if event.kind == EventKind.CREATE and event.version > self.listed.get(inode, 0):
+            self.names.pop(inode, None)  # a merge can give it the number of a removed directory
         for number, name in enumerate(event.names or (event.name,)):
             if event.kind == EventKind.REMOVE:
                 self._set(event, parent, name, None)

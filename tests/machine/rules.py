@@ -17,10 +17,11 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
+from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.results import Result, SessionOpened
 from nokv.types.shards import AddShard, MakeTree, Place, Route
 from nokv.types.trash import ExpireTrash, ListTrash
-from nokv.types.values import At, ChunkMap, Extent, ObjectPart, Volume
+from nokv.types.values import At, Caller, ChunkMap, Extent, ObjectPart, Volume
 from nokv.types.views import ExpireSnapshots, Flatten, GetSnapshot, ListSnapshots
 from nokv_model.model import Model
 
@@ -225,12 +226,12 @@ class NamespaceMachine:
             assert not result.code, result
         self.world.commit()
 
-    def act(self, op: c.Op) -> Result:
-        """Run one command of root at once."""
+    def act(self, op: c.Op, caller: Caller = ROOT) -> Result:
+        """Run one command at once."""
         session = self.alive()[0]
         seq = self.next_seq[session]
         self.next_seq[session] = seq + 1
-        command = c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, ROOT, op)
+        command = c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, caller, op)
         return self.world.apply([command])[0]
 
     def _opened(self, result: Result) -> None:
@@ -481,6 +482,13 @@ class NamespaceMachine:
     def get_snapshot(self, draw: Drawing) -> None:
         self.ask(draw, "get_snapshot", GetSnapshot(draw.snapshot()))
         self.ask(draw, "get_snapshot", ListSnapshots(draw.one(("", "s", "t")), draw.one((1, 2, 9))))
+
+    @rule
+    def read_log(self, draw: Drawing) -> None:
+        before = draw.one((0, 0, self.world.model.version - 9))
+        limit = draw.often((1, 2, 100), (0, 5_000))
+        self.ask(draw, "read_log", ReadLog(draw.parent(), max(0, before), limit))
+        self.ask(draw, "read_log", FindMerge(draw.at(kind=regular)))
 
     @rule
     def list_trash(self, draw: Drawing) -> None:

@@ -9,7 +9,8 @@ import pytest
 from tests.machine.bugs import BUGS
 from tests.machine.careful import CarefulMachine
 from tests.machine.delegating import delegating
-from tests.machine.limits import small_limits
+from tests.machine.limits import FOR_MERGES, small_limits
+from tests.machine.merging import MergeMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.running import PLANTED, SEARCHED, focused, run, search
 from tests.machine.shrinking import play
@@ -24,6 +25,7 @@ LMDB_EXAMPLES = 20
 VIEW_EXAMPLES = 5
 DELEGATING_EXAMPLES = 3
 WRITE_BACK_EXAMPLES = 6
+MERGE_EXAMPLES = 2
 COVERED = 0.95
 
 
@@ -69,6 +71,22 @@ def test_write_back(seed: int) -> None:
     """Both sides agree on batches, on the commands that wait for them, and on losses."""
     run(WriteBackMachine, _examples(seed, WRITE_BACK_EXAMPLES))
     run(delegating(WriteBackMachine), _examples(seed, 1))
+
+
+@pytest.mark.seeds(1)
+def test_merges(seed: int) -> None:
+    """Both sides agree on merges, undos and logs, and on inodes that return with their numbers."""
+    run(focused("merges"), _examples(seed, MERGE_EXAMPLES))
+    with small_limits(FOR_MERGES):
+        run(MergeMachine, _examples(seed, MERGE_EXAMPLES))
+
+
+@pytest.mark.long
+@pytest.mark.seeds(1)
+def test_merges_with_delegations(seed: int) -> None:
+    """Merges wait for the holders of read and write delegations."""
+    run(delegating(MergeMachine), _examples(seed, MERGE_EXAMPLES))
+    run(type("Both", (MergeMachine, WriteBackMachine), {}), _examples(seed, WRITE_BACK_EXAMPLES))
 
 
 class OnLmdb(NamespaceMachine):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing
+from tests.machine import comparing, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -24,14 +25,17 @@ from nokv.errors import (
 )
 from nokv.state.effects import WayChanged
 from nokv.state.machine import StateMachine
+from nokv.state.ops import merge_steps
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
 from nokv.state.store.records import Position, body_of, decode_chunk, is_whiteout
+from nokv.state.tree.logs import load_record
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.limits import PAGE_MAX
+from nokv.types.logs import FindMerge, LogRecord, LogReply
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
 from nokv.types.trash import EmptyTrash, ExpireTrash
@@ -39,6 +43,7 @@ from nokv.types.values import Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
 from nokv.wire.codec import encode_command, result_codec
 from nokv_model.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
+from nokv_model.model import Model
 from nokv_model.tree import file_type
 
 ROOT = Caller()
@@ -51,6 +56,16 @@ SETTLE_MAX = 200
 def internal(op: c.Op) -> c.Command:
     """A command of the node itself."""
     return c.Command(c.COMMAND_FORMAT, 0, 0, 0, ROOT, op)
+
+
+def tried(model: Model, session: int, op: c.Op, caller: Caller = ROOT) -> Model | None:
+    """Return a copy of the model after a command, or None if the command fails."""
+    trial = Model()
+    trial.state, trial.version = model.state.copy(), model.version
+    known = trial.state.sessions.get(session)
+    command = c.Command(c.COMMAND_FORMAT, session, known.acked + 1 if known else 1, 0, caller, op)
+    [result] = trial.apply(model.wall_ns, model.cluster_ns, [command])
+    return None if result.code else trial
 
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -134,7 +149,10 @@ class World:
         self.index += 1
         position = Position(self.index, 1, b"")
         payloads = [encode_command(command) for command in commands]
-        answers = list(self.machine.apply(position, self.wall_ns, self.cluster_ns, payloads))
+        present, undos = self.machine._txn.present, self.model.state.undos
+        self.model.choices.forgotten = {one for one in undos if not load_record(present, one)}
+        with _renumbering(self.model):
+            answers = list(self.machine.apply(position, self.wall_ns, self.cluster_ns, payloads))
         self.log.append(Applied(position, self.wall_ns, self.cluster_ns, payloads, answers))
         self.settled = self.settled and not self.machine.pending_work()
         delegations = self.machine.delegations
@@ -246,6 +264,10 @@ class World:
         assert _same_outcome(code, state_code), (
             f"another outcome for {caller} {request}: model/state {names}"
         )
+        if not code and isinstance(request, FindMerge) and not want.records:
+            known = {one.version for i in self.model.state.forest.inodes.values() for one in i.log}
+            if have.records and have.records[0].version not in known:
+                return code  # the record of a deleted directory
         if not code and isinstance(request, r.ReadDir | r.ScanDir) and self._paged(request):
             # Pages are bounded by the names examined: only all of them together are given.
             want = self.model.read(caller, msgspec.structs.replace(request, limit=PAGE_MAX))
@@ -321,6 +343,9 @@ class World:
                 return events, reply.cursor, reply.more
             case r.StatFsReply() if not self.settled or len(self.model.state.views) > 1:
                 return None  # what a view inherits is counted when it is written
+            case LogReply():
+                records = [self._plain_record(one) for one in reply.records]
+                return records, reply.more, reply.dropped
             case SnapshotReply():
                 return _plain_snapshot(reply)
             case SnapshotsReply():
@@ -343,6 +368,14 @@ class World:
             case _:
                 return reply
 
+    def _plain_record(self, record: LogRecord) -> LogRecord:
+        """Open is what a record knows of a source that no path reached."""
+        logs = (inode.log for inode in self.model.state.forest.inodes.values())
+        sources = {one.version: one.source for log in logs for one in log}
+        if not sources.get(record.version, b"").startswith(b"..."):
+            return record
+        return msgspec.structs.replace(record, source=b"", source_record=0)
+
     def plain_event(self, event: r.Event) -> r.Event:
         """Which name of a file with several an event of the file gives is open."""
         if event.inode in self.model.state.linked and event.kind in OF_INODE:
@@ -355,6 +388,11 @@ class World:
     def compare(self) -> None:
         """Compare everything that both show, at present and at every pin."""
         comparing.compare(self)
+
+    @recorded
+    def compare_states(self, old: str, new: str, limit: int) -> None:
+        """Check what a client reads of two snapshots to plan a merge."""
+        planning.compare_states(self, old, new, limit)
 
     # ------------------------------------------------------------------ objects
 
@@ -444,6 +482,24 @@ class World:
             self.settle()
         message = "collecting without end"
         raise AssertionError(message)
+
+
+@contextmanager
+def _renumbering(model: Model) -> Iterator[None]:
+    """Report to the model which steps take a new inode number, also in commands that fail."""
+    original = merge_steps._is_unused
+
+    def is_unused(ctx: Any, view: int, ino: int) -> bool:
+        found = original(ctx, view, ino)
+        if not found:
+            model.choices.renumbered.add(ctx.version)
+        return found
+
+    merge_steps._is_unused = is_unused
+    try:
+        yield
+    finally:
+        merge_steps._is_unused = original
 
 
 OF_TRASH = (EmptyTrash, ExpireTrash)

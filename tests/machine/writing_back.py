@@ -9,7 +9,7 @@ from tests.machine import building
 from tests.machine.careful import CarefulDrawing, CarefulMachine
 from tests.machine.drawing import Drawing, directory, view_root
 from tests.machine.rules import Outcomes, rule
-from tests.machine.world import ROOT, internal
+from tests.machine.world import ROOT, internal, tried
 
 from nokv.client.cluster.confine import readdress
 from nokv.errors import NokvError
@@ -129,7 +129,7 @@ class WriteBackMachine(CarefulMachine):
                 steps.append(c.Step(time_ns, inner, new if _makes(model, inner) else None))
                 lowest += steps[-1].new is not None
             longer = replace(op, steps=(*op.steps, *steps))
-            if after := _tried(self.world.model, session, longer):
+            if after := tried(self.world.model, session, longer):
                 op, model = longer, after
             elif draw.chance(12):
                 op = longer
@@ -161,16 +161,6 @@ def _makes(model: Model, op: c.InnerOp) -> bool:
         parent = model.state.forest.inodes.get((op.parent.view, op.parent.inode))
         return bool(op.name and parent and op.name not in parent.entries)
     return isinstance(op, c.Mkdir | c.Create | c.Symlink)
-
-
-def _tried(model: Model, session: int, op: c.Replay) -> Model | None:
-    """Return a copy of the model after a batch, or None if the batch fails."""
-    trial = Model()
-    trial.state, trial.version = model.state.copy(), model.version
-    known = trial.state.sessions.get(session)
-    command = c.Command(c.COMMAND_FORMAT, session, known.acked + 1 if known else 1, 0, ROOT, op)
-    [result] = trial.apply(model.wall_ns, model.cluster_ns, [command])
-    return None if result.code else trial
 
 
 def _spoiled(draw: Drawing, op: c.Replay, numbers: range) -> c.Replay:

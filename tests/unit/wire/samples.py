@@ -21,6 +21,8 @@ from nokv.types import (
     diffs,
     gc,
     locks,
+    logs,
+    merges,
     reads,
     results,
     shards,
@@ -34,7 +36,7 @@ from nokv.wire import rpc
 
 MODULES = (
     *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
-    *(commands, results, reads, rpc),
+    *(merges, logs, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from nokv.state.check.hold_invariants import check_holds
 from nokv.state.check.lock_invariants import check_locks
+from nokv.state.check.merge_invariants import check_clones, check_logs
 from nokv.state.check.view_invariants import check_views
 from nokv.state.context import (
     DIRECTORY,
@@ -94,6 +95,8 @@ def checks(source: KV | Source) -> Iterator[tuple[str, Callable[[], None]]]:
     yield "sessions", partial(_check_sessions, state)
     yield "counters", partial(_check_counters, state)
     yield "events", partial(_check_events, state)
+    yield "the records of clones", partial(check_clones, present)
+    yield "logs", partial(check_logs, present)
     yield "locks", partial(check_locks, state.source, state.counters, state.sessions)
 
 

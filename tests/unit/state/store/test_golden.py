@@ -20,6 +20,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.records import (
     Acls,
     Backup,
+    Cloned,
     Counters,
     Delegation,
     Dentry,
@@ -30,6 +31,7 @@ from nokv.state.store.records import (
     Inode,
     Job,
     Kept,
+    Log,
     Nested,
     Origin,
     PackRecord,
@@ -48,6 +50,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.tree.locks import Hold, LockTable, Wait
 from nokv.types.formats import encode_at, needed_format
+from nokv.types.merges import Region
 from nokv.types.values import Lease, StoredChunk, StoredExtent, StoredObject, Volume
 
 GOLDEN = Path(__file__).with_name("golden.txt")
@@ -98,6 +101,8 @@ RECORDS: dict[str, msgspec.Struct] = {
     "snapshot": Snapshot(
         9, b"/a", 1, 2, 8, (1, 2), 7, 3, 2**32 + 1, True, (Nested(2, 1, 5, b"n"),), 12
     ),
+    "cloned": Cloned((1, 2), b"/a", 3, 4, (Region(1, 2, 4, -1, 5, b"n"),), 6, 7, b"make", 8, 9),
+    "log": Log(1, 2, 3),
     "track": Track(1, 2, 3),
     "position": Position(10, 2, b"config", ((7, 1, 0xE3069283),)),
     "chunk": StoredChunk(
@@ -128,6 +133,10 @@ KEYS: dict[str, bytes] = {
     "key maker": keys.maker(9),
     "key track": keys.track(9),
     "key tracked": keys.tracked(1, 2, 9),
+    "key cloned": keys.cloned(1),
+    "key log of": keys.log_of(1, 2),
+    "key logged": keys.logged(8, 9),
+    "key log record": keys.log_record(9),
     "key trash": keys.TRASH,
     "key reserved": keys.RESERVED,
     "key flatten": keys.flatten(1),

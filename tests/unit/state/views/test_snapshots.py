@@ -18,7 +18,7 @@ from nokv.errors import (
     Stale,
     VersionNotPinned,
 )
-from nokv.state.views import lifecycle, snapshots
+from nokv.state.views import lifecycle, pins, snapshots
 from nokv.types.commands import (
     RemoveTree,
     SetAttr,
@@ -139,10 +139,10 @@ def test_limits_of_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     shard.done(SnapshotDelete("s1"))
     shard.snapshot("a", "s3")
     monkeypatch.setattr(snapshots, "SNAPSHOTS_MAX", 100)
-    monkeypatch.setattr(lifecycle, "PINS_MAX", 2)
+    monkeypatch.setattr(pins, "PINS_MAX", 2)
     assert shard.fails(SnapshotCreate(at("a"), "s4", b"/")) is ResultTooLarge
     assert shard.fails(Clone(at("a"), at(), b"b")) is ResultTooLarge
-    monkeypatch.setattr(lifecycle, "PINS_MAX", 100)
+    monkeypatch.setattr(pins, "PINS_MAX", 100)
     monkeypatch.setattr(lifecycle, "NESTED_VIEWS_MAX", 1)
     shard.workspace("a/w")
     shard.snapshot("a", "s4")

@@ -15,7 +15,7 @@ from nokv.state.ops import reap_views, snapshot_clone
 from nokv.state.store.families import Family
 from nokv.state.store.records import Pin
 from nokv.state.store.txn import Txn
-from nokv.state.views import lifecycle, snapshots
+from nokv.state.views import lifecycle
 
 Patch = tuple[object, str, Callable[..., Any]]
 
@@ -85,7 +85,7 @@ RULES: dict[str, Iterable[Patch]] = {
     "own records are noted from above": [(Context, "note_changed", _nothing)],
     "snapshots and copies take nested views along": [
         (snapshot_clone, "nested_below", _no_views),
-        (snapshots, "nested_below", _no_views),
+        (lifecycle, "nested_below", _no_views),
     ],
     "views below a detached tree die": [(lifecycle, "kill_below", _nothing)],
     "an origin with own records is not passed over": [(lifecycle, "origin_at", _past_all)],

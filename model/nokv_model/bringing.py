@@ -1,0 +1,123 @@
+"""The steps that only merges have: they copy inodes and contents from a snapshot."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from nokv.errors import AlreadyExists, CopyTooLarge, NotFound
+from nokv.types.events import EventKind
+from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX
+from nokv.types.merges import Bring, Refill
+from nokv.types.values import At, InodeFlag
+from nokv_model import access, views
+from nokv_model.access import FROZEN, R, Resolver, W, X
+from nokv_model.body import EMPTY
+from nokv_model.reads import forest_at
+from nokv_model.step import Step
+from nokv_model.tree import Inode
+from nokv_model.visiting import confined_to
+
+
+def bring(step: Step, op: Bring) -> None:
+    """Copy one inode of the source under a free name."""
+    assert step.merging is not None
+    resolver = _in_source(step, op.source)
+    directory = resolver.parent(op.source)
+    access.require(step.caller, directory, R | X)
+    if op.source_name not in directory.entries:
+        message = "no such name"
+        raise NotFound(message)
+    source = resolver.forest.inode(directory.entries[op.source_name])
+    parent = step.resolver.parent(op.parent)
+    access.require(step.caller, parent, X)
+    if op.name in parent.entries:
+        message = "the name is taken"
+        raise AlreadyExists(message)
+    if step.merging.brought.get(parent.key) != directory.key or op.name != op.source_name:
+        access.require(step.caller, parent, W)
+    access.require_flags_clear(parent, InodeFlag.IMMUTABLE)
+    access.require_unstaged(step.forest, parent)
+    if source.view != directory.view:
+        access.require(step.caller, source, R | X)
+        version = step.merging.source.version
+        views.graft_copy(step, resolver.forest, source, version, parent, op.name)
+        return
+    inode = replace(
+        source.copy(),
+        view=parent.view,
+        number=_number(step, parent.view, source.number),
+        ctime_ns=step.wall_ns,
+        version=step.version,
+        flags=0,
+        body=0,
+        content=EMPTY,
+        entries={},
+        names=set(),
+        quota=(0, 0),
+        identity=None,
+        first=0,
+        maker=0,
+        log=(),
+    )
+    step.forest.inodes[inode.key] = inode
+    step.merging.brought[inode.key] = source.key
+    if inode.is_regular:
+        _fill(step, source, inode)
+    step.attach(parent, op.name, inode)
+    kind = EventKind.PUBLISH if inode.is_regular else EventKind.CREATE
+    step.event(kind, inode, (parent, op.name))
+
+
+def _number(step: Step, view: int, number: int) -> int:
+    """Return the same number if the view can use it, or else a new one."""
+    state = step.state
+    then = ((view, step.version), *state.views[view].origins)
+    was_used = any(state.appeared.get((one, number), at + 1) <= at for one, at in then)
+    is_refused = was_used and step.version in step.choices.renumbered
+    if (view, number) in step.forest.inodes or is_refused:
+        number, state.next_inode = state.next_inode, state.next_inode + 1
+    return number
+
+
+def refill(step: Step, op: Refill) -> None:
+    """Give a file the contents of another one."""
+    resolver = step.resolver if op.is_staged else _in_source(step, op.source)
+    source = resolver.resolve(op.source).copy()
+    access.require_regular(source)
+    access.require(step.caller, source, R)
+    inode = step.resolver.resolve(op.target)
+    access.require_writable_file(step.caller, inode, FROZEN)
+    if inode.size != source.size:
+        step.resized(inode)
+    _fill(step, source, inode)
+    step.touch(inode, modified=True)
+    if access.owns(step.caller, inode):
+        inode.mtime_ns = source.mtime_ns
+    is_alike = (source.mode, source.uid, source.gid) == (inode.mode, inode.uid, inode.gid)
+    if not access.is_root(step.caller) and not is_alike:
+        step.clear_privileges(inode)
+    step.event_of(EventKind.PUBLISH, inode)
+
+
+def _in_source(step: Step, at: At) -> Resolver:
+    """Return a resolver for an address in the source's snapshot."""
+    assert step.merging is not None
+    snapshot = step.merging.source
+    forest = forest_at(step.state, step.cluster_ns, at.view, snapshot.version)
+    return confined_to(snapshot, forest, step.caller)
+
+
+def _fill(step: Step, source: Inode, inode: Inode) -> None:
+    """Give a file a new generation; raise CopyTooLarge if the command has copied too much."""
+    merging, content = step.merging, source.content
+    assert merging is not None
+    chunks = {run.offset // CHUNK_BYTES for run in content}
+    holds = {(run.offset // CHUNK_BYTES, run.object) for run in content if run.object is not None}
+    merging.holds += len(chunks) + len(holds)
+    merging.inline_bytes += sum(len(run.data) for run in content)
+    if merging.holds > MERGE_HOLDS_MAX or merging.inline_bytes > COPY_INLINE_BYTES_MAX:
+        message = "bodies that one command can't take"
+        raise CopyTooLarge(message)
+    fresh = tuple(run._replace(born=0) for run in content)
+    step.set_content(inode, fresh, body=step.new_body() if content else 0)
+    inode.size, inode.sha256, inode.generation = source.size, source.sha256, step.version

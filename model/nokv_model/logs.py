@@ -1,0 +1,76 @@
+"""The log of a directory. It lies in the inode, so it moves and ends with that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from nokv.errors import InvalidArgument
+from nokv.types.formats import MERGE_FORMAT
+from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
+from nokv.types.logs import FindMerge, LogRecord, LogReply, ReadLog, RecordKind
+from nokv.types.values import Caller
+from nokv_model import access
+from nokv_model.access import R, Resolver, X
+from nokv_model.step import Step
+from nokv_model.tree import Inode
+
+
+def add(step: Step, directory: Inode, kind: RecordKind, **fields: Any) -> None:  # noqa: ANN401
+    """Append a record with the step's version as its id."""
+    if step.state.format < MERGE_FORMAT:
+        return
+    record = LogRecord(
+        version=step.version,
+        kind=int(kind),
+        wall_ns=step.wall_ns,
+        uid=step.caller.uid,
+        path=step.forest.path(directory),
+        inode=directory.number,
+        log=directory.log[0].version if directory.log else step.version,
+        parent=newest(directory),
+        **fields,
+    )
+    directory.log += (record,)
+
+
+def newest(directory: Inode | None) -> int:
+    """Return the id of a directory's newest record, or 0."""
+    return directory.log[-1].version if directory and directory.log else 0
+
+
+def retained(directory: Inode) -> tuple[LogRecord, ...]:
+    """Return the records that can be read, newest first."""
+    return directory.log[-LOG_RECORDS_MAX:][::-1]
+
+
+def read_log(resolver: Resolver, read: ReadLog) -> LogReply:
+    """Return a page of a directory's log."""
+    if not 1 <= read.limit <= PAGE_MAX:
+        message = "a page out of range"
+        raise InvalidArgument(message)
+    directory = resolver.parent(read.at)
+    access.require(resolver.caller, directory, R | X)
+    every = retained(directory)
+    left = [one for one in every if not read.before or one.version < read.before]
+    page = tuple(_shown(resolver.caller, one) for one in left[: read.limit])
+    return LogReply(page, len(page) < len(left), len(directory.log) - len(every))
+
+
+def find_merge(resolver: Resolver, read: FindMerge) -> LogReply:
+    """Return the merge whose steps made a generation, if a living directory retains its record."""
+    inode = resolver.resolve(read.at)
+    access.require(resolver.caller, inode, R)
+    found = [
+        _shown(resolver.caller, record)
+        for directory in resolver.forest.inodes.values()
+        for record in retained(directory)
+        if record.kind == RecordKind.MERGE and not record.is_replaced
+        if record.first <= inode.generation <= record.version
+    ]
+    return LogReply(tuple(found))
+
+
+def _shown(caller: Caller, record: LogRecord) -> LogRecord:
+    return record if caller.uid in {0, record.command_uid} else replace(record, command=b"")

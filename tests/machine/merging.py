@@ -1,0 +1,270 @@
+"""Examples that merge clones and origins, undo merges, and bring back inodes that were removed.
+
+The steps are random instead of planned, so they also do what no client does.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TypeVar
+
+from msgspec.structs import replace
+from tests.machine import building
+from tests.machine.careful import CarefulDrawing, CarefulMachine
+from tests.machine.drawing import CALLERS, NAMES, Drawing, Kind, anything, regular
+from tests.machine.rules import Outcomes, rule
+from tests.machine.world import ROOT, tried
+
+from nokv.types import commands as c
+from nokv.types.logs import RecordKind
+from nokv.types.merges import Bring, Check, Refill
+from nokv.types.values import At, Caller
+from nokv.types.views import Clone, SnapshotCreate, SnapshotDelete, ViewMade
+from nokv_model.model import Model
+from nokv_model.state import Snapshot
+from nokv_model.tree import Forest, Inode, Key
+
+PLAIN_STEPS = (
+    *(building.link, building.unlink, building.rmdir, building.remove_tree, building.rename) * 2,
+    *(building.exchange, building.chmod, building.chown, building.truncate, building.set_flags),
+    *(building.set_xattr, building.remove_xattr, building.set_list),
+)
+OWN_RULES = ("merge", "merge", "merge", "undo_merge", "merge_steps", "read_log", "compare_states")
+"""Each example has these, besides those that it draws."""
+
+LEASE_NS = 10**15
+
+
+class Below(CarefulDrawing):
+    """Draws the inodes below one directory."""
+
+    top: Key = (0, 0)
+
+    def _inodes(self, session: int) -> list[Inode]:
+        forest = self._model.state.forest
+        top = forest.inodes.get(self.top)
+        return list(forest.walk(top)) if top else super()._inodes(session)
+
+    def entry(self, session: int = 0, *, kind: Kind = anything) -> tuple[At, bytes]:
+        is_spared = not self.chance(12)
+        return Drawing.entry(
+            self, session, kind=lambda one: kind(one) and not (is_spared and one.key == self.top)
+        )
+
+
+class MergeMachine(CarefulMachine):
+    """An example of this kind."""
+
+    outcomes = Outcomes()
+
+    def start(self, shard: int | None = None, without: tuple[str, ...] = ()) -> None:
+        super().start(shard, without)
+        rules = self.rules()
+        own = [rules[name] for name in OWN_RULES]
+        self.chosen += own * (1 + len(self.chosen) // (2 * len(own)))
+
+    @rule
+    def merge(self, draw: Drawing) -> None:
+        """Merge a clone and its origin, in either direction; both may change meanwhile."""
+        self.flush(draw)
+        pairs = self._pairs(draw)
+        if draw.crowded():
+            self.act(building.remove_view(draw, 0))
+            return
+        if not pairs:
+            self.act(Clone(draw.parent(), *draw.place(), keep_base=draw.chance(2)))
+            return
+        source, target = draw.some(draw.one(pairs), 2, 2)
+        caller = _caller(draw)
+        self._work(draw, source)
+        self._snapshot("source", source, ROOT if draw.chance(15) else caller)
+        self._snapshot("seen", target, caller)
+        op = c.Merge("seen", "source", (), (), _lease(draw), draw.one(("", "why")))
+        self._send(draw, "merge", caller, replace(op, force=draw.chance(4)), "source")
+
+    @rule
+    def undo_merge(self, draw: Drawing) -> None:
+        self.flush(draw)
+        inodes = self.world.model.state.forest.inodes.values()
+        logged = [(one.key, record) for one in inodes for record in one.log]
+        merges = [one for one in logged if one[1].kind == RecordKind.MERGE]
+        if not merges or draw.crowded():
+            self.merge(draw)
+            return
+        target, record = draw.one(logged if draw.chance(12) else merges[-3:])
+        caller = _caller(draw)
+        self._snapshot("seen", target, caller)
+        op = c.Merge("seen", "", (), (), _lease(draw), undoes=record.version)
+        self._send(draw, "undo_merge", caller, op, record.before)
+
+    @rule
+    def merge_steps(self, draw: Drawing) -> None:
+        """Bring inodes of any snapshot to any place, mostly after their removal."""
+        self.flush(draw)
+        if draw.crowded():
+            return
+        caller, forest = _caller(draw), self.world.model.state.forest
+        top = draw.one([one.key for one in forest.inodes.values() if one.is_directory])
+        source = draw.snapshot()
+        if draw.chance(2) or source not in self.world.model.state.snapshots:
+            source = "source"
+            self._snapshot(source, top, caller)
+            self._work(draw, top)
+        op = self._with_steps(draw, caller, c.MergeSteps(source, ()), source, top)
+        self._run(draw, "merge_steps", caller, op)
+
+    @rule
+    def compare_states(self, draw: Drawing) -> None:
+        """Read two states of a directory as a client that plans a merge."""
+        self.flush(draw)
+        if pairs := self._pairs(draw):
+            for name, key in zip(("source", "seen"), draw.some(draw.one(pairs), 2, 2), strict=True):
+                self._snapshot(name, key, ROOT)
+        names = draw.one((("source", "seen"), (draw.snapshot(), draw.snapshot())))
+        self.world.compare_states(*names, draw.one((1, 3, 100)))
+
+    def _pairs(self, draw: Drawing) -> list[tuple[Key, Key]]:
+        """Return clones with the directories that may be their origins."""
+        state = self.world.model.state
+        shown = [one for one in state.forest.inodes.values() if one.is_directory]
+        if not draw.chance(8):
+            shown = [one for one in shown if state.forest.is_shown(one)]
+        roots = [one for one in shown if one.view and one.key == state.root_of(one.view)]
+        return [
+            (clone.key, other.key)
+            for clone in roots
+            for other in shown
+            if other is not clone and (clone.first or clone.number) == (other.first or other.number)
+            for _ in range(8 if self._is_origin(clone, other) else 1)
+        ]
+
+    def _is_origin(self, clone: Inode, other: Inode) -> bool:
+        origin = self.world.model.state.origins.get(clone.view)
+        return origin is not None and origin.identity == self.world.model.state.identity(other)
+
+    def _snapshot(self, name: str, key: Key, caller: Caller) -> None:
+        forest = self.world.model.state.forest
+        path = forest.path(forest.inodes[key]) if key in forest.inodes else b"/"
+        if name in self.world.model.state.snapshots:
+            self.act(SnapshotDelete(name))
+        self.act(SnapshotCreate(At(*key), name, path, LEASE_NS, is_temporary=True), caller)
+
+    def _below(self, draw: Drawing, model: Model, top: Key) -> Below:
+        below = Below(Random(draw.number(0, 2**32)), model, self.sessions)
+        below.top = top
+        return below
+
+    def _work(self, draw: Drawing, top: Key) -> None:
+        """Change something below a directory."""
+        below = self._below(draw, self.world.model, top)
+        for _ in range(draw.number(0, 4)):
+            build = draw.one((*building.TRAFFIC, *(building.remove_tree, building.trash) * 4))
+            self.act(build(below, self.alive()[0]))
+        self.flush(draw)
+
+    def _send(self, draw: Drawing, name: str, caller: Caller, op: c.Merge, source: str) -> None:
+        """Add checks and steps or a replacement to a merge, and send it."""
+        seen = self.world.model.state.snapshots.get("seen")
+        if seen is not None and draw.chance(6):
+            op = self._with_replacement(draw, caller, op, source, seen.root)
+        elif seen is not None:
+            if draw.chance(2):
+                self._work(draw, seen.root)
+            op = self._with_steps(draw, caller, op, source, seen.root)
+            op = replace(op, checks=tuple(_check(draw, seen) for _ in range(draw.number(0, 3))))
+        if not any(map(self._has_open_origin, ("seen", op.source))):
+            self._run(draw, name, caller, op)
+
+    def _has_open_origin(self, name: str) -> bool:
+        """Whether a snapshot shows a clone without a record, whose origin the rules leave open."""
+        state = self.world.model.state
+        if name not in state.snapshots or state.snapshots[name].root[0] in state.origins:
+            return False
+        view = state.views[state.snapshots[name].root[0]]
+        is_plain = len(view.origins) == 1 and not state.views[view.origins[0][0]].dead
+        return view.inherited is not None and (view.is_flattened or not is_plain)
+
+    def _run(self, draw: Drawing, name: str, caller: Caller, op: c.Op) -> None:
+        self.outcomes.note(name, self.act(op, caller).code)
+        self.flush(draw)
+
+    def _with_replacement(
+        self, draw: Drawing, caller: Caller, op: c.Merge, source: str, target: Key
+    ) -> c.Merge:
+        """Prepare the result in a clone of the target."""
+        made = self.act(Clone(At(), *draw.place(), "seen"), caller).value
+        if not isinstance(made, ViewMade):
+            return op
+        top = made.view, made.inode
+        self.act(self._with_steps(draw, caller, c.MergeSteps(source, ()), source, top), caller)
+        self._snapshot("replacement", top, caller)
+        if draw.chance(8):
+            self._work(draw, target)
+        return replace(op, replacement="replacement")
+
+    def _with_steps(self, draw: Drawing, caller: Caller, op: Steps, source: str, top: Key) -> Steps:
+        """Add steps that build on each other. Now and then one of them must fail."""
+        model, snapshot = self.world.model, self.world.model.state.snapshots.get(source)
+        for _ in range(draw.number(0, 8)):
+            below = self._below(draw, model, top)
+            if snapshot is None or draw.chance(3):
+                steps: list[c.MergeStep] = [draw.one(PLAIN_STEPS)(below, 0)]
+            elif draw.chance(4):
+                steps = [_refill(below, snapshot, self.alive()[0])]
+            else:
+                steps = _bringing(below, model.state.forest, snapshot)
+            longer = replace(op, steps=(*op.steps, *steps))
+            if after := tried(self.world.model, self.alive()[0], longer, caller):
+                op, model = longer, after
+            elif draw.chance(12):
+                op = longer
+        return op
+
+
+Steps = TypeVar("Steps", c.Merge, c.MergeSteps)
+
+
+def _caller(draw: Drawing) -> Caller:
+    return draw.one((ROOT,) * 5 + CALLERS)
+
+
+def _lease(draw: Drawing) -> int:
+    return draw.lease(held=False) if draw.chance(4) else LEASE_NS
+
+
+def _shown(snapshot: Snapshot) -> list[Inode]:
+    return list(snapshot.shown.walk(snapshot.shown.inodes[snapshot.root]))
+
+
+def _check(draw: Drawing, seen: Snapshot) -> Check:
+    view, inode = draw.one(_shown(seen)).key
+    if draw.chance(15):
+        view, inode = draw.one(((draw.view(), inode), (view, draw.number(1, 20))))
+    is_directory = (view, inode) in seen.shown.inodes and seen.shown.inodes[
+        view, inode
+    ].is_directory
+    name = draw.one((b"", *NAMES)) if is_directory or draw.chance(15) else b""
+    return Check(view, inode, draw.number(0, 7), name)
+
+
+def _refill(draw: Below, snapshot: Snapshot, session: int) -> Refill:
+    target = draw.at(kind=anything if draw.chance(12) else regular)
+    if draw.chance(4):
+        return Refill(draw.at(session, kind=regular), target, is_staged=True)
+    files = [one for one in _shown(snapshot) if one.is_regular or draw.chance(12)]
+    return Refill(At(*draw.one(files or _shown(snapshot)).key), target)
+
+
+def _bringing(draw: Below, forest: Forest, snapshot: Snapshot) -> list[c.MergeStep]:
+    """Return steps that bring an inode, and some of its entries. Most keep their numbers."""
+    parent, name = draw.place()
+    entries = [(one, name) for one in _shown(snapshot) for name in sorted(one.entries)]
+    absent = [e for e in entries if (parent.view, e[0].entries[e[1]][1]) not in forest.inodes]
+    if not entries:
+        return [Bring(At(*snapshot.root), draw.name(), parent, name)]
+    above, source_name = draw.one(absent if absent and not draw.chance(4) else entries)
+    steps: list[c.MergeStep] = [Bring(At(*above.key), source_name, parent, name)]
+    source = snapshot.shown.inodes[above.entries[source_name]]
+    inside = replace(parent, path=(*parent.path, name))
+    inner = [one for one in sorted(source.entries) if source.view == above.view and draw.chance(2)]
+    return steps + [Bring(At(*source.key), n, inside, draw.one((n, n, b"d"))) for n in inner]

@@ -1,0 +1,144 @@
+"""The reads that plan a merge, checked against the copies that the model's snapshots keep.
+
+The rules let their replies contain more than is necessary, so these checks are properties.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from nokv.types.merges import FindChanges, ListNodes, Node, ReadNodes
+from nokv.types.values import At
+from nokv_model import acls
+from nokv_model.state import Snapshot
+from nokv_model.tree import Inode
+
+if TYPE_CHECKING:
+    from tests.machine.world import World
+
+Nodes = dict[int, Node]
+
+
+def compare_states(world: World, old: str, new: str, limit: int) -> None:
+    """Check the nodes of two snapshots, and the changes between them."""
+    first, second = (world.model.state.snapshot(name, world.cluster_ns) for name in (old, new))
+    if first is None or second is None:
+        return
+    if any(s.shown.is_too_deep(one) for s in (first, second) for one in s.shown.inodes.values()):
+        return
+    for snapshot in (first, second):
+        _compare_nodes(world, snapshot)
+    if first.root[1] == second.root[1]:
+        _compare_changes(world, first, second, limit)
+
+
+def _region(snapshot: Snapshot) -> dict[int, Inode]:
+    """Return the inodes of a snapshot that lie in the view of its directory."""
+    every = snapshot.shown.walk(snapshot.shown.inodes[snapshot.root])
+    return {one.number: one for one in every if one.view == snapshot.root[0]}
+
+
+def _nodes(snapshot: Snapshot) -> Nodes:
+    forest, region, nodes = snapshot.shown, _region(snapshot), {}
+    for number, one in region.items():
+        names = [(above, name) for (view, above), name in one.names if view == one.view]
+        entries, size = forest.usage(one) if one.is_directory else (0, one.size)
+        lists = one.access_list, one.default_list
+        nodes[number] = Node(
+            inode=number,
+            names=tuple(sorted(name for name in names if name[0] in region)),
+            mode=one.mode,
+            uid=one.uid,
+            gid=one.gid,
+            flags=one.flags,
+            acls=tuple(b"" if acl is None else acls.value_of(acl) for acl in lists),
+            xattrs=tuple((name, b"") for name in sorted(one.xattrs)),
+            size=size,
+            generation=one.generation,
+            sha256=one.sha256,
+            target=one.target,
+            rdev=one.rdev,
+            mtime_ns=one.mtime_ns,
+            entries=entries,
+            grafts=len(forest.views_below(one)) - 1 if one.is_directory else 0,
+        )
+    return nodes
+
+
+def _plain(nodes: tuple[Node, ...]) -> Nodes:
+    """Return nodes without the order of their names, and without the hashes of attributes."""
+    return {
+        one.inode: replace(
+            one,
+            names=tuple(sorted(one.names)),
+            xattrs=tuple((name, b"") for name, _ in sorted(one.xattrs)),
+        )
+        for one in nodes
+    }
+
+
+def _compare_nodes(world: World, snapshot: Snapshot) -> None:
+    """Ask for every number that the view has ever had, and list every directory."""
+    at, want = At(*snapshot.root), _nodes(snapshot)
+    wanted = tuple((n, b"") for n in sorted({n for _, n in world.model.state.appeared}))
+    have: Nodes = {}
+    while wanted:
+        reply = world.ask(ReadNodes(at, snapshot.version, wanted[:64]))
+        have |= _plain(reply.nodes)
+        wanted = wanted[reply.answered :]
+    different = [(want.get(n), have.get(n)) for n in want | have if want.get(n) != have.get(n)]
+    assert not different, f"other nodes in {snapshot.name}: model/state {different}"
+    for number, directory in _region(snapshot).items():
+        if directory.is_directory:
+            listed = _listed(world, ListNodes(at, snapshot.version, number))
+            named = {n for view, n in directory.entries.values() if view == at.view}
+            assert named <= listed.keys(), f"a listing lacks nodes: {named - listed.keys()}"
+            assert listed.items() <= want.items(), f"other listed nodes in {number}"
+
+
+def _listed(world: World, request: ListNodes) -> Nodes:
+    nodes: Nodes = {}
+    while True:
+        reply = world.ask(request)
+        nodes |= _plain(reply.nodes)
+        if not reply.after:
+            return nodes
+        request = replace(request, after=reply.after)
+
+
+def _compare_changes(world: World, old: Snapshot, new: Snapshot, limit: int) -> None:
+    """Check that the pages have each inode that differs in a directory which both states have."""
+    request = FindChanges(At(*old.root), old.version, At(*new.root), new.version, limit=limit)
+    found: set[int] = set()
+    while True:
+        reply = world.ask(request)
+        found |= set(reply.inodes)
+        if not reply.after:
+            break
+        request = replace(request, after=reply.after)
+    before, after = _compared(old), _compared(new)
+    common = {old.root[1]}
+    for _ in before:  # a directory counts if the same holds for all those above it
+        common |= {
+            n
+            for n in before.keys() & after.keys()
+            if all(above in common for side in (before, after) for above, _ in side[n][0])
+        }
+    missed = {
+        n
+        for n in (before | after).keys() - found
+        if before.get(n) != after.get(n)
+        and all(above in common for side in (before, after) if n in side for above, _ in side[n][0])
+    }
+    assert not missed, f"changes that are not found: {missed}"
+
+
+def _compared(snapshot: Snapshot) -> dict[int, tuple[tuple[tuple[int, bytes], ...], object]]:
+    """Return the names of each inode, and what else a merge compares."""
+    nodes, found = _nodes(snapshot), {}
+    for number, one in _region(snapshot).items():
+        attributes = one.mode, one.uid, one.gid, one.flags, nodes[number].acls, one.xattrs
+        found[number] = nodes[number].names, (attributes, one.generation, one.target)
+    return found
