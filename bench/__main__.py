@@ -77,6 +77,7 @@ GROUPS: Final = {
     "replication": Group(features.ordering),
     "views": Group(features.views),
     "runs": Group(features.runs),
+    "merges": Group(features.merged, repeats=7),
     "diff": Group(features.diffs),
     "watch": Group(features.watches),
     "gc": Group(features.collector),

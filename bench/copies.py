@@ -64,25 +64,31 @@ async def _copies(fs: AsyncClient, files: int, repeats: int) -> list[Row]:
     return [start, accept, many]
 
 
+def git(repo: Path, *words: str) -> None:
+    """Run git in a repository."""
+    who = ("-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "gc.auto=0")
+    subprocess.run(["git", "-C", repo, *who, *words], check=True, capture_output=True)
+
+
+def make_repository(repo: Path) -> Path:
+    """Create a repository with one commit of WORKTREE_FILES empty files, and return its path."""
+    for number in range(WORKTREE_FILES):
+        file = repo / f"dir-{number // 1000:04d}" / f"file-{number % 1000:04d}"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    git(repo, "init")
+    git(repo, "add", ".")
+    git(repo, "commit", "-m", "all")
+    return repo
+
+
 def _worktree(directory: Path, repeats: int) -> Row:
     row = Row(f"git worktree add, {WORKTREE_FILES:,} files", "ms", "no", 0)
     with tempfile.TemporaryDirectory(dir=directory) as folder:
-        repo = Path(folder, "repo")
-
-        def git(*words: str) -> None:
-            who = ("-c", "user.name=a", "-c", "user.email=a@example.org")
-            subprocess.run(["git", "-C", repo, *who, *words], check=True, capture_output=True)
-
-        for number in range(WORKTREE_FILES):
-            file = repo / f"dir-{number // 1000:04d}" / f"file-{number % 1000:04d}"
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.touch()
-        git("init")
-        git("add", ".")
-        git("commit", "-m", "all")
+        repo = make_repository(Path(folder, "repo"))
         for number in range(repeats):
             begun = time.perf_counter()
-            git("worktree", "add", f"{folder}/{number}")
+            git(repo, "worktree", "add", f"{folder}/{number}")
             row.values.append((time.perf_counter() - begun) * 1000)
     return row
 

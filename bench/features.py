@@ -14,6 +14,7 @@ from bench import (
     gc,
     index,
     libraries,
+    merges,
     searches,
     shards,
     trees,
@@ -110,6 +111,15 @@ async def runs(bench: Bench) -> None:
         async with nokv.connect(cluster.addresses) as fs:
             found = await copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
     bench.show("runs", copies.TITLE, found)
+
+
+async def merged(bench: Bench) -> None:
+    """Merges into trees of two sizes, beside `git merge`."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3)
+        async with nokv.connect(cluster.addresses) as fs:
+            found = await merges.rows(fs, bench.directory, bench.repeats)
+    bench.show("merges", merges.TITLE, found)
 
 
 async def watches(bench: Bench) -> None:

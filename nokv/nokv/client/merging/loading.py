@@ -6,6 +6,7 @@ The code that plans a merge is synchronous. If it needs something that is not lo
 
 from __future__ import annotations
 
+import asyncio
 import stat
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from functools import partial
@@ -34,6 +35,9 @@ PAGE: Final = 512
 """Inodes that a node examines per request, which takes it a few milliseconds."""
 
 PARALLEL: Final = 8
+
+TURN: Final = 1024
+"""Items after which other tasks get their turn, such as the one that keeps the session alive."""
 
 
 class Missing(Exception):
@@ -84,7 +88,15 @@ class Loader:
     async def each(self, items: Iterable[T], work: Callable[[T], object]) -> None:
         """Call `work` for each item until it does not raise Missing."""
         waiting = list(items)
-        while waiting := _missed(waiting, work):
+        while True:
+            missed = []
+            for first in range(0, len(waiting), TURN):
+                if first:
+                    await asyncio.sleep(0)
+                missed += _missed(waiting[first : first + TURN], work)
+            waiting = missed
+            if not waiting:
+                return
             loads: list[Callable[[], Any]] = [*self._wanted.values()]
             assert loads, "something is missing, and nothing is wanted"
             self._wanted.clear()
