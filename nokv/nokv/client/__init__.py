@@ -15,6 +15,7 @@ from nokv.client.files.file_objects import (
 from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
+from nokv.client.logs import Lineage, Log, LogEntry
 from nokv.client.merging.results import Conflict, MergeResult
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.trees.outcomes import Outcome
@@ -34,6 +35,9 @@ __all__ = [
     "Entry",
     "FileInfo",
     "Generation",
+    "Lineage",
+    "Log",
+    "LogEntry",
     "MergeResult",
     "Outcome",
     "PinnedView",

@@ -175,7 +175,7 @@ class Comparison(Part):
     async def diff(
         self,
         left: AnyPath,
-        right: AnyPath | None = None,
+        right: AnyPath | At | None = None,
         below: str | bytes = "",
         *,
         expand: bool = True,
@@ -200,7 +200,7 @@ class Comparison(Part):
                 yield Difference(letter, path, old, row.before, row.after, what)
 
     async def _sides(
-        self, left: AnyPath, right: AnyPath | None, below: tuple[bytes, ...]
+        self, left: AnyPath, right: AnyPath | At | None, below: tuple[bytes, ...]
     ) -> tuple[_Side, _Side]:
         one = await self._side(left, below)
         return one, await (self._now(left, below) if right is None else self._side(right, below))
@@ -259,7 +259,9 @@ class Comparison(Part):
         rows.sort(key=_order)
         return rows
 
-    async def _side(self, where: AnyPath, below: tuple[bytes, ...]) -> _Side:
+    async def _side(self, where: AnyPath | At, below: tuple[bytes, ...]) -> _Side:
+        if isinstance(where, At):
+            return _Side(structs.replace(where, path=where.path + below), PRESENT)
         if isinstance(where, str) and not where.startswith("/"):
             check("diff", "left or right", "str", where)
             found = await find_snapshot(self._core, self._options, where)

@@ -40,6 +40,7 @@ from nokv.client.files.upload import (
     file_info,
     uploading,
 )
+from nokv.client.logs import Lineage, Log, Logs
 from nokv.client.merging import merger
 from nokv.client.merging.merger import Directory, Wishes
 from nokv.client.merging.results import MergeResult
@@ -1217,6 +1218,25 @@ class AsyncClient(ReadHandle):
             InvalidArgument: the path is not a regular file.
         """
         return await history(self._core, self._options, path)
+
+    async def log(self, path: AnyPath) -> Log:
+        """Return the snapshots, rollbacks, accepts, merges, clones and publishes of a directory.
+
+        The cluster keeps the newest 1,000. Snapshots that have no record are listed while they
+        exist, such as those from before an upgrade.
+
+        Raises:
+            NotADirectory: the path is not a directory; use `lineage`.
+        """
+        return await Logs(self._core, self._options).log(path)
+
+    async def lineage(self, path: AnyPath) -> Lineage:
+        """Return the publish, accept or merge that made a file's contents, and their way here.
+
+        Other writes leave no record. For a directory, return the entries of its log that its
+        present contents come from. Symbolic links are followed.
+        """
+        return await Logs(self._core, self._options).lineage(path)
 
     async def revert(self, path: AnyPath, generation: int) -> Attr:
         """Restore an earlier generation of a file, without copying its data.

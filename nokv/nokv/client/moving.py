@@ -25,6 +25,7 @@ from nokv.client.trees.attributes import copy_attributes
 from nokv.client.trees.namespace import refuse_own_target
 from nokv.client.trees.outcomes import Item
 from nokv.client.trees.walk import listed
+from nokv.client.views import create_temporary
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -245,7 +246,7 @@ async def _copy_aside(
     aside, snapshot = _hidden(target, f"{mark}.new"), None
     if file_type(attr) == FileType.DIRECTORY:
         snapshot = f"mv-{mark}"
-        await fs.snapshots.create(source, snapshot, ttl_s=LEASE_S)
+        await create_temporary(fs.core, fs.core.options, source, snapshot, LEASE_S)
     if snapshot is None or not await _clone(fs, source, aside, snapshot):
         await _copy_exactly(fs, snapshot, Item(source, aside, attr))
     await fs.rename(aside, target, replace=replace)

@@ -235,7 +235,7 @@ class Runs(Part):
     async def diff(self, name: str) -> AsyncIterator[Difference]:
         """Yield what was changed in a copy, as `fs.diff` does."""
         run = await self.get(name)
-        async for change in Comparison(self._core, self._options).diff(run.snapshot, run.copy):
+        async for change in Comparison(self._core, self._options).diff(run.snapshot, _address(run)):
             yield change
 
     async def is_changed(self, name: str) -> bool:

@@ -720,6 +720,8 @@ class Client(SyncReadHandle[AsyncClient]):
     set_quota = _sync(AsyncClient.set_quota)
     diff = _sync_iterator(AsyncClient.diff)
     history = _sync(AsyncClient.history)
+    log = _sync(AsyncClient.log)
+    lineage = _sync(AsyncClient.lineage)
     revert = _sync(AsyncClient.revert)
 
     @property

@@ -169,12 +169,43 @@ async def umask_in(core: Core, options: Options, directory: Components) -> int:
     return core.config.umask
 
 
+async def create_temporary(
+    core: Core, options: Options, path: AnyPath, name: str, ttl_s: float
+) -> SnapshotMade:
+    """Create a snapshot that the directory's log leaves out."""
+    lease = lease_ns(ttl_s, hold=False)
+    op = SnapshotCreate(address(path), name, plain_path(path), lease, is_temporary=True)
+    return await _create(core, options, op)
+
+
+async def _create(core: Core, options: Options, op: SnapshotCreate) -> SnapshotMade:
+    async def create(there: Core) -> Result:
+        has_logs = (op.message or op.is_temporary) and await there.speaks(MERGE_FORMAT)
+        if op.message and not has_logs:
+            message = "this cluster is too old to keep the message of a snapshot"
+            raise NotSupported(message, hint="upgrade all nodes, or leave the message out")
+        known = op if has_logs else replace(op, is_temporary=False)
+        return await there.propose(known, (), options.deadline_s, options.caller)
+
+    async with claiming(core, options, op.name) as is_taken:
+        if is_taken:
+            message = f"snapshot {op.name!r} exists"
+            raise AlreadyExists(message)
+        return expect((await on_shard(core, options, op, create)).value, SnapshotMade)
+
+
 @checked_methods
 class Snapshots(Part):
     """The snapshots of a volume: `fs.snapshots`."""
 
     async def create(
-        self, path: AnyPath, name: str, *, ttl_s: float | None = None, hold: bool = False
+        self,
+        path: AnyPath,
+        name: str,
+        *,
+        ttl_s: float | None = None,
+        hold: bool = False,
+        message: str = "",
     ) -> SnapshotMade:
         """Create a snapshot of a directory.
 
@@ -187,19 +218,18 @@ class Snapshots(Part):
             name: unique in the volume; up to 100 letters, digits, '.', '_', ':' and '-'.
             ttl_s: lease in seconds; None: one week.
             hold: keep the snapshot until it is deleted, without a lease.
+            message: up to 4,096 bytes, for listings and `fs.log`.
 
         Raises:
             AlreadyExists: the name is in use.
+            NotSupported: there is a message, and some nodes run an older version.
             NotPermitted: only the directory's owner and root may hold a snapshot, or keep it for
                 more than 30 days.
             ResultTooLarge: the volume or the caller has too many snapshots.
         """
-        op = SnapshotCreate(address(path), name, plain_path(path), lease_ns(ttl_s, hold=hold))
-        async with claiming(self._core, self._options, name) as is_taken:
-            if is_taken:
-                message = f"snapshot {name!r} exists"
-                raise AlreadyExists(message)
-            return expect((await self._do(op)).value, SnapshotMade)
+        lease = lease_ns(ttl_s, hold=hold)
+        op = SnapshotCreate(address(path), name, plain_path(path), lease, message)
+        return await _create(self._core, self._options, op)
 
     async def get(self, name: str) -> SnapshotReply:
         """Return a snapshot by its name.

@@ -82,7 +82,10 @@ FITS: dict[str, tuple[object, ...]] = {
     "bytearray | memoryview": (),
     "float": (),
     "int": (),
+    "Globs": ([], ["x"], "x", "\udcff", "\ud800"),
     "Snapshots.create.name": ("x",),
+    "Snapshots.create.message": ("", "x"),
+    "AsyncClient.merge.message": ("", "x"),
     "AsyncTextWriter.write.text": ("", "x"),
     "AsyncClient.write_text.text": ("", "x"),
     "AsyncClient.at.snapshot": (),
@@ -140,6 +143,10 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(AsyncClient, "link", {"source": "/f", "path": free})
     yield Call(AsyncClient, "copy_range", {"source": "/f", "target": "/g"})
     yield Call(AsyncClient, "clone", {"source": "/d", "target": free})
+    yield Call(AsyncClient, "merge", {"source": "/clone", "target": "/d"})
+    yield Call(AsyncClient, "undo_merge", {"path": "/d", "merge": 1})
+    yield Call(AsyncClient, "log", {"path": "/d"})
+    yield Call(AsyncClient, "lineage", path)
     yield Call(AsyncClient, "rollback", {"path": "/w", "snapshot": "of-w"})
     yield Call(AsyncClient, "diff", {"left": "of-w"})
     yield Call(AsyncClient, "at", {"snapshot": "of-w"})
@@ -243,6 +250,8 @@ async def prepare(fs: AsyncClient, local: Path) -> None:
     await fs.write_bytes("/g", b"text\n")
     await fs.symlink("/f", "/l")
     await fs.mkdir("/d")
+    await fs.clone("/d", "/clone")
+    await fs.create("/clone/new")
     await fs.mkdir("/empty")
     await fs.setxattr("/f", "user.a", b"v")
     await fs.workspaces.create("/w")
@@ -349,6 +358,8 @@ def test_the_arguments_of_the_sweep_are_good(
                     call = call._replace(arguments={"entry": entry})
                 if name == (AsyncClient, "set_quota"):
                     call.arguments["size_bytes"] = 1 << 40
+                if name == (AsyncClient, "undo_merge"):
+                    call.arguments["merge"] = (await fs.log("/d")).entries[0].id
                 if name == (AsyncClient, "revert"):
                     generation = (await fs.stat("/f")).generation
                     call = call._replace(arguments={"path": "/f", "generation": generation})

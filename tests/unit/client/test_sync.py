@@ -122,7 +122,7 @@ def test_the_same_names() -> None:
     assert names(Runs) == names(SyncRuns)
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
-    changes -= {"trash", "shards", "runs", "diff", "history"}
+    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage"}
     assert changes == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",

@@ -8,8 +8,8 @@ import os
 import random
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, fields
 from typing import Final, TypeVar
 
@@ -173,6 +173,7 @@ class Core:
             config.cache_bytes,
             disk,
         )
+        self._owns_storage = storage is None
         self.session_now: Session | None = None
         """The last opened session, which may have ended; None before the first one."""
         self.compacting: Final[dict[At, asyncio.Task[object]]] = {}
@@ -224,6 +225,7 @@ class Core:
         await self.router.close()
         if not self.shard:
             await self.shards.close()
+        if self._owns_storage:
             await self.storage.close()
 
     @property
@@ -243,6 +245,18 @@ class Core:
             storage=self.storage,
             shards=self.shards,
         )
+
+    @asynccontextmanager
+    async def confined_to(self, root: tuple[bytes, ...]) -> AsyncIterator[Core]:
+        """Yield a second client with another root. It shares the object store and the memory."""
+        router = self.router.beside(0)
+        router.root = root
+        made = Core(router, self.config, self.caller, rng=self.rng, storage=self.storage)
+        try:
+            await made.start()
+            yield made
+        finally:
+            await made.close()
 
     def spawn(self, work: Awaitable[object]) -> asyncio.Task[object]:
         """Run `work` to completion in the background, independent of its caller."""
