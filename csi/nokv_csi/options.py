@@ -70,7 +70,7 @@ def source_of(attributes: Mapping[str, str]) -> Source:
     path, snapshot = attributes.get("path"), attributes.get("snapshot")
     if path is not None and (not path.startswith("/") or "\0" in path or ".." in path.split("/")):
         raise invalid(f"path must begin with / and contain no .., got {path!r}")
-    if snapshot is not None and not re.fullmatch(r"[A-Za-z0-9._:-]+", snapshot):
+    if snapshot is not None and not re.fullmatch(r"[A-Za-z0-9._:+-]+", snapshot):
         raise invalid(f"snapshot must be the name of a snapshot, got {snapshot!r}")
     write_back = is_on(attributes, "writeBack")
     if snapshot and write_back:

@@ -1,4 +1,4 @@
-"""`nokv run`: a command works in a private copy of a directory, whose changes can be accepted."""
+"""`nokv run`: a command works in a private copy of a directory, which can then be merged."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from nokv.cli.connection import (
 )
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
+from nokv.cli.namespace import merge
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, locate, note_mounted
 from nokv.cli.relative import find
@@ -36,11 +37,12 @@ from nokv.errors import (
     NokvError,
     NotFound,
     NotPermitted,
+    NotSupported,
     PredicateFailed,
     UsageError,
     quoted,
 )
-from nokv.types.formats import WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.values import At, Caller
 from nokv_fuse.commands.mount import (
     WAIT_S,
@@ -50,7 +52,7 @@ from nokv_fuse.commands.mount import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from nokv.client import AsyncClient, Difference
     from nokv.client.inner import Run
@@ -82,6 +84,10 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     what.add_argument(
         "--accept", metavar="NAME", help="give the original the contents of a copy, at once"
     )
+    what.add_argument(
+        "--merge", metavar="NAME",
+        help="bring the changes of a copy into the original, which keeps its own; the copy remains",
+    )  # fmt: skip
     what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
     what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
     parser.add_argument(
@@ -89,8 +95,8 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         dest="original",
         type=CHANGE.but(matches=False, follows=True, warns=False),
         metavar="PATH",
-        help="the directory to copy, or with --accept, the new path of the original (default: the"
-        " present one, in a mount)",
+        help="the directory to copy, or with --accept and --merge, the new path of the original"
+        " (default: the present one, in a mount)",
     )
     parser.add_argument(
         "--at", action=SnapshotName, metavar="SNAPSHOT", help="copy an earlier state"
@@ -105,8 +111,14 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         help="show the namespace in this directory of the machine, for the command alone (default:"
         " the mount that you are in)",
     )
-    add_flag(parser, "--accept-if-ok", "accept the copy if the command exits with 0")
-    add_flag(parser, "--force", "with --accept: accept the copy even if it is incomplete")
+    after = parser.add_mutually_exclusive_group()
+    add_flag(after, "--accept-if-ok", "accept the copy if the command exits with 0")
+    add_flag(
+        after, "--merge-if-ok",
+        "merge the copy if the command exits with 0, and then discard it unless it has a name",
+    )  # fmt: skip
+    add_flag(parser, "--force", "with --accept or --merge: take the copy even if it is incomplete")
+    merge.add_merging(parser.add_argument_group("for --merge and --merge-if-ok"))
     add_flag(
         parser, "--write-back",
         "answer changes of the copy from memory and commit them in batches; after a crash the copy"
@@ -118,19 +130,23 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "command", nargs=argparse.REMAINDER, metavar="COMMAND",
         help="the program to run, and its arguments",
     )  # fmt: skip
-    add_flag(parser, "--json", "with --list and --diff: print one JSON object per line")
+    add_flag(parser, "--json", "with --list, --diff and merges: print one JSON object per line")
     set_command(parser, _run)
 
 
 def _run(options: argparse.Namespace) -> int:
     if options.command[:1] == ["--"]:
         del options.command[0]
-    if options.force and not options.accept:
+    if options.force and not (options.accept or options.merge):
         hint = "check the copy first, then: nokv run --accept NAME --force"
-        raise UsageError("--force needs --accept", hint=hint)
+        raise UsageError("--force needs --accept or --merge", hint=hint)
+    given = [name for name, value in merge.chosen(options).items() if value]
+    if given and not (options.merge or options.merge_if_ok):
+        message = f"--{given[0].replace('_', '-')} needs --merge or --merge-if-ok"
+        raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
     relative.await_mount(options)
-    for decision in (_list, _diff, _accept, _discard):
+    for decision in (_list, _diff, _accept, _merge, _discard):
         if getattr(options, decision.__name__[1:]):
             _refuse_command(options)
             with suppress(UsageError):  # an earlier accept may have replaced the present directory
@@ -212,7 +228,7 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
             _say(f"if {output.shown(path)} was renamed, add --from and its new path")
         _say(f"copy {name} remains:")
         is_refused = isinstance(error, NotPermitted) and await fs.runs.is_incomplete(name)
-        _say_next(name, options, force=options.force or is_refused)
+        _say_next(name, options, force=options.force or is_refused, moved=path * (path != run.path))
         return EXIT_FAILED
     _say(f"{output.shown(path)} has the contents of copy {name}")
     _say(f"undo: {output.command(options.printed, 'rollback', path, undo)}")
@@ -220,14 +236,49 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
     return 0
 
 
+async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
+    run = await fs.runs.get(options.merge)
+    code = await _merged(fs, run, options.original, options, print)
+    if not (options.json or options.dry_run):
+        sys.stdout.flush()
+        _say_kept(run.name, options)
+    return code
+
+
+async def _merged(
+    fs: AsyncClient,
+    run: Run,
+    path: str | None,
+    options: argparse.Namespace,
+    say: Callable[[str], None],
+) -> int:
+    """Merge a copy and print the result, or why it has failed."""
+    merging = fs.runs.merge(run.name, path, force=options.force, **merge.chosen(options))
+    try:
+        return await merge.perform(merging, path or run.path, options, options.printed, say)
+    except NokvError as error:
+        complain(error)
+        if isinstance(error, NotFound) and not await fs.exists(path or run.path):
+            _say(f"if {output.shown(path or run.path)} was renamed, add --from and its new path")
+        return EXIT_FAILED
+
+
+def _say_kept(name: str, options: argparse.Namespace) -> None:
+    discard = output.command(options.printed, "run", "--discard", name)
+    _say(f"copy {name} remains; discard: {discard}")
+
+
 async def _discard(fs: AsyncClient, options: argparse.Namespace) -> int:
     return await each(options.discard, fs.runs.discard)
 
 
-def _say_next(name: str, options: argparse.Namespace, *, force: bool = False) -> None:
-    """Print the commands that decide about a copy."""
-    accept = ("--accept", name, "--force") if force else ("--accept", name)
-    _say(f"accept: {output.command(options.printed, 'run', *accept)}")
+def _say_next(
+    name: str, options: argparse.Namespace, *, force: bool = False, moved: str = ""
+) -> None:
+    """Print the commands that decide about a copy. `moved` is the new path of the original."""
+    for verb in ("accept", "merge"):
+        words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
+        _say(f"{verb}: {output.command(options.printed, 'run', *words)}")
     _say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
 
 
@@ -368,6 +419,9 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         connect_to(options, options.timeout, caller=Caller(), limits=serving) as mount,
     ):
         await mount.core.object_store()  # or the copy would be of no use
+        if options.merge_if_ok and not await fs.core.speaks(MERGE_FORMAT):
+            hint = "upgrade all nodes, or use --accept-if-ok"
+            raise NotSupported("this cluster is too old to merge copies", hint=hint)
         options.write_back = await _writes_back(mount, options)
         await note_mounted(fs, options.original or "")
         if options.shell:
@@ -375,13 +429,17 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             below = _below(place, run.path)
         else:
             below = _below(place, options.original)
-            run = await fs.runs.start(options.original, options.name, at=options.at)
+            run = await fs.runs.start(
+                options.original, options.name, at=options.at, command=options.command
+            )
         async with fs.lock(run.copy, shared=True):
             code, is_lost = await _serve(program, fs, mount, run, place, below, options)
             if is_lost:  # shells, for example, ignore the errors of close(2)
                 _say(_incomplete(run.name))
-        count = await _show(fs.runs.diff(run.name))
         is_marked = await fs.runs.is_incomplete(run.name)
+        if options.merge_if_ok and not (code or is_lost or is_marked):
+            return await _merge_at_end(fs, run, options)
+        count = await _show(fs.runs.diff(run.name))
         if is_lost or is_marked:
             if not is_lost:
                 _say(_incomplete(run.name))
@@ -401,6 +459,22 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
             return await _accepted(fs, run.name, "", options)
         _say_next(run.name, options)
         return code
+
+
+async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) -> int:
+    """Merge the copy of a command that has succeeded. Discard it unless the user has named it."""
+    code = await _merged(fs, run, None, options, _say)
+    relative.refresh_mount()
+    if code or options.dry_run:
+        _say(f"copy {run.name} remains:")
+        _say_next(run.name, options)
+        return code
+    if not (options.name or options.shell):
+        with suppress(LockHeld):  # a shell works in it too
+            await fs.runs.discard(run.name)
+            return 0
+    _say_kept(run.name, options)
+    return 0
 
 
 async def _writes_back(mount: AsyncClient, options: argparse.Namespace) -> bool:

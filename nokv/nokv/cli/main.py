@@ -84,6 +84,13 @@ COMMANDS: Final = {
     "clone": Command(
         "nokv.cli.namespace.views", "create a writable copy of a directory of any size at once"
     ),
+    "merge": Command(
+        "nokv.cli.namespace.merge", "bring the changes of a clone into its origin, or the reverse"
+    ),
+    "log": Command(
+        "nokv.cli.namespace.log", "list the snapshots, rollbacks, accepts and merges of a directory"
+    ),
+    "lineage": Command("nokv.cli.namespace.log", "show what made the present contents of a file"),
     "workspace": Command(
         "nokv.cli.namespace.views", "create, list and delete workspaces and clones"
     ),
@@ -98,7 +105,7 @@ COMMANDS: Final = {
     "umount": Command("nokv_fuse.commands.mount", "unmount a directory after everything is stored"),
     "run": Command(
         "nokv_fuse.commands.run",
-        "run a command in a private copy of a directory, then accept it or not",
+        "run a command in a private copy of a directory, then accept, merge or discard it",
     ),
     "stats": Command("nokv_fuse.commands.stats", "show what a mount does, and how fast"),
     "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),

@@ -56,7 +56,8 @@ def test_a_refusal_leads_to_the_copy(nokv: Callable[..., Done], fs: Client) -> N
     fs.rename("/repo", "/renamed")
     fs.create("/renamed/cache")
     done = nokv("run", "--accept", copy.name, "--from", "/renamed")
-    assert (done.code, "A  cache" in done.err, f"{copy.copy}/" in done.err) == (1, True, True)
+    assert (done.code, "A  cache" in done.err, "--merge" in done.err) == (1, True, True)
+    assert f"--merge {copy.name} --from /renamed" in done.err
     assert f"--discard {copy.name}" in done.err
     fs.unlink("/renamed/cache")
     assert nokv("run", "--accept", copy.name, "--from", "/renamed").code == 0

@@ -28,7 +28,9 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
         default="/",
         help="refuse paths outside this directory, and links that lead out of it",
     )
-    add_flag(parser, "--write", "also offer write, edit, move, remove, diff and undo; needs --root")
+    add_flag(
+        parser, "--write", "also offer the tools that change files and merge copies; needs --root"
+    )
     parser.add_argument(
         "--listen",
         metavar="HOST:PORT",

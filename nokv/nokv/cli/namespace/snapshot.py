@@ -39,6 +39,9 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
         help="unique in the volume, of letters, digits, '_', '-' and, not first, '.' and ':'"
         " (default: a name from the path and the time, which is printed)",
     )  # fmt: skip
+    create.add_argument(
+        "-m", "--message", default="", metavar="TEXT", help="a note for listings and nokv log"
+    )
     _add_lease(create)
     add_flag(create, "--json", "print one JSON object")
     set_command(create, with_client(_create, only_reads=True))
@@ -87,7 +90,9 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.views import LEASE_S
 
     name = options.name or _new_name(options.path)
-    made = await fs.snapshots.create(options.path, name, ttl_s=_ttl_s(options), hold=options.hold)
+    made = await fs.snapshots.create(
+        options.path, name, ttl_s=_ttl_s(options), hold=options.hold, message=options.message
+    )
     await warn_of_placed(fs, options.path, "the snapshot", "create snapshots of")
     if options.json:
         output.line({"name": name, **output.named("path", options.path), "version": made.version})
@@ -123,6 +128,7 @@ def _fields(row: SnapshotReply) -> dict[str, object]:
         "left_s": row.left_s,
         "automatic": row.automatic,
         "maker": row.maker,
+        "message": row.message,
         "views": row.views,
         "clones": row.clones,
         "backups": row.backups,
@@ -162,7 +168,8 @@ def _line(row: SnapshotReply) -> str:
     if row.alone_bytes:
         marks.append(f"{output.size(row.alone_bytes)} exclusive")
     path = output.shown(row.path_text)
-    return f"{row.name}  {path}  version {row.version}  {made}  {', '.join(marks)}"
+    note = f"  | {output.shown(row.message)}" if row.message else ""
+    return f"{row.name}  {path}  version {row.version}  {made}  {', '.join(marks)}{note}"
 
 
 async def _renew(fs: AsyncClient, options: argparse.Namespace) -> int:

@@ -57,6 +57,10 @@ def add_clone(parser: argparse.ArgumentParser) -> None:
         metavar="TARGET",
     )
     _add_snapshot(parser)
+    add_flag(
+        parser, "--keep-base",
+        "keep the copied state for as long as the copy exists, so that nokv merge always works",
+    )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
     set_command(parser, with_client(_clone))
 
@@ -70,7 +74,7 @@ def _add_snapshot(parser: argparse.ArgumentParser) -> None:
 
 async def _clone(fs: AsyncClient, options: argparse.Namespace) -> int:
     try:
-        await _copy(fs, options, options.target)
+        await _copy(fs, options, options.target, keep_base=options.keep_base)
     except AlreadyExists as error:
         if await fs.is_dir(options.target):
             inside = posixpath.join(options.target, "NAME")
@@ -79,10 +83,12 @@ async def _clone(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _copy(fs: AsyncClient, options: argparse.Namespace, path: str) -> None:
+async def _copy(
+    fs: AsyncClient, options: argparse.Namespace, path: str, *, keep_base: bool = False
+) -> None:
     """Clone the source. Warn if the copy does not belong to the user who made it."""
     try:
-        made = await fs.clone(options.source, path, at=options.at)
+        made = await fs.clone(options.source, path, at=options.at, keep_base=keep_base)
     except NotADirectory as error:
         error.filename2 = None  # a message without a path is about the source
         raise

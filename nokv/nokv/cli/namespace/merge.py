@@ -1,0 +1,194 @@
+"""`nokv merge`, and the options and output that `nokv run --merge` shares with it."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from nokv.cli import output, relative
+from nokv.cli.arguments import add_flag, count, set_command
+from nokv.cli.complaints import complain
+from nokv.cli.connection import with_client
+from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.cli.namespace.diff import Totals, fields_of, line_of
+from nokv.cli.paths import CHANGE, READ, add_path
+from nokv.errors import MergeConflict, UsageError
+
+if TYPE_CHECKING:
+    from nokv.client import AsyncClient, Conflict, Difference, MergeResult
+
+OPTIONS: Final = ("dry_run", "ours", "theirs", "ignore", "text", "replace", "message")
+"""The options that all kinds of merges pass on to the SDK."""
+
+_STILL_MERGED: Final = (
+    "if the clone still exists, it counts the undone changes as merged",
+    "a merge of it will not bring them again, and a merge into it will remove them there",
+)
+
+_TARGET: Final = CHANGE.but(follows=True)
+
+
+def add_merge(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv merge`."""
+    parser.epilog = (
+        "One directory must be a clone of the other. After a conflict nothing has changed, and the"
+        " exit code is 1. Patterns are as in .gitignore; quote them for the shell."
+    )
+    add_path(
+        parser, "source", READ.but(follows=True),
+        "the directory with the changes; with --undo, the one that was merged into",
+        metavar="SOURCE",
+    )  # fmt: skip
+    add_path(parser, "target", _TARGET, "the directory that gets them", "?", "TARGET")
+    parser.add_argument(
+        "--undo", type=count, metavar="ID",
+        help="reverse this merge, and keep later changes; nokv log has the ids",
+    )  # fmt: skip
+    add_merging(parser)
+    add_flag(parser, "--force", "merge the source even if it is incomplete")
+    add_flag(parser, "--json", "print one JSON object")
+    set_command(parser, _run)
+
+
+def add_merging(parser: argparse._ActionsContainer) -> None:
+    """Add `OPTIONS`."""
+    add_flag(parser, "--dry-run", "show what the merge would do, and change nothing")
+    for flag, text in (
+        ("--ours", "resolve conflicts at matching paths in favour of the target"),
+        ("--theirs", "resolve conflicts at matching paths in favour of the source"),
+        ("--ignore", "leave matching paths out of the merge"),
+    ):
+        parser.add_argument(
+            flag, action="append", default=[], metavar="PATTERN", help=f"{text}; repeatable"
+        )
+    add_flag(parser, "--text", "merge text files that both sides changed by lines; needs git")
+    add_flag(
+        parser, "--replace",
+        "if the merge is too large for one command, replace the directory as an accept does",
+    )  # fmt: skip
+    parser.add_argument("-m", "--message", default="", metavar="TEXT", help="a note for nokv log")
+
+
+def chosen(options: argparse.Namespace) -> dict[str, Any]:
+    """Return `OPTIONS` as arguments for the SDK."""
+    return {name: getattr(options, name) for name in OPTIONS}
+
+
+def _run(options: argparse.Namespace) -> int:
+    if options.undo is None and options.target is None:
+        raise UsageError("a merge needs two directories", hint="nokv merge SOURCE TARGET")
+    if options.undo is not None:
+        if options.target is not None or options.force:
+            message = "--undo takes one directory, and no --force"
+            raise UsageError(message, hint="nokv merge --undo ID DIR")
+        options.source, options.target = None, _TARGET(options.source)
+    return with_client(_merge, only_reads=options.dry_run)(options)
+
+
+async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
+    if options.undo is None:
+        merging = fs.merge(options.source, options.target, force=options.force, **chosen(options))
+    else:
+        merging = fs.undo_merge(options.target, options.undo, **chosen(options))
+    return await perform(merging, options.target, options, options)
+
+
+async def perform(
+    merging: Awaitable[MergeResult],
+    target: str,
+    options: argparse.Namespace,
+    printed: argparse.Namespace,
+    say: Callable[[str], None] = print,
+) -> int:
+    """Run a merge, and print its changes and how to undo it, or its conflicts.
+
+    `printed` names the cluster for printed commands. Return the exit code.
+    """
+    try:
+        done = await merging
+    except MergeConflict as error:
+        if options.json:
+            conflicts = [_conflict_fields(one) for one in error.conflicts]
+            output.line({**output.named("path", target), "id": None, "conflicts": conflicts})
+        else:
+            for conflict in error.conflicts:
+                say(_conflict_line(conflict))
+        error.hint = (
+            "merge lines with --text, choose a side with --ours PATTERN (the target) or --theirs"
+            " PATTERN, or leave paths out with --ignore PATTERN"
+        )
+        complain(error)
+        return EXIT_FAILED
+    renames = done.is_replaced or any(map(_takes_a_name, done.changes))
+    is_shown = bool(done.id and renames) and await relative.await_names(target)
+    if options.json:
+        output.line(_fields(done, target))
+        return 0
+    totals = Totals()
+    for change in done.changes:
+        totals.add(change)
+        say(line_of(change, sizes=True))
+    for conflict in done.resolved:
+        say(_conflict_line(conflict))
+    if done.ignored:
+        patterns = output.shown(", ".join(done.ignored))
+        say(f"also ignored, because merges in the other direction left it out: {patterns}")
+    path, what = output.shown(target), totals.text(sizes=False)
+    if options.dry_run:
+        say(f"dry run: {what}{f'; {path} would be replaced' * done.is_replaced}")
+    elif not done.id:
+        say(f"nothing to merge into {path}")
+    else:
+        say(f"merge {done.id} into {path}: {what}")
+        undo = ("--undo", str(done.id), target, *["--replace"] * done.is_replaced)
+        say(f"undo: {output.command(printed, 'merge', *undo)}")
+        if done.is_replaced and is_shown:
+            say("programs that work in it must enter it again: cd .")
+        if getattr(options, "undo", None) and not done.moved_base:
+            sys.stdout.flush()
+            output.note(*_STILL_MERGED)
+    return 0
+
+
+def _takes_a_name(change: Difference) -> bool:
+    """Return whether a name no longer leads to the inode that a kernel may remember."""
+    before, after = change.before, change.after
+    return before is not None and (change.kind != "M" or not after or after.inode != before.inode)
+
+
+def _fields(done: MergeResult, target: str) -> dict[str, Any]:
+    return {
+        **output.named("path", target),
+        "id": done.id or None,
+        "changes": [fields_of(change) for change in done.changes],
+        "resolved": [_conflict_fields(one) for one in done.resolved],
+        "conflicts": [],
+        "ignored": done.ignored,
+        "replaced": done.is_replaced,
+        "moved_base": done.moved_base,
+    }
+
+
+def _conflict_fields(one: Conflict) -> dict[str, Any]:
+    their_path = {"their_path": None}
+    return {
+        "kind": one.kind,
+        **output.named("path", one.path),
+        **(their_path if one.their_path is None else output.named("their_path", one.their_path)),
+        "ours": one.ours,
+        "theirs": one.theirs,
+        "resolution": one.resolution or None,
+    }
+
+
+def _conflict_line(one: Conflict) -> str:
+    ours, theirs = (
+        "absent" if number is None else f"generation {number}" if number else "present"
+        for number in (one.ours, one.theirs)
+    )
+    if one.their_path not in {None, one.path}:
+        theirs += f" at {output.shown(one.their_path or '.')}"
+    head = f"resolved by {one.resolution}" if one.resolution else "conflict"
+    return f"{head}: {one.kind}: {output.shown(one.path or '.')}  ours: {ours}, theirs: {theirs}"
