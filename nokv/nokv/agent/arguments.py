@@ -145,6 +145,50 @@ class Undo(Arguments, frozen=True):
     undo: int
 
 
+class Start(Arguments, frozen=True):
+    """Make a private copy of a directory, to work in with the other tools."""
+
+    path: str = ""
+
+
+class Changes(Arguments, frozen=True):
+    """What was changed in a copy; for a file in it, the lines."""
+
+    path: str
+    limit: Limit = 200
+
+
+class Merge(Arguments, frozen=True):
+    """Bring a copy's changes into the original, or list conflicts. The copy remains."""
+
+    path: str
+    message: str = ""
+    dry_run: bool = False
+    text: Annotated[bool, Meta(description="merge conflicting files by lines")] = False
+    ours: Annotated[str, Meta(description="conflicts that the original wins, e.g. *.md, a/b")] = ""
+    theirs: Annotated[str, Meta(description="those that the copy wins")] = ""
+    ignore: Annotated[str, Meta(description="paths to leave out")] = ""
+
+
+class Discard(Arguments, frozen=True):
+    """Delete a copy for good."""
+
+    path: str
+
+
+class Log(Arguments, frozen=True):
+    """Snapshots and merges of a directory."""
+
+    path: str = ""
+    limit: Limit = 20
+
+
+class Lineage(Arguments, frozen=True):
+    """Which publish, run or merge made a file."""
+
+    path: str
+
+
 def check(kind: type[A], given: Mapping[str, Any]) -> A:
     """Return the arguments of a verb.
 

@@ -135,7 +135,7 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
 
     The answer's number undoes the undoing.
     """
-    client, number = await _on(context.client, shard_of(wanted.undo)), wanted.undo
+    client, number = await on(context.client, shard_of(wanted.undo)), wanted.undo
     record = await records.load(client, number)
     path = decode_name(record.path)
     parent, name = _split(path)
@@ -178,7 +178,7 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
 
 async def diff(context: Context, wanted: arguments.Diff) -> Difference:
     """Compare a file as it is now with what it was before a change."""
-    client, number = await _on(context.client, shard_of(wanted.undo)), wanted.undo
+    client, number = await on(context.client, shard_of(wanted.undo)), wanted.undo
     record = await records.load(client, number)
     path, before, after = decode_name(record.path), b"", b""
     if record.kind == Kind.MOVE:
@@ -392,7 +392,7 @@ def _need_generation(path: str, attr: Attr, generation: int) -> None:
 
 async def _at_home(client: AsyncClient, path: str) -> AsyncClient:
     """Return a client of the shard that has a path. It keeps the record of the change, too."""
-    return await _on(client, await _shard(client, _split(path)[0]))
+    return await on(client, await _shard(client, _split(path)[0]))
 
 
 async def _shard(client: AsyncClient, at: At) -> int:
@@ -408,7 +408,7 @@ async def _need_one_shard(client: AsyncClient, path: str, to: str) -> None:
         raise CrossesShard(message, hint="read it, write it at the new path, then remove it")
 
 
-async def _on(client: AsyncClient, shard: int) -> AsyncClient:
+async def on(client: AsyncClient, shard: int) -> AsyncClient:
     """Return a client of a shard, which takes the paths of the whole namespace.
 
     Raises:

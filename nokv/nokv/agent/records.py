@@ -100,7 +100,7 @@ async def load(client: AsyncClient, number: int) -> Record:
         NotFound: the number is unknown, or its record has expired.
         OutsideRoot: the change was outside the directory to which the client is confined.
     """
-    record = await _read(client, number)
+    record = await find(client, number)
     if record is None:
         message = f"change {number} is unknown, was undone, or has expired from the trash"
         raise NotFound(message, hint="use the number that the change returned")
@@ -113,13 +113,14 @@ async def load(client: AsyncClient, number: int) -> Record:
 async def origin(client: AsyncClient, generation: int) -> int:
     """Return the generation whose contents an undo restored as this one; otherwise this one."""
     with suppress(PermissionDenied):  # the version before it belongs to another user
-        record = await _read(client, generation - 1)
+        record = await find(client, generation - 1)
         if record is not None and record.kind == Kind.WRITE and record.generation >= 0:
             return record.generation
     return generation
 
 
-async def _read(client: AsyncClient, number: int) -> Record | None:
+async def find(client: AsyncClient, number: int) -> Record | None:
+    """Return the record of a change anywhere in the namespace; None if there is no such record."""
     try:
         value = await client.core.read(GetXattr(in_trash(0, number), _ATTRIBUTE), BytesReply)
         return _decode(value.data)

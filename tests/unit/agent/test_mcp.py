@@ -91,7 +91,11 @@ def test_every_argument_has_a_type_and_a_whole_float_is_an_integer(cluster):
     for tool in tools:
         for one in tool.input_schema["properties"].values():
             assert one["type"] in {"string", "integer", "boolean"}
-    assert {tool.name for tool in tools if tool.annotations.read_only_hint} == {*READING, "diff"}
+    assert {tool.name for tool in tools if tool.annotations.read_only_hint} == {
+        *READING,
+        "diff",
+        "changes",
+    }
 
     async def test(client: Client) -> None:
         assert not (await client.call_tool("ls", {"limit": 10.0})).is_error
@@ -149,11 +153,11 @@ def test_a_confined_server_says_where_paths_begin(fs, cluster):
 
 
 def test_definitions_cost_few_tokens():
-    """About four characters are a token. All seven may cost 800."""
+    """About four characters are a token. All nine may cost 900."""
     shown = [
         tool_of(name, verb).model_dump_json(exclude_none=True) for name, verb in READING.items()
     ]
-    assert len("".join(shown)) < 3200
+    assert len("".join(shown)) < 3600
 
 
 @pytest.mark.long
