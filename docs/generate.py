@@ -176,7 +176,8 @@ VALUES: tuple[type[Any], ...] = (
     *(view_types.SnapshotMade, view_types.SnapshotReply, view_types.ViewMade),
     *(view_types.ViewReply, diff.Difference, diffs.Seen, diff.Generation, watch.Change),
     *(trash_types.Trashed, trash_types.TrashRow, copies.QuotaReply, placing.ShardInfo, runs.Run),
-    client.Outcome,
+    *(client.Outcome, client.MergeResult, client.Conflict),
+    *(client.Log, client.LogEntry, client.Lineage),
 )
 """What the methods return, and the configuration of a client."""
 

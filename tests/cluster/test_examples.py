@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-@pytest.mark.parametrize("name", ["publish_checkpoint.py", "work_queue.py"])
+@pytest.mark.parametrize("name", ["publish_checkpoint.py", "three_agents.py", "work_queue.py"])
 def test_scripts(name: str, nokv_cluster: LocalCluster) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", str(EXAMPLES / name)],
