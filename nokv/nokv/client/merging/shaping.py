@@ -65,7 +65,7 @@ class Shaping:
 
         `things` are the target's one, and perhaps another one of the source.
         """
-        is_inherited = any(one.forced is not None for one in (loser, *things))
+        is_inherited = kind != ONE_NAME and any(one.forced is not None for one in (loser, *things))
         is_resolved = side is not None and force(loser, side)
         self._has_moved |= is_resolved
         if not (is_resolved and is_inherited):
@@ -120,7 +120,9 @@ class Shaping:
         if ours.has_conflict or theirs.has_conflict or not ours.final & theirs.final:
             return
         if not self._join(ours, theirs):
-            side = self._winner(ours, theirs)
+            # A resolution may have moved one of them here. Its pattern must not remove the other.
+            free = [one for one in (ours, theirs) if one.forced is None]
+            side = self._conflicts.winner(*free) if free else None
             self._settle(ONE_NAME, side, ours if side == SOURCE else theirs, ours, theirs)
 
     def _join(self, ours: Thing, theirs: Thing) -> bool:

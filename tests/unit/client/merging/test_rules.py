@@ -151,3 +151,22 @@ async def test_a_merge_without_steps_moves_the_base(scene: Scene) -> None:
     await scene.ours("rm a")
     await scene.merge()
     assert await scene.files() == ""
+
+
+@pytest.mark.parametrize(
+    ("base", "theirs", "ours", "result"),
+    [
+        ("put a 1", "mv a b", "mv a c; put b 2", "b=1"),
+        ("mkdir b", "put b/c 1", "rm b; put b 2", "b/ b/c=1"),
+    ],
+)
+@in_scene
+async def test_a_resolution_removes_no_other_file_unasked(
+    scene: Scene, base: str, theirs: str, ours: str, result: str
+) -> None:
+    await scene.begin(base, theirs, ours)
+    assert [(one.kind, one.path) for one in await scene.conflicts(theirs=["c"])] == [
+        (ONE_NAME, "b")
+    ]
+    resolved = (await scene.merge(theirs=["b", "c"])).resolved
+    assert (len(resolved), await scene.files()) == (2, result)
