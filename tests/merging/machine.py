@@ -88,12 +88,15 @@ HOWS = st.builds(
     race=sometimes(edits(PLAIN), None, 3),
     is_disjoint=st.booleans(),
 )
+NARROW = [("*/*",), ("c", "*~")]
 CHOICES = st.sampled_from(
     [
-        *[(("*",), ()), ((), ("*",))] * 3,
+        *[(("*",), ()), ((), ("*",))] * 4,
         *[((name,), ("*",)) for name in ("/a", "/b")],
         *[(("*",), (name,)) for name in ("/a", "**/c")],
         (("a",), ("b",)),
+        *[(patterns, ()) for patterns in NARROW],
+        *[((), patterns) for patterns in NARROW],
     ]
 )
 """Patterns for `ours` and `theirs`."""
@@ -214,7 +217,7 @@ class Merging(RuleBasedStateMachine):
             clone.ignored[target] = ignored.union(clone.ignored.get(target, ()))
             clone.keeps_base, clone.may_lack_base = True, False
         else:
-            assert properties.is_same(clone.base, theirs, ignored), "the base must move"
+            assert properties.look_alike(clone.base, theirs, ignored), "the base must move"
         again = await call(ignore=sorted(how.ignored))
         assert (again.id, again.changes) == (0, ())
 
@@ -295,7 +298,7 @@ def _check_refusal(
 ) -> None:
     if not isinstance(error, MergeConflict):
         assert any(views(tree) for tree in sides[:3])
-        assert shown(sides.base) != shown(sides.target) or sides.base != sides.target
+        assert sides.base != sides.target
         SEEN["crosses a view"] += 1
         return
     kinds = {conflict.kind for conflict in error.conflicts}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import stat
 import zlib
-from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -21,6 +20,7 @@ class Node:
     names: frozenset[Name]
     body: tuple[int, bytes]
     attributes: dict[str, object]
+    is_view: bool = False
 
     @property
     def is_dir(self) -> bool:
@@ -40,7 +40,7 @@ class Verdict(NamedTuple):
 
 def merge(base: Tree, source: Tree, target: Tree, ignored: Ignored = frozenset()) -> Verdict:
     """Return the outcome of a merge that leaves out the names `ignored`."""
-    trees = [_with_copies_apart(tree) for tree in (base, source, target)]
+    trees = _with_copies_apart([base, source, target])
     copies = [{one.inode for one in tree.values() if one.inode < 0} for tree in trees]
     visible = {one.inode for tree in trees for one in without(tree, ignored).values()}
     hidden = {tree[path].inode for tree in trees for path in tree.keys() - without(tree, ignored)}
@@ -60,18 +60,27 @@ def merge(base: Tree, source: Tree, target: Tree, ignored: Ignored = frozenset()
     return _Merger(old, _with_shared_directories(old, theirs, ours), ours, ignored).verdict()
 
 
-def _with_copies_apart(tree: Tree) -> Tree:
+def _with_copies_apart(trees: list[Tree]) -> list[Tree]:
     """Number each clone of a directory of the same tree by its path, below zero."""
-    counts = Counter(thing.inode for thing in tree.values())
-    return tree | {
-        path: tree[path]._replace(inode=-zlib.crc32(path.encode()))
+    copies = {
+        (path, tree[path].inode)
+        for tree in trees
         for path in views(tree)
-        if counts[tree[path].inode] > 1
+        if sum(one.inode == tree[path].inode for one in tree.values()) > 1
     }
+    return [
+        tree
+        | {
+            path: tree[path]._replace(inode=-zlib.crc32(path.encode()))
+            for path in views(tree)
+            if (path, tree[path].inode) in copies
+        }
+        for tree in trees
+    ]
 
 
 def _graph(tree: Tree, borders: set[int]) -> Graph | None:
-    """Return the inodes of a tree; None if only their places tell two directories apart."""
+    """Return the inodes of a tree; None if they have no unique keys, as links across a border."""
     graph: Graph = {}
     keys: dict[str, Key] = {}
     regions: dict[str, tuple[int, ...]] = {}
@@ -80,12 +89,13 @@ def _graph(tree: Tree, borders: set[int]) -> Graph | None:
         key = keys[path] = (*region, thing.inode) if path else TOP
         regions[path] = (*region, thing.inode) if path and thing.inode in borders else region
         names = frozenset([(keys[parent(path)], last(path))] if path else [])
+        is_view = thing.view != tree[parent(path)].view
         if key in graph:
             if thing.is_dir:
                 return None
             names |= graph[key].names
-        graph[key] = Node(names, (thing.kind, thing.data), dict(thing.attributes))
-    return graph
+        graph[key] = Node(names, (thing.kind, thing.data), dict(thing.attributes), is_view)
+    return graph if len(graph) == len({thing[:2] for thing in tree.values()}) else None
 
 
 def _renumbered(graph: Graph, keys: dict[Key, Key]) -> Graph:
@@ -118,7 +128,10 @@ def _with_shared_directories(base: Graph, theirs: Graph, ours: Graph) -> Graph:
     while pairs := {
         key: made[one.names]
         for key, one in theirs.items()
-        if key not in base and key not in ours and ours.get(made.get(one.names)) == one
+        if key not in base
+        and key not in ours
+        and not one.is_view
+        and ours.get(made.get(one.names)) == one
     }:
         theirs = _renumbered(theirs, pairs)
     return theirs
@@ -174,7 +187,7 @@ class _Merger:
             for name in {**old.attributes, **theirs.attributes, **ours.attributes}
         }
         attributes = {name: value for name, value in attributes.items() if value is not None}
-        return Node(names, self._pick(old.body, theirs.body, ours.body), attributes)
+        return Node(names, self._pick(old.body, theirs.body, ours.body), attributes, ours.is_view)
 
     def _pick(self, old, theirs, ours):
         if old != theirs != ours != old:
@@ -221,6 +234,7 @@ class _Merger:
                 first = owners.setdefault(name, key)
                 if first == key:
                     continue
+                self.is_open |= node.is_view or self.result[first].is_view
                 self.is_open |= node.attributes["uid"] != self.result[first].attributes["uid"]
                 if node != self.result[first] or (key in self.base and first in self.base):
                     self.conflicts.append("one name")

@@ -19,13 +19,19 @@ class Sides(NamedTuple):
     ignored: Ignored
 
 
-def is_same(one: Tree, other: Tree, ignored: Ignored = frozenset()) -> bool:
+def is_same(one: Tree, other: Tree) -> bool:
     """Return whether two trees have the same inodes under the same names, apart from times."""
 
     def plain(tree: Tree) -> dict[str, tuple]:
-        return {path: thing[1:5] for path, thing in without(tree, ignored).items() if path}
+        return {path: thing[1:5] for path, thing in tree.items() if path}
 
     return plain(one) == plain(other) and _xattrs(one) == _xattrs(other)
+
+
+def look_alike(one: Tree, other: Tree, ignored: Ignored) -> bool:
+    """Return whether two trees differ only in inode numbers, times and ignored names."""
+    left, right = ({**shown(without(tree, ignored)), "": _xattrs(tree)} for tree in (one, other))
+    return left == right
 
 
 def untouched(base: Tree, source: Tree, target: Tree, edit: Edit) -> str:
@@ -36,6 +42,7 @@ def untouched(base: Tree, source: Tree, target: Tree, edit: Edit) -> str:
         for path, thing in base.items()
         if thing.kind == stat.S_IFREG
         and all(side.get(path) == (*thing[2:5], (path,)) for side in sides)
+        and source[path].mtime_ns == thing.mtime_ns
         and all(
             tree[above].inode == base[above].inode
             for tree in (source, target)
@@ -55,7 +62,7 @@ def check(sides: Sides, after: Tree, result: MergeResult) -> None:
     if not result.resolved:
         _check_old_contents(sides, after)
     if is_same(base, target) and not ignored:
-        assert {**shown(after), "": 0} == {**shown(source), "": 0}
+        assert look_alike(after, source, ignored)
     if is_same(base, source):
         assert shown(after) == shown(target)
     assert result.changes or shown(after) == shown(target)
