@@ -44,7 +44,15 @@ def merge(base: Tree, source: Tree, target: Tree, ignored: Ignored = frozenset()
     copies = [{one.inode for one in tree.values() if one.inode < 0} for tree in trees]
     visible = {one.inode for tree in trees for one in without(tree, ignored).values()}
     hidden = {tree[path].inode for tree in trees for path in tree.keys() - without(tree, ignored)}
-    if copies[0] != copies[1] & copies[2] or visible & hidden:
+    cloned = {
+        old[path].inode
+        for old, tree in zip((base, source, target), trees, strict=True)
+        for path in tree
+        if tree[path].inode < 0
+    }
+    originals = {frozenset(cloned & {one.inode for one in tree.values()}) for tree in trees}
+    # A clone whose original is gone may count as that directory after a move.
+    if copies[0] != copies[1] & copies[2] or len(originals) > 1 or visible & hidden:
         return Verdict(None, [], is_open=True)
     base, source, target = trees
     borders = {tree[path].inode for tree in (base, source, target) for path in views(tree)}
@@ -71,9 +79,9 @@ def _with_copies_apart(trees: list[Tree]) -> list[Tree]:
     return [
         tree
         | {
-            path: tree[path]._replace(inode=-zlib.crc32(path.encode()))
-            for path in views(tree)
-            if (path, tree[path].inode) in copies
+            path: thing._replace(inode=-zlib.crc32(path.encode()))
+            for path, thing in tree.items()
+            if (path, thing.inode) in copies
         }
         for tree in trees
     ]

@@ -6,7 +6,6 @@ source. So the states are cut into parts at each directory that is a view on any
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Final, NamedTuple
 
 from nokv.client.merging.loading import Loader, Reader
@@ -87,13 +86,13 @@ def _cut_plain_directories(part: Part) -> None:
     A rollback or an accept turns a directory into a view with the same inode numbers.
     """
     places = [place for place in part if place is not None]
-    views = [Counter(one.top for one in _below(place)) for place in places]
+    views = [set(map(_entry, _below(place))) for place in places]
+    tops = [{ino for ino, _, _ in entries} for entries in views]
     cuts: list[Place] = []
-    for ino in sorted({ino for counts in views for ino in counts}):
-        if len({counts[ino] for counts in views}) > 1:
-            plain = [_plain(place, ino) for place in places]
-            if any(counts[ino] and not one for counts, one in zip(views, plain, strict=True)):
-                cuts += filter(None, plain)
+    for ino in sorted({one[0] for some in views for other in views for one in some - other}):
+        plain = [_plain(place, ino) for place in places]
+        if any(ino in some and not one for some, one in zip(tops, plain, strict=True)):
+            cuts += filter(None, plain)
     for cut in cuts:
         cut.area.tops[cut.top] = -1
         cut.area.below.append(cut)

@@ -170,3 +170,16 @@ async def test_a_resolution_removes_no_other_file_unasked(
     ]
     resolved = (await scene.merge(theirs=["b", "c"])).resolved
     assert (len(resolved), await scene.files()) == (2, result)
+
+
+@in_scene
+async def test_a_rolled_back_directory_is_not_taken_for_a_clone_of_it(scene: Scene) -> None:
+    await scene.begin("mkdir d; put d/a 1")
+    await scene.fs.snapshots.create(f"{COPY}/d", "then")
+    await scene.fs.rollback(f"{COPY}/d", "then")
+    await scene.theirs("put d/a 2")
+    await scene.merge()
+    await scene.fs.clone(f"{REPO}/d", f"{REPO}/backup")
+    await scene.theirs("put d/a 3")
+    await scene.merge()
+    assert await scene.files() == "backup/ backup/a=2 d/ d/a=3"
