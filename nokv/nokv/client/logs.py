@@ -233,15 +233,22 @@ class Logs(Part):
         If they end with a clone, return it and the file's path in it.
         """
         file = way[-1].attr
-        generation, arrived = file.generation, await self._arrival(file)
+        generation = file.generation
+        arrived: float = await self._arrival(file)
         for record, depth in await self._above(way, trace):
             kind, directory = record.kind, way[depth].attr
             if record.inode != directory.inode or kind == RecordKind.SNAPSHOT:
                 continue
             if not _is_in_place(record):
-                if arrived > record.version and file.view != directory.view:
-                    return None  # a move or a merge brought its view, and left no record of that
-                arrived = 0
+                # Moves and merges bring views without a record. Only a view's age shows that, and
+                # only for the newest replacement, which has made all views below it anew.
+                if file.view == directory.view:
+                    arrived = 0
+                elif arrived > record.version:
+                    trace.gaps.append("no record shows how the view with the file came here")
+                    return None
+                elif arrived:
+                    arrived = inf
             if record.version > shown and kind != RecordKind.CLONE:
                 continue
             if kind in (RecordKind.CLONE, RecordKind.ROLLBACK):
