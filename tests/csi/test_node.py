@@ -118,6 +118,7 @@ def test_a_static_volume_shows_a_directory(machine, fs):
         ({"volume_id": f"{'0' * 32}:/volumes/a"}, "FAILED_PRECONDITION"),
         ({"volume_context": {"path": "/missing"}}, "NOT_FOUND"),
         ({"volume_context": {"snapshot": "missing"}}, "NOT_FOUND"),
+        ({"volume_context": {"snapshot": "merge+1.before"}}, "NOT_FOUND"),
         ({"volume_context": {"path": "relative"}}, "INVALID_ARGUMENT"),
         ({"volume_context": {"path": "/", "snapshot": ""}}, "INVALID_ARGUMENT"),
         ({"volume_context": {"path": "/", "snapshots": "v1"}}, "INVALID_ARGUMENT"),

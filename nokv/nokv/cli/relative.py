@@ -287,16 +287,11 @@ async def awaiting_change(path: str) -> AsyncIterator[bool]:
         await asyncio.sleep(POLL_S)
 
 
-async def await_names(path: str) -> bool:
-    """Wait until the present mount has forgotten the old names below a directory.
-
-    Return whether it shows the directory. A mount that does not answer is not waited for.
-    """
+def is_shown(path: str) -> bool:
+    """Return whether the present mount shows a path; False if the mount does not answer in time."""
     shown: list[Path | None] = [None]
     if present_mount():
         _within(GLANCE_S, lambda: shown.append(_shown_at(path)))
-    if shown[-1] is not None:
-        await asyncio.sleep(REMEMBERED_S)
     return shown[-1] is not None
 
 

@@ -109,11 +109,11 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
         log(text)
         return _result(text, failed=False)
 
-    root = root_of(verbs.fs)
+    root, copies = root_of(verbs.fs), ", or with a copy made by start" if write else ""
     return Server(
         "nokv",
         version=__version__,
-        instructions=f"All paths begin with {root}" if root != "/" else None,
+        instructions=f"All paths begin with {root}{copies}" if root != "/" else None,
         on_list_tools=list_tools,
         on_call_tool=call_tool,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +15,7 @@ from nokv.cli.connection import with_client
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, READ, add_path
-from nokv.errors import MergeConflict, UsageError
+from nokv.errors import MergeConflict, NotADirectory, UsageError
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, Conflict, Difference, MergeResult
@@ -88,6 +89,9 @@ def _run(options: argparse.Namespace) -> int:
 
 
 async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
+    for path in filter(None, (options.source, options.target)):
+        if await fs.is_file(path):
+            raise NotADirectory("{} is not a directory", path, hint="to copy a file: nokv cp")
     if options.undo is None:
         merging = fs.merge(options.source, options.target, force=options.force, **chosen(options))
     else:
@@ -106,6 +110,7 @@ async def perform(
 
     `printed` names the cluster for printed commands. Return the exit code.
     """
+    is_shown = relative.is_shown(target)  # afterwards, the present directory may be replaced
     try:
         done = await merging
     except MergeConflict as error:
@@ -121,8 +126,8 @@ async def perform(
         )
         complain(error)
         return EXIT_FAILED
-    renames = done.is_replaced or any(map(_takes_a_name, done.changes))
-    is_shown = bool(done.id and renames) and await relative.await_names(target)
+    if is_shown and done.id and (done.is_replaced or any(map(_takes_a_name, done.changes))):
+        await asyncio.sleep(relative.REMEMBERED_S)
     if options.json:
         output.line(_fields(done, target))
         return 0
