@@ -10,9 +10,9 @@ from nokv.errors import InvalidArgument
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, ReadLog, RecordKind
-from nokv.types.values import Caller
+from nokv.types.values import At, Caller
 from nokv_model import access
-from nokv_model.access import R, Resolver, X
+from nokv_model.access import R, Resolver, W, X
 from nokv_model.step import Step
 from nokv_model.tree import Inode
 
@@ -33,6 +33,15 @@ def add(step: Step, directory: Inode, kind: RecordKind, **fields: Any) -> None: 
         **fields,
     )
     directory.log += (record,)
+
+
+def add_atomic(step: Step, at: At, first: int) -> None:
+    """Record an `Atomic` as a publish. The step is that of its last operation."""
+    directory = step.resolver.parent(at)
+    is_recorded = any(newest(one) == step.version for one in step.forest.inodes.values())
+    may_record = access.owns(step.caller, directory) or access.allowed(step.caller, directory, W)
+    if may_record and not is_recorded:
+        add(step, directory, RecordKind.PUBLISH, first=first)
 
 
 def newest(directory: Inode | None) -> int:

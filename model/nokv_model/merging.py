@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from nokv.errors import InvalidArgument, NotFound, NotPermitted, PredicateFailed
+from nokv.errors import InvalidArgument, NotFound, NotPermitted, PredicateFailed, ResultTooLarge
 from nokv.types.commands import Merge, MergeStep, MergeSteps
-from nokv.types.limits import UNDOS_PER_USER_MAX
+from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import BASE_PREFIX, BEFORE_SUFFIX, UNDO_PREFIX, Aspect, Check, Merged
 from nokv.types.results import Done
@@ -35,15 +35,14 @@ def merge_steps(step: Step, op: MergeSteps, run: Run) -> Done:
 def merge(step: Step, op: Merge, run: Run) -> Merged:
     """Apply a merge whose first version is the step's."""
     state, last = step.state, step.version + len(op.steps) + 1
-    seen = _readable(step, op.seen)
-    _require(may_reach(step.forest, Caller(), seen.root), "the target is gone")
+    seen = _seen(step, op.seen)
     target = step.forest.inodes[seen.root]
     access.require(step.caller, target, R | X)
     views.require_may_hold(step, target, op.keep_ns)
     undone = _undone(target, op.undoes) if op.undoes else None
     source = _readable(step, undone.before) if undone else _source(step, op)
     clone = None if undone else _clone(step, source, seen)
-    origin = None if clone is None else state.origins[clone]
+    origin = None if clone is None else _ignore(state, clone, op.ignored, seen)
     if step.caller.uid not in {target.uid, undone.uid if undone else origin and origin.uid}:
         access.require(step.caller, target, W)
     for check in op.checks:
@@ -105,6 +104,20 @@ def _readable(step: Step, name: str) -> Snapshot:
     return snapshot
 
 
+def _seen(step: Step, name: str) -> Snapshot:
+    seen = _readable(step, name)
+    _require(may_reach(step.forest, Caller(), seen.root), "the target is gone")
+    return seen
+
+
+def related(state: State, cluster_ns: int, seen: str, source: str) -> tuple[int, Origin]:
+    """Return the view and the record of the clone that a merge of two snapshots would use."""
+    step = Step(state.copy(), 0, cluster_ns, Caller(), None, 0, 0)
+    target = _seen(step, seen)
+    clone = _clone(step, _readable(step, source), target)
+    return clone, step.state.origins[clone]
+
+
 def _undone(target: Inode, merge: int) -> LogRecord:
     for record in logs.retained(target):
         if (record.version, record.kind) == (merge, RecordKind.MERGE):
@@ -135,6 +148,17 @@ def _clone(step: Step, source: Snapshot, seen: Snapshot) -> int:
             return view
     message = "neither is a clone of the other"
     raise InvalidArgument(message)
+
+
+def _ignore(state: State, clone: int, patterns: tuple[bytes, ...], seen: Snapshot) -> Origin:
+    """Add patterns to the record of a clone, and return that."""
+    origin, is_target = state.origins[clone], clone == seen.root[0]
+    ignored = origin.ignored | {(is_target, pattern) for pattern in patterns}
+    if sum(len(pattern) + 1 for side, pattern in ignored if side == is_target) > IGNORED_BYTES_MAX:
+        message = "too many patterns"
+        raise ResultTooLarge(message)
+    state.origins[clone] = replace(origin, ignored=ignored)
+    return state.origins[clone]
 
 
 def _is_origin(step: Step, origin: Origin, snapshot: Snapshot) -> bool:

@@ -28,6 +28,7 @@ from nokv_model import (
     copying,
     delegating,
     locking,
+    logs,
     merging,
     ops,
     placing,
@@ -240,6 +241,8 @@ class Model:
         for number, inner in enumerate(op.ops):
             inner_step = replace(step, version=step.version + number, places=set(), continued={})
             values.append(_run(inner_step, inner))
+        if op.published is not None:
+            logs.add_atomic(inner_step, op.published, step.version)
         quotas.require_room(step.forest, step.limited)
         return AtomicDone(step.version, tuple(values))
 

@@ -94,6 +94,9 @@ class Origin:
     version: int
     """Of the state that was cloned."""
     created: int
+    root: Key
+    shown: Forest
+    """A copy of that state."""
     command: bytes = b""
     uid: int = 0
     """The user who made the clone."""
@@ -101,6 +104,8 @@ class Origin:
     """The id of the snapshot that is the base; 0: the state that was cloned."""
     moved: int = 0
     """The id of the merge that made it the base."""
+    ignored: frozenset[tuple[bool, bytes]] = frozenset()
+    """(whether the clone was the target, pattern) for what merges have left out."""
 
 
 @dataclass(frozen=True)

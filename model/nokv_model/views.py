@@ -278,7 +278,8 @@ def clone(step: Step, op: Clone) -> ViewMade:
         _keep_marks(step.state, root.view)
     elif step.state.format >= MERGE_FORMAT:
         path = step.forest.path(place)
-        origin = _origin(step, source, version)
+        origin = step.state.views[root.view].inherited
+        assert origin is not None
         _record(step, op, root, replace(origin, path=path, command=op.command), record)
     return ViewMade(root.view, root.number, step.version)
 
@@ -292,10 +293,11 @@ def _keep_marks(state: State, first: int) -> None:
             state.incomplete.add(copy)
 
 
-def _origin(step: Step, source: Inode, version: int) -> Origin:
+def _origin(step: Step, shown: Forest, source: Inode, version: int) -> Origin:
     """Return the record for a new copy of a directory, without a path."""
     identity, first = step.state.identity(source), source.first or source.number
-    return Origin(identity, first, b"", version, step.version, uid=step.caller.uid)
+    copy = shown.clone(source, {view: view for view in shown.views_below(source)})
+    return Origin(identity, first, b"", version, step.version, source.key, copy, uid=step.caller.uid)
 
 
 def _record(step: Step, op: Clone, root: Inode, origin: Origin, source_record: int) -> None:
@@ -513,7 +515,7 @@ def _copied(
             restorer=step.caller.uid if by_rollback else None,
             inherited=None
             if identity
-            else _origin(step, shown.inodes[origin, root.number], version),
+            else _origin(step, shown, shown.inodes[origin, root.number], version),
         )
         enter(step, view)
     for inode in copied.inodes.values():

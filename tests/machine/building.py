@@ -494,7 +494,8 @@ TRAFFIC = (
 
 def atomic(d: Drawing, s: int) -> c.Op:
     count = d.number(0, 3)
-    return c.Atomic(tuple(d.one(INNER)(d, s) for _ in range(count)))
+    published = d.parent(s) if d.merges and d.chance(2) else None
+    return c.Atomic(tuple(d.one(INNER)(d, s) for _ in range(count)), published)
 
 
 def stage_begin(d: Drawing, s: int) -> c.Op:

@@ -33,6 +33,7 @@ OWN_RULES = ("merge", "merge", "merge", "undo_merge", "merge_steps", "read_log",
 """Each example has these, besides those that it draws."""
 
 LEASE_NS = 10**15
+PATTERNS = (b"*.o", b"a", b"b/c")
 
 
 class Below(CarefulDrawing):
@@ -80,7 +81,8 @@ class MergeMachine(CarefulMachine):
         self._snapshot("source", source, ROOT if draw.chance(15) else caller)
         self._snapshot("seen", target, caller)
         op = c.Merge("seen", "source", (), (), _lease(draw), draw.one(("", "why")))
-        self._send(draw, "merge", caller, replace(op, force=draw.chance(4)), "source")
+        op = replace(op, force=draw.chance(4), ignored=tuple(draw.some(PATTERNS, 0, 1)))
+        self._send(draw, "merge", caller, op, "source")
 
     @rule
     def undo_merge(self, draw: Drawing) -> None:
@@ -122,6 +124,8 @@ class MergeMachine(CarefulMachine):
                 self._snapshot(name, key, ROOT)
         names = draw.one((("source", "seen"), (draw.snapshot(), draw.snapshot())))
         self.world.compare_states(*names, draw.one((1, 3, 100)))
+        if not any(map(self._has_open_origin, names)):
+            self.world.compare_sides(*names)
 
     def _pairs(self, draw: Drawing) -> list[tuple[Key, Key]]:
         """Return clones with the directories that may be their origins."""

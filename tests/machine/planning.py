@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from nokv.types.merges import FindChanges, ListNodes, Node, ReadNodes
-from nokv.types.values import At
+from nokv.types.merges import BASE_PREFIX, FindChanges, ListNodes, Node, ReadNodes, SidesReply
+from nokv.types.values import ROOT_INODE, At
 from nokv_model import acls
-from nokv_model.state import Snapshot
-from nokv_model.tree import Inode
+from nokv_model.state import Origin, Snapshot
+from nokv_model.tree import Forest, Inode
 
 if TYPE_CHECKING:
     from tests.machine.world import World
@@ -26,21 +26,52 @@ def compare_states(world: World, old: str, new: str, limit: int) -> None:
     first, second = (world.model.state.snapshot(name, world.cluster_ns) for name in (old, new))
     if first is None or second is None:
         return
-    if any(s.shown.is_too_deep(one) for s in (first, second) for one in s.shown.inodes.values()):
+    if _is_buried(first.shown) or _is_buried(second.shown):
         return
     for snapshot in (first, second):
-        _compare_nodes(world, snapshot)
+        _compare_nodes(world, snapshot, At(*snapshot.root), snapshot.version)
     if first.root[1] == second.root[1]:
         _compare_changes(world, first, second, limit)
 
 
-def _region(snapshot: Snapshot) -> dict[int, Inode]:
+def may_lack_base(world: World, clone: int, origin: Origin) -> bool:
+    """Whether a base was deleted, or is the cloned state and may have lost its pin."""
+    state = world.model.state
+    if origin.base:
+        return state.snapshot(f"{BASE_PREFIX}{origin.base}", world.cluster_ns) is None
+    return state.views[clone].is_flattened or state.views[clone].created != origin.created
+
+
+def compare_sides(
+    world: World, reply: SidesReply, source: str, seen: str, clone: int, origin: Origin
+) -> None:
+    """Check the regions of both snapshots, the ignored patterns, and what the base contains."""
+    snapshots = world.model.state.snapshots
+    is_target = clone == snapshots[seen].root[0]
+    assert set(reply.ignored) == {one for side, one in origin.ignored if side != is_target}
+    base = snapshots[f"{BASE_PREFIX}{origin.base}"] if origin.base else origin
+    if _is_buried(world.model.state.forest) or _is_buried(base.shown):
+        return
+    for regions, name in ((reply.source, source), (reply.target, seen)):
+        one = snapshots[name]
+        want = [(view, one.version) for view in one.shown.views_below(one.shown.inodes[one.root])]
+        if one.root[1] != ROOT_INODE and not _is_buried(one.shown):  # else `/.nokv` is left out
+            assert [(region.view, region.version) for region in regions] == want, "other regions"
+    top = reply.base[0]
+    _compare_nodes(world, base, At(top.view, top.inode), top.version)
+
+
+def _is_buried(forest: Forest) -> bool:
+    return any(map(forest.is_too_deep, forest.inodes.values()))
+
+
+def _region(snapshot: Snapshot | Origin) -> dict[int, Inode]:
     """Return the inodes of a snapshot that lie in the view of its directory."""
     every = snapshot.shown.walk(snapshot.shown.inodes[snapshot.root])
     return {one.number: one for one in every if one.view == snapshot.root[0]}
 
 
-def _nodes(snapshot: Snapshot) -> Nodes:
+def _nodes(snapshot: Snapshot | Origin) -> Nodes:
     forest, region, nodes = snapshot.shown, _region(snapshot), {}
     for number, one in region.items():
         names = [(above, name) for (view, above), name in one.names if view == one.view]
@@ -79,21 +110,21 @@ def _plain(nodes: tuple[Node, ...]) -> Nodes:
     }
 
 
-def _compare_nodes(world: World, snapshot: Snapshot) -> None:
+def _compare_nodes(world: World, snapshot: Snapshot | Origin, at: At, version: int) -> None:
     """Ask for every number that the view has ever had, and list every directory."""
-    at, want = At(*snapshot.root), _nodes(snapshot)
+    want = _nodes(snapshot)
     wanted = tuple((n, b"") for n in sorted({n for _, n in world.model.state.appeared}))
     have: Nodes = {}
     while wanted:
-        reply = world.ask(ReadNodes(at, snapshot.version, wanted[:64]))
+        reply = world.ask(ReadNodes(at, version, wanted[:64]))
         have |= _plain(reply.nodes)
         wanted = wanted[reply.answered :]
     different = [(want.get(n), have.get(n)) for n in want | have if want.get(n) != have.get(n)]
-    assert not different, f"other nodes in {snapshot.name}: model/state {different}"
+    assert not different, f"other nodes in {at} at {version}: model/state {different}"
     for number, directory in _region(snapshot).items():
         if directory.is_directory:
-            listed = _listed(world, ListNodes(at, snapshot.version, number))
-            named = {n for view, n in directory.entries.values() if view == at.view}
+            listed = _listed(world, ListNodes(at, version, number))
+            named = {n for view, n in directory.entries.values() if view == directory.view}
             assert named <= listed.keys(), f"a listing lacks nodes: {named - listed.keys()}"
             assert listed.items() <= want.items(), f"other listed nodes in {number}"
 

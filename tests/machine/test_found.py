@@ -11,6 +11,8 @@ from tests.machine.rules import VOLUME, NamespaceMachine
 from tests.machine.world import World, internal
 
 from nokv.errors import NameTooLong, NotPermitted, PermissionDenied, QuotaExceeded, Stale
+from nokv.state.store import keys
+from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
 from nokv.types.formats import STATE_FORMAT
@@ -258,3 +260,18 @@ def test_a_session_may_forget_its_stage_in_a_view_that_ended_with_a_trash(shard:
     stage(shard, 2)
     shard.do(Trash(at(b"w"), b"inner"), c.RemoveTree(At(), b"w"))
     stage(shard)
+
+
+@pytest.mark.parametrize("is_flattened_first", [False, True])
+def test_the_log_of_an_inherited_directory_ends_with_its_tree(
+    shard: Shard, *, is_flattened_first: bool
+) -> None:
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Mkdir(at(b"a"), b"d", 0o777))
+    shard.do(c.Mkdir(at(b"a", b"d"), b"e", 0o777), c.Mkdir(at(b"a", b"d", b"e"), b"f", 0o777))
+    shard.do(Clone(at(b"a"), At(), b"c"), SnapshotCreate(at(b"c", b"d", b"e", b"f"), "s", b"/f"))
+    shard.do(c.RemoveTree(at(b"c"), b"d"))
+    if is_flattened_first:
+        shard.world.apply([internal(Flatten(1, 100))])
+    shard.world.settle()
+    assert not any(key == keys.log_of(1, 5) for key, _ in shard.world.rows(Family.META))

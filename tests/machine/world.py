@@ -36,6 +36,7 @@ from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.limits import PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply
+from nokv.types.merges import GetSides
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
 from nokv.types.trash import EmptyTrash, ExpireTrash
@@ -43,6 +44,7 @@ from nokv.types.values import Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
 from nokv.wire.codec import encode_command, result_codec
 from nokv_model.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
+from nokv_model.merging import related
 from nokv_model.model import Model
 from nokv_model.tree import file_type
 
@@ -393,6 +395,18 @@ class World:
     def compare_states(self, old: str, new: str, limit: int) -> None:
         """Check what a client reads of two snapshots to plan a merge."""
         planning.compare_states(self, old, new, limit)
+
+    @recorded
+    def compare_sides(self, source: str, seen: str) -> None:
+        """Check the three states that a client gets for a merge of two snapshots."""
+        code, want = _outcome(lambda: related(self.model.state, self.cluster_ns, seen, source))
+        state_code, have = _outcome(lambda: self.ask(GetSides(seen, source)))
+        if not code and state_code == NotFound.code:
+            assert planning.may_lack_base(self, *want), f"no base for {source} and {seen}"
+            return
+        assert code == state_code, f"other sides: model/state {_name(code)} / {_name(state_code)}"
+        if not code:
+            planning.compare_sides(self, have, source, seen, *want)
 
     # ------------------------------------------------------------------ objects
 

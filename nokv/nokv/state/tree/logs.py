@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from nokv.errors import InvalidArgument
-from nokv.state.context import JOB_LOG, Context
+from nokv.state.context import JOB_LOG, Context, need_inode
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
@@ -63,6 +63,8 @@ def add_record(ctx: Context, view: int, ino: int, kind: RecordKind, /, **fields:
         return
     txn, version = ctx.txn, ctx.version
     log = load_log(txn, view, ino) or Log(version, 0, 0)
+    if not log.records:  # in a removed tree of a clone, the reaper visits only what is noted
+        ctx.note_changed(view, need_inode(txn, view, ino).parent, ino)
     if log.records >= LOG_RECORDS_MAX:
         _delete(ctx, log.number, next(versions_of(txn, log.number)))
     path = path_of(txn, view, ino)
