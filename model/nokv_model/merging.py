@@ -18,7 +18,7 @@ from nokv.types.values import At, Caller
 from nokv.types.views import Accept
 from nokv_model import access, logs, views
 from nokv_model.access import Merger, R, W, X
-from nokv_model.state import Origin, Snapshot, Undo
+from nokv_model.state import Origin, Snapshot, State, Undo
 from nokv_model.step import Merging, Step
 from nokv_model.tree import Forest, Inode, Key
 from nokv_model.visiting import may_reach, require_open
@@ -58,7 +58,7 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     else:
         views.take(step, target, name + BEFORE_SUFFIX, seen.path, until, automatic=True)
         _apply(replace(step, version=step.version + 1), source, op.steps, run)
-    _require(may_reach(step.forest, Caller(), target.key), "the steps removed the target")
+        _require(may_reach(step.forest, Caller(), target.key), "the steps removed the target")
     end = replace(step, version=last)
     views.take(end, target, name, seen.path, until, automatic=True)
     state.undos[last] = Undo(step.caller.uid)

@@ -297,7 +297,9 @@ def _origin(step: Step, shown: Forest, source: Inode, version: int) -> Origin:
     """Return the record for a new copy of a directory, without a path."""
     identity, first = step.state.identity(source), source.first or source.number
     copy = shown.clone(source, {view: view for view in shown.views_below(source)})
-    return Origin(identity, first, b"", version, step.version, source.key, copy, uid=step.caller.uid)
+    return Origin(
+        identity, first, b"", version, step.version, source.key, copy, uid=step.caller.uid
+    )
 
 
 def _record(step: Step, op: Clone, root: Inode, origin: Origin, source_record: int) -> None:

@@ -18,6 +18,8 @@ from nokv.state.bodies import drops, packs
 from nokv.state.context import Context
 from nokv.state.ops import (
     collect,
+    merge,
+    merge_steps,
     move_to_trash,
     publish,
     reap,
@@ -44,7 +46,7 @@ from nokv.state.store.records import (
     is_whiteout,
 )
 from nokv.state.tree import access, acl, resolve, trash
-from nokv.state.views import flatten, flatten_copy, lifecycle
+from nokv.state.views import bases, flatten, flatten_copy, lifecycle
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.shards import MakeTree
@@ -577,4 +579,35 @@ def any_token(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
 
 @plant("write-back", "an incomplete copy is accepted", (rollback, "need_complete"))
 def incomplete_is_accepted(original: Any, *arguments: Any) -> None:
+    del original, arguments
+
+
+# ---------------------------------------------------------------- merges
+
+
+@plant("merges", "an inode takes a number that has a whiteout", (merge_steps, "_is_unused"))
+def number_of_a_whiteout(original: Any, ctx: Context, view: int, ino: int) -> bool:
+    del original
+    return context.load_inode(ctx.txn, view, ino) is None
+
+
+@plant("merges", "a merge ignores its checks", (merge, "need_as_seen"))
+def unchecked_merge(original: Any, *arguments: Any) -> None:
+    del original, arguments
+
+
+@plant("merges", "an undo restores the base after a later merge", (merge, "_restorable"))
+def stale_base_returns(original: Any, ctx: Context, undone: Any) -> Any:
+    cloned = bases.load_cloned(ctx.txn, undone.clone)
+    now = (undone.bases[0], 0 if cloned is None else cloned.base)
+    return original(ctx, msgspec.structs.replace(undone, bases=now))
+
+
+@plant("merges", "a clone forgets its origin in a rollback", (rollback, "move_cloned"))
+def origin_is_forgotten(original: Any, *arguments: Any) -> None:
+    del original, arguments
+
+
+@plant("merges", "a log does not follow a rollback", (rollback, "move_log"))
+def log_remains_behind(original: Any, *arguments: Any) -> None:
     del original, arguments

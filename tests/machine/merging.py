@@ -32,6 +32,9 @@ PLAIN_STEPS = (
 OWN_RULES = ("merge", "merge", "merge", "undo_merge", "merge_steps", "read_log", "compare_states")
 """Each example has these, besides those that it draws."""
 
+KEPT_MAX = 7
+"""Snapshots that an example retains, so that limits leave room and pins end."""
+
 LEASE_NS = 10**15
 PATTERNS = (b"*.o", b"a", b"b/c")
 
@@ -79,7 +82,8 @@ class MergeMachine(CarefulMachine):
         caller = _caller(draw)
         self._work(draw, source)
         self._snapshot("source", source, ROOT if draw.chance(15) else caller)
-        self._snapshot("seen", target, caller)
+        if not draw.chance(8):  # otherwise the base may have moved since
+            self._snapshot("seen", target, caller)
         op = c.Merge("seen", "source", (), (), _lease(draw), draw.one(("", "why")))
         op = replace(op, force=draw.chance(4), ignored=tuple(draw.some(PATTERNS, 0, 1)))
         self._send(draw, "merge", caller, op, "source")
@@ -149,8 +153,12 @@ class MergeMachine(CarefulMachine):
     def _snapshot(self, name: str, key: Key, caller: Caller) -> None:
         forest = self.world.model.state.forest
         path = forest.path(forest.inodes[key]) if key in forest.inodes else b"/"
-        if name in self.world.model.state.snapshots:
-            self.act(SnapshotDelete(name))
+        snapshots = self.world.model.state.snapshots
+        others = [one for one in snapshots if one not in {"source", "seen"}]
+        for old in snapshots.keys() & {name}:
+            self.act(SnapshotDelete(old))
+        for old in others[:-KEPT_MAX]:
+            self.act(SnapshotDelete(old))
         self.act(SnapshotCreate(At(*key), name, path, LEASE_NS, is_temporary=True), caller)
 
     def _below(self, draw: Drawing, model: Model, top: Key) -> Below:

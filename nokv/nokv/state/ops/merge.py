@@ -27,6 +27,7 @@ from nokv.state.views.lifecycle import subject_of
 from nokv.state.views.sides import (
     find_clone,
     merge_to_undo,
+    need_target,
     open_snapshot,
     open_target,
     open_undo,
@@ -88,6 +89,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
     else:
         _keep(ctx, name + BEFORE_SUFFIX, seen, place, op.keep_ns)
         run_steps(ctx, source, op.steps, first + 1)
+        need_target(txn, seen)
     ctx.settle_usage()  # before the version that the next snapshot shows has passed
     txn.version = last
     _keep(ctx, name, seen, place, op.keep_ns)

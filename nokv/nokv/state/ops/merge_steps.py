@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import CopyTooLarge, NokvError, NotFound, TooLarge
+from nokv.errors import CopyTooLarge, NokvError, NotFound, TooLarge, VersionNotPinned
 from nokv.state import arguments
 from nokv.state.arguments import check_at, check_name
 from nokv.state.bodies.drops import drop_body
@@ -105,7 +105,7 @@ class _Copier:
         need(parent.inode, ctx.caller, X)
         create.need_free(ctx, parent, op.parent, op.name)
         origin = self._brought.get((parent.view, parent.ino))
-        if (origin, op.name) != ((there.view, there.ino), op.source_name):
+        if parent.inode.flags or (origin, op.name) != ((there.view, there.ino), op.source_name):
             may_create(parent.inode, ctx.caller)
         need_reachable(ctx, parent)
         if dentry.view is None:
@@ -119,7 +119,9 @@ class _Copier:
 
     def _shown(self, view: int) -> Shown:
         """Return a view of the snapshot with those below it. Raises VersionNotPinned."""
-        self._source.enter(view)
+        if all(one.view != view for one in self._snapshot.nested):  # a backup may pin it as well
+            message = f"view {view} is not below the directory of the snapshot"
+            raise VersionNotPinned(message)
         views, nested = {view}, []
         for one in self._snapshot.nested:
             if one.in_view in views:

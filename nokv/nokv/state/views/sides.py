@@ -30,9 +30,14 @@ def open_snapshot(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> S
 def open_target(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snapshot:
     """Return the snapshot of a target. Also raises PredicateFailed if its inode has no path."""
     seen = open_snapshot(shard, caller, name, cluster_ns)
+    need_target(shard, seen)
+    return seen
+
+
+def need_target(shard: Shard, seen: Snapshot) -> None:
+    """Raise PredicateFailed if no path leads to the inode of a target any more."""
     if not may_reach(shard, Caller(), seen.view, seen.inode):
         raise PredicateFailed("{} was replaced or removed meanwhile", told(seen.path))
-    return seen
 
 
 def merge_to_undo(shard: Shard, seen: Snapshot, merge: int) -> LogRecord:

@@ -12,7 +12,15 @@ from tests.unit.state.shard import ALICE, BOB, ROOT, at
 from tests.unit.state.viewing import SECOND_NS, Views, automatic, tree
 
 from nokv import errors
-from nokv.types.commands import Merge, MergeStep, MergeSteps, RemoveTree, SetAttr, Unlink
+from nokv.types.commands import (
+    CreateBackup,
+    Merge,
+    MergeStep,
+    MergeSteps,
+    RemoveTree,
+    SetAttr,
+    Unlink,
+)
 from nokv.types.limits import MERGE_CHECKS_MAX, MERGE_STEPS_MAX, MESSAGE_BYTES_MAX
 from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.merges import (
@@ -232,3 +240,31 @@ def test_many_merges_retain_a_bounded_number_of_snapshots() -> None:
     pair.shard.do(RemoveTree(at(), b"b"), ALICE)
     pair.shard.settle()
     assert all(one.until_cluster_ns for one in automatic(pair.shard))
+
+
+@pytest.mark.parametrize("is_view", [False, True])
+def test_steps_cannot_remove_the_target(*, is_view: bool) -> None:
+    pair = Pair()
+    op = pair.plan(RemoveTree(at(), b"b" if is_view else b"a"))
+    if is_view:
+        op = replace(op, seen=op.source, source=op.seen)
+    assert pair.shard.fails(op, ALICE) is errors.PredicateFailed
+    pair.shard.settle()
+
+
+def test_steps_cannot_read_a_base_that_has_ended_with_its_clone() -> None:
+    pair = Pair()
+    [base] = automatic(pair.shard)
+    steps = RemoveTree(at(), b"b"), Bring(pair.handle("b"), b"x", at("a"), b"new")
+    assert pair.shard.fails(MergeSteps(base.name, steps), ALICE) is errors.VersionNotPinned
+
+
+def test_a_view_that_only_a_backup_pins_cannot_be_brought() -> None:
+    """The snapshot does not know the views below that one."""
+    pair = Pair()
+    pair.shard.workspace("w")
+    pair.shard.workspace("w/inner")
+    pair.shard.do(CreateBackup("b", 1, HOUR_NS, "bucket", "c" * 32))
+    pair.shard.snapshot("a", "s")
+    op = MergeSteps("s", (Bring(at(), b"w", at("a"), b"w"),))
+    assert pair.shard.fails(op) is errors.VersionNotPinned
