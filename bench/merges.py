@@ -44,8 +44,8 @@ async def rows(fs: AsyncClient, directory: Path, repeats: int) -> list[Row]:
         copies = [await _changed_copy(fs, tree, n) for n in numbers]
         together.values.append(await _merge_ms(fs, copies))
         run = await fs.runs.start(tree)
-        files = {f"f{number}": b"new" for number in range(MERGE_STEPS_MAX - 1)}
-        await fs.publish(f"{run.copy}/many-{turn}", files)
+        many = {f"f{number}": b"new" for number in range(MERGE_STEPS_MAX - 1)}
+        await fs.publish(f"{run.copy}/many-{turn}", many)
         largest.values.append(await _merge_ms(fs, [run.name]))
     return [*by_size, ratio, together, largest, await asyncio.to_thread(_git, directory, repeats)]
 

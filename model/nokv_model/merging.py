@@ -48,7 +48,8 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     for check in op.checks:
         _require(_holds(seen, step.forest, check), "the target has changed")
     fields = {} if undone else views.source_fields(step, source, origin)
-    fields["first"] = seen.number if op.replacement else step.version
+    prepared = state.snapshots.get(op.replacement)
+    fields["first"] = state.views[prepared.root[0]].created if prepared else step.version
     clone, base = _restored(step, undone) if undone else (clone, source.number)
     _evict(step, op.undoes)
     name, until = f"{UNDO_PREFIX}{last}", step.cluster_ns + op.keep_ns

@@ -18,9 +18,8 @@ from msgspec import structs
 
 from nokv.client import reserved
 from nokv.client.arguments import Globs, Words, checked_methods
-from nokv.client.cluster.calls import find_snapshot, on_shard
+from nokv.client.cluster.calls import find_snapshot
 from nokv.client.cluster.confine import inside
-from nokv.client.cluster.core import Core
 from nokv.client.diff import Comparison, Difference
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
@@ -38,6 +37,7 @@ from nokv.client.views import (
     lease_ns,
     plain_path,
     replace_contents,
+    send_snapshot,
     write_back_of,
 )
 from nokv.errors import (
@@ -59,12 +59,12 @@ from nokv.types.commands import Op, RemoveTree
 from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.reads import DirPage, ReadDir
-from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     Accept,
     SnapshotCreate,
+    SnapshotMade,
     SnapshotReply,
 )
 
@@ -371,15 +371,11 @@ class Runs(Part):
                     await snapshots.delete(one)
         return undo
 
-    async def _pin(self, at: At, name: str, path: AnyPath) -> Result:
+    async def _pin(self, at: At, name: str, path: AnyPath) -> SnapshotMade:
         """Create a snapshot for a moment. Logs leave it out."""
-        op = SnapshotCreate(at, name, plain_path(path), lease_ns(ACCEPT_S, hold=False))
-
-        async def create(core: Core) -> Result:
-            quiet = structs.replace(op, is_temporary=await core.speaks(MERGE_FORMAT))
-            return await core.propose(quiet, (), self._options.deadline_s)
-
-        return await on_shard(self._core, self._options, op, create)
+        lease = lease_ns(ACCEPT_S, hold=False)
+        op = SnapshotCreate(at, name, plain_path(path), lease, is_temporary=True)
+        return await send_snapshot(self._core, self._options, op)
 
     async def _differs(self, shard: int, since: str, until: str) -> bool:
         return await differs(await self._core.shards.core(shard), self._options, since, until)

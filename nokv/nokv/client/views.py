@@ -179,6 +179,16 @@ async def create_temporary(
 
 
 async def _create(core: Core, options: Options, op: SnapshotCreate) -> SnapshotMade:
+    async with claiming(core, options, op.name) as is_taken:
+        if is_taken:
+            message = f"snapshot {op.name!r} exists"
+            raise AlreadyExists(message)
+        return await send_snapshot(core, options, op)
+
+
+async def send_snapshot(core: Core, options: Options, op: SnapshotCreate) -> SnapshotMade:
+    """Create a snapshot whose name no other shard has, with the fields that its shard knows."""
+
     async def create(there: Core) -> Result:
         has_logs = (op.message or op.is_temporary) and await there.speaks(MERGE_FORMAT)
         if op.message and not has_logs:
@@ -187,11 +197,7 @@ async def _create(core: Core, options: Options, op: SnapshotCreate) -> SnapshotM
         known = op if has_logs else replace(op, is_temporary=False)
         return await there.propose(known, (), options.deadline_s, options.caller)
 
-    async with claiming(core, options, op.name) as is_taken:
-        if is_taken:
-            message = f"snapshot {op.name!r} exists"
-            raise AlreadyExists(message)
-        return expect((await on_shard(core, options, op, create)).value, SnapshotMade)
+    return expect((await on_shard(core, options, op, create)).value, SnapshotMade)
 
 
 @checked_methods

@@ -24,19 +24,18 @@ from nokv.client.merging.contents import Contents
 from nokv.client.merging.loading import Loader
 from nokv.client.merging.parts import SOURCE, match_parts
 from nokv.client.merging.patterns import Patterns
-from nokv.client.merging.report import changes_of, path_of
+from nokv.client.merging.report import changes_of
 from nokv.client.merging.results import MergeResult
 from nokv.client.merging.shaping import Shaping
 from nokv.client.merging.states import States
 from nokv.client.merging.steps import Steps, new_xattrs
-from nokv.client.merging.things import Thing, Things
+from nokv.client.merging.things import Thing, Things, path_of
 from nokv.client.paths import AnyPath, decode_name, encode_name
 from nokv.client.paths import at as address
 from nokv.client.reads import Part
 from nokv.client.views import differs, lease_ns, plain_path
 from nokv.errors import (
     CopyTooLarge,
-    CrossesView,
     DeadlineExceeded,
     InvalidArgument,
     NokvError,
@@ -253,9 +252,6 @@ class _Attempt(Part):
                 raise
             path, reason = path_of(subjects[error.operation]), error.message
             reason = re.sub(r"^operation \d+: ", "", reason)
-            if isinstance(error, CrossesView):
-                reason = "it would move into or out of a workspace that only the target has"
-                error.hint = "move it there yourself, or leave it out with --ignore"
             error.operation = None
             raise error.reworded(f"cannot merge {path or '.'}: {reason}") from None
 

@@ -35,7 +35,7 @@ class Patterns:
 def _relative(text: str, tops: tuple[str, ...]) -> str:
     if not text or ".." in text.split("/"):
         message = f"{text!r} is not a pattern of paths in the merged directory"
-        raise InvalidArgument(message, hint="write a name or a path, such as '*.pyc' or docs/build")
+        raise InvalidArgument(message, hint="write a name or a path, such as '*.pyc' or src/build")
     for top in tops:
         if f"{text}/".startswith(f"{top}/"):
             return text.removeprefix(top) or "/"

@@ -11,8 +11,7 @@ from nokv.client.diff import Difference
 from nokv.client.merging.parts import SOURCE, TARGET
 from nokv.client.merging.states import Item
 from nokv.client.merging.steps import depths, is_cloned, new_attributes
-from nokv.client.merging.things import Slot, Thing, in_order
-from nokv.client.paths import decode_name
+from nokv.client.merging.things import Thing, in_order, slot_path
 from nokv.types.diffs import Changed, Seen
 
 
@@ -21,12 +20,6 @@ def changes_of(things: list[Thing]) -> tuple[Difference, ...]:
     depth = depths(things)
     rows = [row for thing in things for row in _rows(thing, depth)]
     return tuple(sorted(rows, key=lambda row: (row.path.split("/"), row.kind != "D")))
-
-
-def path_of(thing: Thing) -> str:
-    """Return a path of a thing after the merge, or before it if it is removed."""
-    slots = thing.final or thing.names[TARGET]
-    return _path(in_order(slots)[0], is_old=not thing.final) if slots else ""
 
 
 def _rows(thing: Thing, depth: dict[Thing, int]) -> Iterator[Difference]:
@@ -41,17 +34,17 @@ def _rows(thing: Thing, depth: dict[Thing, int]) -> Iterator[Difference]:
     kind = "M" if before and after and before.file_type == after.file_type else "T"
     if len(lost) == len(gained) == 1:
         yield Difference(
-            "R", _path(gained.pop()), _path(lost.pop(), is_old=True), before, after, what
+            "R", slot_path(gained.pop()), slot_path(lost.pop(), is_old=True), before, after, what
         )
     if what and not old:
         yield Difference(kind, "", None, before, after, what)
     for slot in in_order(old & thing.final) if what else ():
-        yield Difference(kind, _path(slot), None, before, after, what)
+        yield Difference(kind, slot_path(slot), None, before, after, what)
     for slot in gained:
-        yield Difference("A", _path(slot), None, None, after, Changed(0))
+        yield Difference("A", slot_path(slot), None, None, after, Changed(0))
     for slot in lost:
         if slot[0].exists:
-            yield Difference("D", _path(slot, is_old=True), None, before, None, Changed(0))
+            yield Difference("D", slot_path(slot, is_old=True), None, before, None, Changed(0))
 
 
 def _what(thing: Thing) -> Changed:
@@ -82,13 +75,3 @@ def _seen(item: Item) -> Seen:
     kind, mode = one.mode >> 12, stat.S_IMODE(one.mode)
     counts = one.size, one.generation, one.entries
     return Seen(item.view, one.inode, kind, *counts, mode, one.uid, one.gid, one.mtime_ns)
-
-
-def _path(slot: Slot, *, is_old: bool = False) -> str:
-    names = []
-    above: Slot | None = slot
-    while above is not None:
-        directory, name = above
-        names.append(name)
-        above = next(iter(directory.names[TARGET] if is_old else directory.final), None)
-    return decode_name(b"/".join(reversed(names)))

@@ -12,7 +12,8 @@ from nokv.client.merging.comparing import attributes_of
 from nokv.client.merging.contents import Contents
 from nokv.client.merging.parts import SOURCE, TARGET
 from nokv.client.merging.states import Item
-from nokv.client.merging.things import Attributes, Slot, Thing, in_order
+from nokv.client.merging.things import Attributes, Slot, Thing, in_order, path_of
+from nokv.errors import CrossesView
 from nokv.types.commands import (
     Link,
     MergeStep,
@@ -209,12 +210,22 @@ class Steps:
             self._brought[thing] = replace(parent, path=(*parent.path, name), follow=False)
             if thing.items[TARGET] is not None:
                 self._check(thing, _FILE)
+        elif parent.view != self._view_of_names(thing):
+            message = "{!r} would move across the border of a workspace that only the target has"
+            hint = "move it there yourself, or leave it out with --ignore"
+            raise CrossesView(message, path_of(thing), hint=hint)
         elif self._spare.get(thing):
             self._move(thing, self._spare[thing].pop(), slot)
         else:
             self._add(thing, Link(self._at(thing), parent, name))
             if not thing.is_brought:
                 self._check(thing, 0)
+
+    def _view_of_names(self, thing: Thing) -> int:
+        """Return the view in which a thing can be renamed or linked."""
+        if thing.is_brought:
+            return self._brought[thing].view
+        return self._handle(in_order(thing.names[TARGET])[0][0]).view
 
     def _move(self, thing: Thing, old: Slot, new: Slot) -> None:
         self._check(thing, 0)

@@ -10,6 +10,7 @@ from typing import Final
 
 from nokv.client.merging.parts import BASE, SIDES, SOURCE, TARGET
 from nokv.client.merging.states import TOP, Item, Key, States
+from nokv.client.paths import decode_name
 from nokv.errors import ResultTooLarge
 
 THINGS_MAX: Final = 1_000_000
@@ -81,6 +82,23 @@ Slot = tuple[Thing, bytes]
 def in_order(slots: frozenset[Slot] | set[Slot]) -> list[Slot]:
     """Return names in an order that is the same in each run."""
     return sorted(slots, key=lambda slot: (slot[0].number, slot[1]))
+
+
+def slot_path(slot: Slot, *, is_old: bool = False) -> str:
+    """Return the path of a name after the merge, or with `is_old` in the target before it."""
+    names = []
+    above: Slot | None = slot
+    while above is not None:
+        directory, name = above
+        names.append(name)
+        above = next(iter(directory.names[TARGET] if is_old else directory.final), None)
+    return decode_name(b"/".join(reversed(names)))
+
+
+def path_of(thing: Thing) -> str:
+    """Return a path of a thing after the merge, or before it if it is removed."""
+    slots = thing.final or thing.names[TARGET]
+    return slot_path(in_order(slots)[0], is_old=not thing.final) if slots else ""
 
 
 class Things:

@@ -21,10 +21,7 @@ from nokv.state.ops.write_back import need_complete
 from nokv.state.store.records import Cloned, Snapshot
 from nokv.state.tree.access import R, W, X, need, owns
 from nokv.state.tree.logs import add_record, check_text, load_record
-from nokv.state.views import snapshots
-from nokv.state.views.bases import base_name, find_base, load_cloned, move_base
-from nokv.state.views.lifecycle import subject_of
-from nokv.state.views.sides import (
+from nokv.state.tree.merge_sides import (
     find_clone,
     merge_to_undo,
     need_target,
@@ -33,6 +30,9 @@ from nokv.state.views.sides import (
     open_undo,
     source_fields,
 )
+from nokv.state.views import snapshots
+from nokv.state.views.bases import base_name, find_base, load_cloned, move_base
+from nokv.state.views.lifecycle import subject_of
 from nokv.types.commands import Merge
 from nokv.types.limits import IGNORED_BYTES_MAX, MERGE_CHECKS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
@@ -84,8 +84,9 @@ def merge(ctx: Context, op: Merge) -> Merged:
 
     name, place, made_from = f"{UNDO_PREFIX}{last}", (seen.view, seen.inode), first
     if op.replacement:
+        prepared = snapshots.stored(txn, op.replacement)
+        made_from = view_of(txn, prepared.view).created if prepared else 0
         place = _replace(ctx, op, seen, name + BEFORE_SUFFIX)
-        made_from = seen.snapshot
     else:
         _keep(ctx, name + BEFORE_SUFFIX, seen, place, op.keep_ns)
         run_steps(ctx, source, op.steps, first + 1)

@@ -23,10 +23,10 @@ from nokv.state.store.pinned import Source
 from nokv.state.store.records import Dentry, Snapshot, body_of, decode_chunk
 from nokv.state.tree.access import R, X, as_owner, clear_privileges, may_create, need, owns
 from nokv.state.tree.inodes import xattrs_of
+from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.visiting import visit
 from nokv.state.views.lifecycle import Shown
-from nokv.state.views.sides import open_snapshot
 from nokv.types.commands import MergeStep, MergeSteps
 from nokv.types.events import EventKind
 from nokv.types.limits import COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX, MERGE_STEPS_MAX

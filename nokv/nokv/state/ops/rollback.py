@@ -24,6 +24,7 @@ from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, move_log
+from nokv.state.tree.merge_sides import cloned_of, source_fields
 from nokv.state.tree.resolve import Found
 from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
@@ -39,7 +40,6 @@ from nokv.state.views.lifecycle import (
     shown_by,
     subject_of,
 )
-from nokv.state.views.sides import cloned_of, source_fields
 from nokv.state.views.snapshots import need_snapshot
 from nokv.state.views.touched import need_unchanged
 from nokv.types.events import EventKind

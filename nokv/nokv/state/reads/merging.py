@@ -27,14 +27,14 @@ from nokv.state.store.pinned import Shard
 from nokv.state.store.records import Cloned, Snapshot, Usage, body_of, decode_dentry
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import as_owner
-from nokv.state.views.bases import find_base
-from nokv.state.views.sides import (
+from nokv.state.tree.merge_sides import (
     find_clone,
     merge_to_undo,
     open_snapshot,
     open_target,
     open_undo,
 )
+from nokv.state.views.bases import find_base
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (
     UNDO_PREFIX,
