@@ -107,5 +107,7 @@ def test_an_incomplete_copy_is_shown_and_needs_force(nokv, fs: Client) -> None:
     done = nokv("run", "--accept", "cut")
     assert (done.code, "--accept cut --force" in done.err, fs.listdir("/cut")) == (1, True, [])
     assert nokv("run", "--force", "--accept-if-ok", "true").code == 2
+    assert nokv("run", "--merge", "cut").code == 1
+    assert nokv("run", "--merge", "cut", "--force", "--dry-run").code == 0
     assert nokv("run", "--accept", "cut", "--force").code == 0
     assert fs.listdir("/cut") == ["new"]

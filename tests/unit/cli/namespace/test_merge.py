@@ -10,6 +10,7 @@ import fsspec
 import pytest
 
 from nokv import Client, connect_sync
+from nokv.client.merging import merger
 
 LINES = "one\ntwo\nthree\nfour\nfive\n"
 
@@ -61,6 +62,19 @@ def test_conflicts_are_listed_together(nokv, fs: Client) -> None:
     [row] = nokv("merge", "/copy", "/repo", "--text", "--ours", "b", "--json").json()
     assert [one["resolution"] for one in row["resolved"]] == ["text", "ours"]
     assert (fs.read_text("/repo/a"), fs.read("/repo/b")) == ("1\ntwo\nthree\nfour\n5\n", b"kept")
+
+
+def test_a_large_merge_needs_replace(nokv, fs: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merger, "MERGE_STEPS_MAX", 1)
+    for name in "cde":
+        fs.write_text(f"/copy/{name}", name)
+    fs.write_text("/repo/own", "own")
+    assert nokv("merge", "/copy", "/repo").code == 1
+    done = nokv("merge", "/copy", "/repo", "--replace")
+    makers = [fs.lineage(f"/repo/{name}").maker for name in ("a", "c", "own")]
+    assert [one and one.kind for one in makers] == ["publish", "merge", None]
+    assert nokv(*printed(done.out, "undo")).code == 0
+    assert fs.listdir("/repo") == ["a", "b", "own"]
 
 
 @pytest.mark.parametrize(
