@@ -144,7 +144,7 @@ def _clone(step: Step, source: Snapshot, seen: Snapshot) -> int:
     for one, other in ((source, seen), (seen, source)):
         view, origin = one.root[0], views.origin_of(state, one.root)
         if origin is not None and view != other.root[0] and _is_origin(step, origin, other):
-            _require(origin.moved < min(source.number, seen.number), "the base has moved")
+            _require(origin.moved <= min(source.number, seen.number), "the base has moved")
             state.origins[view] = origin
             return view
     message = "neither is a clone of the other"
@@ -179,6 +179,8 @@ def _holds(seen: Snapshot, forest: Forest, check: Check) -> bool:
     then, now = seen.shown.inodes.get(key), forest.inodes.get(key)
     if then is None or now is None or not forest.is_shown(now):
         return False
+    if check.aspects & Aspect.TREE and max(views.versions(forest, key).values()) > seen.version:
+        return False
     return _checked(seen.shown, key, check) == _checked(forest, key, check)
 
 
@@ -190,7 +192,6 @@ def _checked(forest: Forest, key: Key, check: Check) -> tuple[object, ...]:
         one.entries.get(check.name),
         check.aspects & Aspect.DATA and one.generation,
         check.aspects & Aspect.ATTRIBUTES and (attributes, one.xattrs),
-        check.aspects & Aspect.TREE and views.versions(forest, key),
     )
 
 

@@ -183,7 +183,10 @@ class MergeMachine(CarefulMachine):
             if draw.chance(2):
                 self._work(draw, seen.root)
             op = self._with_steps(draw, caller, op, source, seen.root)
-            op = replace(op, checks=tuple(_check(draw, seen) for _ in range(draw.number(0, 3))))
+            # When the reaper writes a file that lost a name is open, and TREE would notice that.
+            aspects = 3 if self.world.model.state.loosened else 7
+            checks = tuple(_check(draw, seen, aspects) for _ in range(draw.number(0, 3)))
+            op = replace(op, checks=checks)
         if not any(map(self._has_open_origin, ("seen", op.source))):
             self._run(draw, name, caller, op)
 
@@ -248,7 +251,7 @@ def _shown(snapshot: Snapshot) -> list[Inode]:
     return list(snapshot.shown.walk(snapshot.shown.inodes[snapshot.root]))
 
 
-def _check(draw: Drawing, seen: Snapshot) -> Check:
+def _check(draw: Drawing, seen: Snapshot, aspects: int) -> Check:
     view, inode = draw.one(_shown(seen)).key
     if draw.chance(15):
         view, inode = draw.one(((draw.view(), inode), (view, draw.number(1, 20))))
@@ -256,7 +259,7 @@ def _check(draw: Drawing, seen: Snapshot) -> Check:
         view, inode
     ].is_directory
     name = draw.one((b"", *NAMES)) if is_directory or draw.chance(15) else b""
-    return Check(view, inode, draw.number(0, 7), name)
+    return Check(view, inode, draw.number(0, aspects), name)
 
 
 def _refill(draw: Below, snapshot: Snapshot, session: int) -> Refill:

@@ -163,7 +163,9 @@ def _compare_changes(world: World, old: Snapshot, new: Snapshot, limit: int) -> 
         if before.get(n) != after.get(n)
         and all(above in common for side in (before, after) if n in side for above, _ in side[n][0])
     }
-    assert not missed, f"changes that are not found: {missed}"
+    assert not missed, (
+        f"changes that are not found: {[(n, before.get(n), after.get(n)) for n in missed]}"
+    )
 
 
 def _compared(snapshot: Snapshot) -> dict[int, tuple[tuple[tuple[int, bytes], ...], object]]:

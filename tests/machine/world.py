@@ -503,11 +503,11 @@ def _renumbering(model: Model) -> Iterator[None]:
     """Report to the model which steps take a new inode number, also in commands that fail."""
     original = merge_steps._is_unused
 
-    def is_unused(ctx: Any, view: int, ino: int) -> bool:
-        found = original(ctx, view, ino)
-        if not found:
+    def is_unused(ctx: Any, *rest: Any) -> bool:
+        answer = original(ctx, *rest)
+        if not answer:
             model.choices.renumbered.add(ctx.version)
-        return found
+        return answer
 
     merge_steps._is_unused = is_unused
     try:

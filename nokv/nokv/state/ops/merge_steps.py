@@ -16,7 +16,7 @@ from nokv.state.ops import copy, create, remove, rename, set_attr
 from nokv.state.ops.publish import place_of
 from nokv.state.ops.snapshot_clone import add_clone, need_reachable
 from nokv.state.store import keys
-from nokv.state.store.branches import PRESENT, own_at
+from nokv.state.store.branches import own_at
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import Source
@@ -131,7 +131,7 @@ class _Copier:
 
     def _make(self, ctx: Context, found: Found, parent: Found, name: bytes) -> None:
         view, old = parent.view, found.inode
-        ino = found.ino if _is_unused(ctx, view, found.ino) else ctx.new_inode()
+        ino = found.ino if _is_unused(ctx, view, found) else ctx.new_inode()
         nlink = 2 if is_directory(old) else 1
         inode = replace(
             old,
@@ -198,16 +198,23 @@ class _Copier:
             raise CopyTooLarge(message, MERGE_HOLDS_MAX, COPY_INLINE_BYTES_MAX, hint=hint)
 
 
-def _is_unused(ctx: Context, view: int, ino: int) -> bool:
-    """Whether a new inode of a view can have this number.
+def _is_unused(ctx: Context, view: int, found: Found) -> bool:
+    """Whether the copy of an inode can have its number in a view.
 
     A whiteout counts as a use: the inherited entries and attributes of its inode would reappear.
+    So does a removed directory that is still pinned: reaping leaves no TOUCHED rows, so a diff
+    would miss the entries that did not return.
     """
     number: int | None = view
-    version = PRESENT
+    version = ctx.version
     while number is not None:
-        if own_at(ctx.txn, Family.INODE, keys.inode(number, ino), version) is not None:
+        key = keys.inode(number, found.ino)
+        if own_at(ctx.txn, Family.INODE, key, version) is not None:
             return False
+        if is_directory(found.inode):
+            start, end = (keys.history(Family.INODE, key, death) for death in (0, version + 1))
+            if next(ctx.txn.own_scan(Family.HISTORY, start, end), None) is not None:
+                return False
         record = view_of(ctx.txn, number)
         number, version = record.origin, record.origin_version
     return True

@@ -21,6 +21,7 @@ from nokv.types.commands import (
     SetAttr,
     Unlink,
 )
+from nokv.types.diffs import Diff
 from nokv.types.limits import MERGE_CHECKS_MAX, MERGE_STEPS_MAX, MESSAGE_BYTES_MAX
 from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.merges import (
@@ -268,3 +269,17 @@ def test_a_view_that_only_a_backup_pins_cannot_be_brought() -> None:
     pair.shard.snapshot("a", "s")
     op = MergeSteps("s", (Bring(at(), b"w", at("a"), b"w"),))
     assert pair.shard.fails(op) is errors.VersionNotPinned
+
+
+@pytest.mark.parametrize("target", ["a", "later"])
+def test_a_directory_that_returns_without_its_files_differs(target: str) -> None:
+    """The reaper notes no changes, so only a new number shows that the files are gone."""
+    pair = Pair()
+    shard = pair.shard
+    shard.snapshot("a", "old")
+    shard.do(RemoveTree(at("a"), b"d"))
+    shard.settle()
+    shard.clone("a", "later")
+    old, version = pair.pinned("old")
+    shard.do(MergeSteps("old", (Bring(old, b"d", at(target), b"d"),)))
+    assert pair.read(Diff(old, at(target), version)).rows
