@@ -18,6 +18,7 @@ from tests.machine.world import ROOT, tried
 from nokv.types import commands as c
 from nokv.types.logs import RecordKind
 from nokv.types.merges import Bring, Check, Refill
+from nokv.types.trash import EmptyTrash
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, SnapshotCreate, SnapshotDelete, ViewMade
 from nokv_model.model import Model
@@ -29,7 +30,8 @@ PLAIN_STEPS = (
     *(building.exchange, building.chmod, building.chown, building.truncate, building.set_flags),
     *(building.set_xattr, building.remove_xattr, building.set_list),
 )
-OWN_RULES = ("merge", "merge", "merge", "undo_merge", "merge_steps", "read_log", "compare_states")
+REMOVALS = building.remove_tree, building.remove_tree, building.unlink, building.trash
+OWN_RULES = ("merge", "merge", "undo_merge", "merge_steps", "bring_back", "compare_states")
 """Each example has these, besides those that it draws."""
 
 KEPT_MAX = 7
@@ -118,6 +120,33 @@ class MergeMachine(CarefulMachine):
             self._work(draw, top)
         op = self._with_steps(draw, caller, c.MergeSteps(source, ()), source, top)
         self._run(draw, "merge_steps", caller, op)
+
+    @rule
+    def bring_back(self, draw: Drawing) -> None:
+        """Remove inodes from one side, let them end in some way, and bring them from the other."""
+        self.flush(draw)
+        pairs = self._pairs(draw)
+        if not pairs or draw.crowded():
+            self.merge(draw)
+            return
+        source, target = draw.some(draw.one(pairs), 2, 2)
+        self._snapshot("source", source, ROOT)
+        if draw.chance(2):
+            self._snapshot("seen", target, ROOT)
+        below = self._below(draw, self.world.model, target)
+        for _ in range(draw.number(1, 3)):
+            self.act(draw.one(REMOVALS)(below, 0))
+        if draw.chance(2):
+            self.act(EmptyTrash(tuple(self.world.model.state.trash)))
+        if draw.chance(2):
+            self._flatten(draw, target[0])
+        elif not draw.chance(4):
+            self.world.settle()
+        op = self._with_steps(draw, ROOT, c.MergeSteps("source", ()), "source", target)
+        self._run(draw, "bring_back", ROOT, op)
+        self._snapshot("result", target, ROOT)
+        for other in sorted(self.world.model.state.snapshots)[-4:]:
+            self.world.compare_states(other, "result", 100)
 
     @rule
     def compare_states(self, draw: Drawing) -> None:

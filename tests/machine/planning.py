@@ -150,13 +150,7 @@ def _compare_changes(world: World, old: Snapshot, new: Snapshot, limit: int) -> 
             break
         request = replace(request, after=reply.after)
     before, after = _compared(old), _compared(new)
-    common = {old.root[1]}
-    for _ in before:  # a directory counts if the same holds for all those above it
-        common |= {
-            n
-            for n in before.keys() & after.keys()
-            if all(above in common for side in (before, after) for above, _ in side[n][0])
-        }
+    common = before.keys() & after.keys()
     missed = {
         n
         for n in (before | after).keys() - found

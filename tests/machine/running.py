@@ -38,9 +38,9 @@ FOCUS = {
     "flatten": "clone move_tree trash restore_to_another_view restore_trash empty_trash flatten"
     " remove_view mkdir link unlink rename remove_tree snapshot_create snapshot_delete rollback"
     " accept publish_patch",
-    "merges": "merge undo_merge merge_steps compare_states read_log clone flatten mkdir link unlink"
-    " rename remove_tree trash restore_trash empty_trash rollback snapshot_delete stage_swap"
-    " set_xattr publish_create publish_patch workspace_create pin_view remove_view",
+    "merges": "merge undo_merge merge_steps bring_back compare_states read_log clone flatten mkdir"
+    " link unlink rename remove_tree trash restore_trash empty_trash rollback snapshot_delete"
+    " stage_swap set_xattr publish_create publish_patch workspace_create pin_view remove_view",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
