@@ -586,9 +586,9 @@ def incomplete_is_accepted(original: Any, *arguments: Any) -> None:
 
 
 @plant("merges", "an inode takes a number that has a whiteout", (merge_steps, "_is_unused"))
-def number_of_a_whiteout(original: Any, ctx: Context, view: int, found: Any) -> bool:
+def number_of_a_whiteout(original: Any, ctx: Context, view: int, ino: int) -> bool:
     del original
-    return context.load_inode(ctx.txn, view, found.ino) is None
+    return context.load_inode(ctx.txn, view, ino) is None
 
 
 @plant("merges", "a merge ignores its checks", (merge, "need_as_seen"))

@@ -131,7 +131,7 @@ class _Copier:
 
     def _make(self, ctx: Context, found: Found, parent: Found, name: bytes) -> None:
         view, old = parent.view, found.inode
-        ino = found.ino if _is_unused(ctx, view, found) else ctx.new_inode()
+        ino = found.ino if _is_unused(ctx, view, found.ino) else ctx.new_inode()
         nlink = 2 if is_directory(old) else 1
         inode = replace(
             old,
@@ -198,23 +198,22 @@ class _Copier:
             raise CopyTooLarge(message, MERGE_HOLDS_MAX, COPY_INLINE_BYTES_MAX, hint=hint)
 
 
-def _is_unused(ctx: Context, view: int, found: Found) -> bool:
+def _is_unused(ctx: Context, view: int, ino: int) -> bool:
     """Whether the copy of an inode can have its number in a view.
 
     A whiteout counts as a use: the inherited entries and attributes of its inode would reappear.
-    So does a removed directory that is still pinned: reaping leaves no TOUCHED rows, so a diff
-    would miss the entries that did not return.
+    So does a removed inode that is still pinned. A program that has kept it open would write to the
+    new file. And reaping leaves no TOUCHED rows, so a diff would miss entries that did not return.
     """
     number: int | None = view
     version = ctx.version
     while number is not None:
-        key = keys.inode(number, found.ino)
+        key = keys.inode(number, ino)
         if own_at(ctx.txn, Family.INODE, key, version) is not None:
             return False
-        if is_directory(found.inode):
-            start, end = (keys.history(Family.INODE, key, death) for death in (0, version + 1))
-            if next(ctx.txn.own_scan(Family.HISTORY, start, end), None) is not None:
-                return False
+        start, end = (keys.history(Family.INODE, key, death) for death in (0, version + 1))
+        if next(ctx.txn.own_scan(Family.HISTORY, start, end), None) is not None:
+            return False
         record = view_of(ctx.txn, number)
         number, version = record.origin, record.origin_version
     return True

@@ -145,6 +145,21 @@ async def test_a_new_file_keeps_its_number_so_that_moves_are_followed(
 
 
 @in_scene
+async def test_a_file_that_returns_gets_another_number(scene: Scene) -> None:
+    """A mount writes by number, so a program with the removed file open would change this one."""
+    await scene.begin("", "put a 1")
+    await scene.merge()
+    removed = await scene.fs.stat(f"{REPO}/a")
+    await scene.ours("rm a")
+    await scene.theirs("put a 2")
+    await scene.merge(theirs="a")
+    assert (await scene.fs.stat(f"{REPO}/a")).inode != removed.inode
+    await scene.theirs("mv a b")
+    await scene.merge()
+    assert await scene.files() == "b=2"
+
+
+@in_scene
 async def test_a_merge_without_steps_moves_the_base(scene: Scene) -> None:
     await scene.begin("", "put a 1", "put a 1")
     assert (await scene.merge()).changes == ()
