@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 from nokv.errors import InvalidArgument, NotFound, NotPermitted, PredicateFailed, ResultTooLarge
 from nokv.types.commands import Merge, MergeStep, MergeSteps
-from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_PER_USER_MAX
+from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import BASE_PREFIX, BEFORE_SUFFIX, UNDO_PREFIX, Aspect, Check, Merged
 from nokv.types.results import Done
@@ -199,14 +199,17 @@ def _checked(forest: Forest, key: Key, check: Check) -> tuple[object, ...]:
 
 
 def _evict(step: Step, spared: int) -> None:
-    """Delete the snapshots of the caller's oldest merges, to make room for one more."""
+    """Delete the snapshots of the oldest merges, first the caller's, to make room for one more."""
     snapshots, undos = step.state.snapshots, step.state.undos
     leased = {name for name, one in snapshots.items() if one.until_cluster_ns}
     names = {one: {f"{UNDO_PREFIX}{one}", f"{UNDO_PREFIX}{one}{BEFORE_SUFFIX}"} for one in undos}
-    own = [one for one in undos if undos[one].uid == step.caller.uid and names[one] & leased]
+    kept = [one for one in undos if names[one] & leased]
+    own = [one for one in kept if undos[one].uid == step.caller.uid]
     retained = {record.version for d in step.forest.inodes.values() for record in logs.retained(d)}
     excess = max(0, len(own) - UNDOS_PER_USER_MAX + 1)
-    for one in [one for one in own if one != spared][:excess]:
+    ending = [one for one in own if one != spared][:excess]
+    excess = max(0, len(kept) - len(ending) - UNDOS_MAX + 1)
+    for one in ending + [one for one in kept if one not in (spared, *ending)][:excess]:
         result, base = snapshots.get(f"{UNDO_PREFIX}{one}"), snapshots.get(undos[one].base)
         has_record = one in retained or one not in step.choices.forgotten
         if has_record and result and base and result.until_cluster_ns == base.until_cluster_ns:

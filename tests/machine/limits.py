@@ -38,6 +38,7 @@ FOR_MERGES = SMALL | {
     "MERGE_STEPS_MAX": 7,
     "SNAPSHOTS_MAX": 12,
     "SNAPSHOTS_PER_MAKER_MAX": 6,
+    "UNDOS_MAX": 3,
     "UNDOS_PER_USER_MAX": 2,
 }
 """A merge needs four snapshots."""

@@ -161,6 +161,9 @@ IGNORED_BYTES_MAX = 16_384
 UNDOS_PER_USER_MAX = 100
 """The newest merges of a user that can be undone."""
 
+UNDOS_MAX = 600
+"""The same for all users together. Each has up to three snapshots, which count in SNAPSHOTS_MAX."""
+
 LOG_RECORDS_MAX = 1000
 """The newest records that the log of a directory retains."""
 

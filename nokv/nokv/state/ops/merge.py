@@ -34,7 +34,7 @@ from nokv.state.views import snapshots
 from nokv.state.views.bases import base_name, find_base, load_cloned, move_base
 from nokv.state.views.lifecycle import subject_of
 from nokv.types.commands import Merge
-from nokv.types.limits import IGNORED_BYTES_MAX, MERGE_CHECKS_MAX, UNDOS_PER_USER_MAX
+from nokv.types.limits import IGNORED_BYTES_MAX, MERGE_CHECKS_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, Merged
 from nokv.types.values import At
@@ -157,14 +157,15 @@ def _replace(ctx: Context, op: Merge, seen: Snapshot, before: str) -> tuple[int,
 
 
 def _forget_old_undos(ctx: Context, in_use: int) -> None:
-    """Delete the snapshots of the caller's oldest merges, so that merging never uses up a limit."""
-    txn, merges = ctx.txn, set[int]()
+    """Delete the snapshots of the oldest merges, so that merging never uses up a limit."""
+    txn, makers = ctx.txn, dict[int, int]()
     rows = snapshots.snapshots_of(txn, UNDO_PREFIX)
     for name, one in takewhile(lambda row: row[0].startswith(UNDO_PREFIX), rows):
-        if one.maker == ctx.caller.uid and one.until_cluster_ns:
-            merges.add(int(name.removeprefix(UNDO_PREFIX).removesuffix(BEFORE_SUFFIX)))
-    excess = max(0, len(merges) - UNDOS_PER_USER_MAX + 1)
-    for old in sorted(merges - {in_use})[:excess]:
+        if one.until_cluster_ns:
+            makers[int(name.removeprefix(UNDO_PREFIX).removesuffix(BEFORE_SUFFIX))] = one.maker
+    own = {number for number, maker in makers.items() if maker == ctx.caller.uid}
+    ending = _oldest(own, UNDOS_PER_USER_MAX, in_use)
+    for old in ending + _oldest(makers.keys() - ending, UNDOS_MAX, in_use):
         name, record = f"{UNDO_PREFIX}{old}", load_record(txn, old)
         names = [name, name + BEFORE_SUFFIX]
         if record is not None:
@@ -175,6 +176,11 @@ def _forget_old_undos(ctx: Context, in_use: int) -> None:
             found = snapshots.stored(txn, name)
             if found is not None and found.until_cluster_ns:
                 snapshots.let_go(ctx, name, found)
+
+
+def _oldest(merges: set[int], limit: int, in_use: int) -> list[int]:
+    """Return the merges that must end, so that a limit has room for one more."""
+    return sorted(merges - {in_use})[: max(0, len(merges) - limit + 1)]
 
 
 CHECKS: dict[type, Callable[[Any], None]] = {Merge: check_merge}

@@ -14,7 +14,7 @@ from nokv.state.tree.visiting import need_open
 from nokv.state.views.bases import load_cloned
 from nokv.state.views.lifecycle import first_number, identity_of
 from nokv.state.views.snapshots import need_snapshot
-from nokv.types.limits import UNDOS_PER_USER_MAX
+from nokv.types.limits import UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import Region
 from nokv.types.values import Caller
@@ -55,6 +55,7 @@ def open_undo(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snaps
         return open_snapshot(shard, caller, name, cluster_ns)
     except NotFound as error:
         hint = f"a merge can be undone for a week, among its author's newest {UNDOS_PER_USER_MAX}"
+        hint += f" and the volume's newest {UNDOS_MAX}"
         raise error.reworded(hint=hint) from None
 
 

@@ -243,6 +243,21 @@ def test_many_merges_retain_a_bounded_number_of_snapshots() -> None:
     assert all(one.until_cluster_ns for one in automatic(pair.shard))
 
 
+def test_the_merges_of_many_users_leave_room_for_other_snapshots() -> None:
+    pair, merges = Pair(), []
+    pair.shard.do(SetAttr(at("a"), mode=0o777))
+    with small_limits({"UNDOS_MAX": 2}):
+        for uid in range(2000, 2006):
+            caller = Caller(uid, uid)
+            merges.append(pair.shard.do(pair.plan(caller=caller), caller).merge)
+    names = [one.name for one in automatic(pair.shard)]
+    assert {name for name in names if name.startswith("merge")} == {
+        f"merge+{number}{end}" for number in merges[-2:] for end in ("", ".before")
+    }
+    assert len(names) == 7
+    pair.shard.check()
+
+
 @pytest.mark.parametrize("is_view", [False, True])
 def test_steps_cannot_remove_the_target(*, is_view: bool) -> None:
     pair = Pair()
