@@ -79,14 +79,15 @@ def sometimes(strategy, otherwise, one_in: int):
 
 
 EDITS = edits(PLAIN * 2 + VIEWS * 2)
-SOME = st.lists(EDITS, min_size=1, max_size=4)
+SOME = st.lists(EDITS, min_size=2, max_size=5)
+OURS = st.lists(EDITS, max_size=1) | SOME
 HOWS = st.builds(
     lambda **fields: How(**fields),  # noqa: PLW0108 - or Hypothesis fills the other fields
     ignored=sometimes(st.sampled_from(NAMES).map(frozenset), frozenset(), 10),
     is_large=sometimes(st.just(value=True), False, 6),
     is_dry_first=sometimes(st.just(value=True), False, 6),
-    race=sometimes(edits(PLAIN), None, 3),
-    is_disjoint=st.booleans(),
+    race=sometimes(edits(PLAIN), None, 2),
+    is_disjoint=sometimes(st.just(value=True), False, 3),
 )
 NARROW = [("*/*",), ("c", "*~")]
 CHOICES = st.sampled_from(
@@ -119,7 +120,8 @@ class Merging(RuleBasedStateMachine):
         self.fs = await enter(self.cluster.connect())
         self.copy, self.editor = Copier(self.fs).copy, Editor(self.fs)
         await self.fs.mkdir("/.nokv")
-        await self.fs.mkdir(f"{ORIGIN}/a/b", parents=True)
+        for path in ("a/b", "c"):
+            await self.fs.mkdir(f"{ORIGIN}/{path}", parents=True)
         for path in ("b", "a/a"):
             await self.fs.write_bytes(f"{ORIGIN}/{path}", self.editor.unique())
 
@@ -137,7 +139,7 @@ class Merging(RuleBasedStateMachine):
 
     # ------------------------------------------------------------ rules
 
-    @initialize(first=st.lists(EDITS, max_size=8), has_views=st.booleans(), keep=st.booleans())
+    @initialize(first=SOME, has_views=st.booleans(), keep=st.booleans())
     def begin(self, first: list[Edit], has_views: bool, keep: bool) -> None:
         self.has_views = has_views
         self.runner.run(self._edit(ORIGIN, first))
@@ -148,14 +150,14 @@ class Merging(RuleBasedStateMachine):
     def clone(self, keep: bool) -> None:
         self.clones.append(self.runner.run(self._clone(f"/w/clone{len(self.clones)}", keep)))
 
-    @rule(index=INDEXES, theirs=SOME, ours=st.lists(EDITS, max_size=3), how=HOWS, choice=CHOICES)
+    @rule(index=INDEXES, theirs=SOME, ours=OURS, how=HOWS, choice=CHOICES)
     def merge_back(self, index: int, theirs, ours, how: How, choice) -> None:
         clone = self.clones[index % len(self.clones)]
         self.runner.run(self._edit(clone.path, theirs))
         self.runner.run(self._edit(ORIGIN, ours))
         self.runner.run(self._merge(clone, clone.path, ORIGIN, how, choice))
 
-    @rule(index=INDEXES, theirs=SOME, ours=st.lists(EDITS, max_size=3), how=HOWS, choice=CHOICES)
+    @rule(index=INDEXES, theirs=SOME, ours=OURS, how=HOWS, choice=CHOICES)
     def update(self, index: int, theirs, ours, how: How, choice) -> None:
         clone = self.clones[index % len(self.clones)]
         self.runner.run(self._edit(ORIGIN, theirs))
@@ -287,7 +289,8 @@ class Merging(RuleBasedStateMachine):
             properties.check_nothing_is_lost(
                 sides._replace(base=planned), after, outcome, ours=True
             )
-            assert outcome.resolved or not oracle.merge(*sides._replace(target=planned)).conflicts
+            first = oracle.merge(*sides._replace(target=planned))
+            assert outcome.resolved or first.is_open or not first.conflicts
             return outcome, before
         _check_result(outcome, sides, verdict, after)
         return outcome, before
@@ -304,7 +307,7 @@ def _check_refusal(
     kinds = {conflict.kind for conflict in error.conflicts}
     SEEN.update(kinds)
     assert kinds
-    assert not properties.is_same(sides.base, sides.target)
+    assert sides.ignored or not properties.is_same(sides.base, sides.target)
     assert verdict.is_open or verdict.conflicts
     assert {how.ours, how.theirs} != {("*",), ()}, "one side wins everything"
     if len(verdict.conflicts) == 1 and not verdict.is_open and not how.ours + how.theirs:

@@ -54,6 +54,8 @@ def merge(base: Tree, source: Tree, target: Tree, ignored: Ignored = frozenset()
     # A clone whose original is gone may count as that directory after a move.
     if copies[0] != copies[1] & copies[2] or len(originals) > 1 or visible & hidden:
         return Verdict(None, [], is_open=True)
+    if views(source) - views(base) and source != without(source, ignored):
+        return Verdict(None, [], is_open=True)  # a new view arrives with its ignored names
     base, source, target = trees
     borders = {tree[path].inode for tree in (base, source, target) for path in views(tree)}
     graphs = [

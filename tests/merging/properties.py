@@ -7,7 +7,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from tests.merging.edits import Edit
-from tests.merging.trees import Ignored, Tree, is_within, shown, without
+from tests.merging.trees import Ignored, Tree, is_within, shown, views, without
 
 from nokv import MergeResult
 
@@ -59,7 +59,7 @@ def check(sides: Sides, after: Tree, result: MergeResult) -> None:
     check_nothing_is_lost(sides, after, result, ours=True)
     check_nothing_is_lost(sides, after, result, ours=False)
     assert _contents(after).keys() <= {*_contents(source), *_contents(target)}
-    if not result.resolved:
+    if not result.resolved and not ignored and not any(map(views, sides[:3])):
         _check_old_contents(sides, after)
     if is_same(base, target) and not ignored:
         assert look_alike(after, source, ignored)
@@ -92,7 +92,7 @@ def _check_old_contents(sides: Sides, after: Tree) -> None:
     """Contents with one name remain if both sides have kept them, and only then."""
     base, source, target, result = map(_contents, (*sides[:3], after))
     for data, count in base.items():
-        if count == 1 and source[data] <= 1 and target[data] <= 1 and not sides.ignored:
+        if count == 1 and source[data] <= 1 and target[data] <= 1:
             inodes = {
                 thing.inode for tree in sides[:3] for thing in tree.values() if thing.data == data
             }

@@ -1,22 +1,74 @@
-"""Random merges through the SDK agree with an oracle on deep copies."""
+"""Random merges through the SDK agree with an oracle on deep copies, unless a rule is missing."""
 
 from __future__ import annotations
 
+from functools import partial
+
+import hypothesis
 import pytest
-from hypothesis import seed as seeded
-from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test
 from tests.merging.machine import SEEN, Merging
+from tests.unit.rules import Rule
+
+from nokv.client.merging.comparing import Comparison
+from nokv.client.merging.contents import Contents
+from nokv.client.merging.merger import _Attempt
+from nokv.client.merging.shaping import Shaping
+from nokv.client.merging.steps import Steps
+from nokv.client.merging.things import Things
+from nokv.errors import NokvError
+
+EXAMPLES = 80
 
 
-def run(seed: int, examples: int, **more: object) -> None:
-    how = settings(max_examples=examples, stateful_step_count=8, **more)
-    run_state_machine_as_test(seeded(seed)(lambda: Merging()), settings=how)  # noqa: PLW0108
+def run(seed: int, examples: int = EXAMPLES, **more: object) -> None:
+    how = hypothesis.settings(max_examples=examples, stateful_step_count=8, **more)
+    run_state_machine_as_test(hypothesis.seed(seed)(partial(Merging)), settings=how)
 
 
 @pytest.mark.long(keep=1)
 @pytest.mark.seeds(8)
 def test_merges_agree_with_deep_copies(seed: int) -> None:
     SEEN.clear()
-    run(seed, 50)
-    assert all(SEEN[outcome] for outcome in ("exact", "resolved", "with views")), SEEN
+    run(seed)
+    wanted = "exact", "resolved", "with views", "replaced", "disjoint", "base restored"
+    assert all(SEEN[outcome] for outcome in wanted), SEEN
+
+
+def hunt(seed: int) -> None:
+    try:
+        run(seed, phases=[hypothesis.Phase.generate], report_multiple_bugs=False)
+    except NokvError as error:
+        pytest.fail(f"a merge was refused: {error}")
+
+
+def planted(function: object, old: str, new: str, seed: int = 0) -> Rule:
+    return Rule(function, old, new, partial(hunt, seed))
+
+
+RULES = {
+    "changed twice": planted(Comparison._merge_inode, "is_new and is_both and text is None", "0"),
+    "moved twice": planted(Comparison._merge_names, "kind = MOVED_TWICE", "pass"),
+    "removed and changed": planted(Comparison._removed, " and not self._differ(base, item)", ""),
+    "removed around it": planted(Shaping._need_directories, "if thing.has_conflict", "if True"),
+    "one name": planted(Comparison._added, "target is None:", "target is None or True:"),
+    "moved into each other": planted(Shaping._need_no_cycles, "if above in way:", "if False:"),
+    "pair a replaced file": planted(Things._counterpart, "if found is None:", "if False:"),
+    "a removed name does not return": planted(
+        Comparison._rivals, "found.append((thing, rival, side, True))", "pass"
+    ),
+    "compare bytes": planted(Contents._have_same_bytes, "size = one.node.size", "return True"),
+    "check the target": planted(Steps._check, "if aspects:", "if False:"),
+    "check a removed tree": planted(Steps._plan, "Aspect.TREE", "0"),
+    "check nothing else": planted(Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
+    "check before replacing": planted(_Attempt._replace, "if await differs", "if 0 and differs"),
+    "move the base without steps": planted(_Attempt.run, "(is_empty and", "(not result.changes and"),
+    "ignore in both directions": planted(_Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"),
+    "delete temporary snapshots": planted(_Attempt._clean_up, "await core.propose", "slice"),
+}
+
+
+@pytest.mark.planted("merging", "rule")
+@pytest.mark.parametrize("rule", RULES)
+def test_the_machine_notices_a_missing_rule(rule: str) -> None:
+    RULES[rule].check_is_needed()
