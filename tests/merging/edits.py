@@ -86,7 +86,7 @@ class Editor:
             return ""
         path = fitting[edit.thing % len(fitting)]
         place = f"{directories[edit.directory % len(directories)]}/{edit.name}"
-        if place in paths and edit.kind == "create" and paths[place].kind == stat.S_IFLNK:
+        if edit.kind == "create" and await self._fs.is_symlink(place):
             return ""
         data = b"common" if edit.is_common else self.unique()
         if edit.kind == "rewrite":

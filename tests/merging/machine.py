@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import stat
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from tests.merging import oracle, properties
-from tests.merging.edits import NAMES, PLAIN, VIEWS, Edit, Editor, edits
+from tests.merging.edits import NAMES, PLAIN, REFUSALS, VIEWS, Edit, Editor, edits
 from tests.merging.trees import Copier, Ignored, Tree, shown, views
 from tests.merging.watching import (
     before_merges,
@@ -86,7 +87,7 @@ HOWS = st.builds(
     ignored=sometimes(st.sampled_from(NAMES).map(frozenset), frozenset(), 10),
     is_large=sometimes(st.just(value=True), False, 6),
     is_dry_first=sometimes(st.just(value=True), False, 6),
-    race=sometimes(edits(PLAIN), None, 2),
+    race=sometimes(edits(("write", "create") * 8 + PLAIN), None, 2),
     is_disjoint=sometimes(st.just(value=True), False, 3),
 )
 NARROW = [("*/*",), ("c", "*~")]
@@ -164,6 +165,10 @@ class Merging(RuleBasedStateMachine):
         self.runner.run(self._edit(clone.path, ours))
         self.runner.run(self._merge(clone, ORIGIN, clone.path, how, choice))
 
+    @rule(index=INDEXES, pair=st.integers(0, 20), how=HOWS, choice=CHOICES)
+    def move_into_each_other(self, index: int, pair: int, how: How, choice) -> None:
+        self.runner.run(self._cross(self.clones[index % len(self.clones)], pair, how, choice))
+
     @precondition(lambda self: self.done)
     @rule(back=st.sampled_from([1, 1, 2]), later=st.lists(EDITS, max_size=2), how=HOWS)
     def undo(self, back: int, later: list[Edit], how: How) -> None:
@@ -188,6 +193,16 @@ class Merging(RuleBasedStateMachine):
         for edit in some:
             if self.has_views or edit.kind not in VIEWS:
                 note(f"    # {await self.editor.apply(top, await self.copy(top), edit)}")
+
+    async def _cross(self, clone: Clone, pair: int, how: How, choice) -> None:
+        theirs, ours = await self.copy(clone.path), await self.copy(ORIGIN)
+        shared = [path for path in theirs if path in ours and ours[path].is_dir]
+        if pairs := list(itertools.permutations(shared[1:], 2)):
+            one, other = pairs[pair % len(pairs)]
+            with suppress(*REFUSALS):
+                await self.fs.rename(f"{clone.path}/{one}", f"{clone.path}/{other}/x")
+                await self.fs.rename(f"{ORIGIN}/{other}", f"{ORIGIN}/{one}/y")
+            await self._merge(clone, clone.path, ORIGIN, how, choice)
 
     async def _merge(self, clone: Clone, source: str, target: str, how: How, choice) -> None:
         async def call(**options) -> MergeResult:
@@ -250,7 +265,8 @@ class Merging(RuleBasedStateMachine):
                 await self.fs.write_bytes(f"{target}/{path}", self.editor.unique())
                 is_disjoint = True
             else:
-                await self._edit(target, [how.race])
+                aim = properties.touched(base, source, planned)
+                note(f"    # meanwhile {await self.editor.apply(target, aim, how.race)}")
             before = await self.copy(target)
 
         async def attempt(**more) -> MergeResult | MergeConflict | CrossesView:
@@ -263,7 +279,8 @@ class Merging(RuleBasedStateMachine):
             dry = await attempt(dry_run=True) if how.is_dry_first else None
             assert dry is None or await self.copy(target) == planned
             sent = count_merges(self.cluster)
-            with before_merges(self.cluster, race, times=how.race is not None):
+            early = how.race is not None and how.race.thing % 2 == 0
+            with before_merges(self.cluster, race, times=how.race is not None, early=early):
                 outcome = await attempt()
             sent = count_merges(self.cluster) - sent
         after = await self.copy(target)

@@ -34,6 +34,15 @@ def look_alike(one: Tree, other: Tree, ignored: Ignored) -> bool:
     return left == right
 
 
+def touched(base: Tree, source: Tree, target: Tree) -> Tree:
+    """Return the top of the target, and the part of it that the source has changed."""
+    return {
+        path: thing
+        for path, thing in target.items()
+        if not path or base.get(path, ())[1:] != source.get(path, ())[1:]
+    }
+
+
 def untouched(base: Tree, source: Tree, target: Tree, edit: Edit) -> str:
     """Return a file that all sides have unchanged under its only name, or else a free name."""
     sides = [shown(tree) for tree in (base, source, target)]

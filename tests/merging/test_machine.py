@@ -62,8 +62,12 @@ RULES = {
     "check a removed tree": planted(Steps._plan, "Aspect.TREE", "0"),
     "check nothing else": planted(Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
     "check before replacing": planted(_Attempt._replace, "if await differs", "if 0 and differs"),
-    "move the base without steps": planted(_Attempt.run, "(is_empty and", "(not result.changes and"),
-    "ignore in both directions": planted(_Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"),
+    "move the base without steps": planted(
+        _Attempt.run, "(is_empty and", "(not result.changes and"
+    ),
+    "ignore in both directions": planted(
+        _Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"
+    ),
     "delete temporary snapshots": planted(_Attempt._clean_up, "await core.propose", "slice"),
 }
 

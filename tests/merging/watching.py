@@ -14,7 +14,7 @@ from nokv.client import AsyncClient
 from nokv.server.net.rpc import Call
 from nokv.state.store.families import Family
 from nokv.state.store.records import decode_drop
-from nokv.types.commands import Collected, Merge
+from nokv.types.commands import Collected, Merge, MergeSteps
 from nokv.types.views import Flatten, SnapshotCreate
 from nokv.wire.codec import decode_command
 from nokv.wire.rpc import Propose
@@ -27,9 +27,17 @@ def count_merges(cluster: Cluster) -> int:
 
 @contextmanager
 def before_merges(
-    cluster: Cluster, change: Callable[[], Awaitable[object]], times: int = 1
+    cluster: Cluster,
+    change: Callable[[], Awaitable[object]],
+    times: int = 1,
+    *,
+    early: bool = False,
 ) -> Iterator[list[asyncio.Task[None]]]:
-    """Hold each of the next `Merge` commands back until `change` has run in another session."""
+    """Hold each of the next `Merge` commands back until `change` has run in another session.
+
+    With `early`, a replacement is held back at its first steps instead.
+    """
+    kinds = (Merge, MergeSteps) if early else Merge
     propose = cluster.propose
     tasks: list[asyncio.Task[None]] = []
 
@@ -41,7 +49,7 @@ def before_merges(
 
     def hold(call: Call, body: Propose) -> None:
         ops = [decode_command(command).op for command in body.commands]
-        if len(tasks) < times and any(isinstance(op, Merge) for op in ops):
+        if len(tasks) < times and any(isinstance(op, kinds) for op in ops):
             tasks.append(asyncio.create_task(later(call, body)))
         else:
             propose(call, body)

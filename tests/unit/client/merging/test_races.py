@@ -66,11 +66,15 @@ async def test_a_file_that_leaves_the_target_meanwhile_is_not_written(scene: Sce
     assert await scene.files("/w/d") == "a=1"
 
 
+@pytest.mark.parametrize("early", [False, True])
 @in_scene
-async def test_a_replacement_keeps_what_was_written_meanwhile(scene: Scene) -> None:
+async def test_a_replacement_keeps_what_was_written_meanwhile(scene: Scene, early: bool) -> None:
     await scene.begin("", "put a 1; put b 1")
     async with scene.seen_by() as other:
-        with step_limit(1), before_merges(scene.cluster, lambda: other.ours("put c 2")):
+        with (
+            step_limit(1),
+            before_merges(scene.cluster, lambda: other.ours("put c 2"), early=early),
+        ):
             assert (await scene.merge(replace=True)).is_replaced
     assert await scene.files() == "a=1 b=1 c=2"
 
