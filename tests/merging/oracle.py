@@ -223,18 +223,16 @@ class _Merger:
 
     def _keep_directories(self) -> None:
         """Bring back each removed directory that still has something in it."""
-        waiting = [(name, False) for node in self.result.values() for name in node.names]
-        while waiting:
-            (above, name), is_excused = waiting.pop()
-            is_excused = is_excused or name in self.ignored
-            if (above in self.theirs and above in self.ours) or above not in self.base:
-                continue
-            if not is_excused:
+        names = [name for node in self.result.values() for name in node.names]
+        names.sort(key=lambda name: name[1] not in self.ignored)
+        for first, name in names:
+            above = first
+            if above not in self.result and name not in self.ignored:
                 self.conflicts.append("removed around it")
-            if above not in self.result:
+            while above not in self.result:
                 node = self.ours.get(above) or self.theirs.get(above) or self.base[above]
                 self.result[above] = node
-                waiting += [(one, True) for one in node.names]
+                ((above, _),) = node.names
 
     def _join(self) -> bool:
         """Make one thing of two with one name. Return whether there were any."""

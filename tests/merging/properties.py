@@ -71,7 +71,11 @@ def check(sides: Sides, after: Tree, result: MergeResult) -> None:
     if not result.resolved and not ignored and not any(map(views, sides[:3])):
         _check_old_contents(sides, after)
     if is_same(base, target) and not ignored:
-        assert look_alike(after, source, ignored)
+        if views(base) <= views(source):  # otherwise a hard link may have to cross a border
+            assert look_alike(after, source, ignored)
+        assert {path: one[2:4] for path, one in after.items()} == {
+            path: one[2:4] for path, one in source.items()
+        }
     if is_same(base, source):
         assert shown(after) == shown(target)
     assert result.changes or shown(after) == shown(target)

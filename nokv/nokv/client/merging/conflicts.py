@@ -21,7 +21,7 @@ class Conflicts:
     def __init__(self, states: States, ours: Patterns, theirs: Patterns) -> None:
         self._states = states
         self._patterns = {TARGET: ours, SOURCE: theirs}
-        self._found: dict[tuple[str, Thing], Conflict] = {}
+        self._found: dict[tuple[str, Thing, Thing], Conflict] = {}
 
     def found(self, *, resolved: bool) -> tuple[Conflict, ...]:
         """Return the resolved conflicts or the others, ordered by path."""
@@ -65,7 +65,7 @@ class Conflicts:
         path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
         items = ours.items[TARGET], theirs.items[SOURCE]
         one, other = (None if item is None else item.node.generation for item in items)
-        self._found[kind, ours] = Conflict(kind, path, there, one, other, resolution)
+        self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
 
     def _paths(self, thing: Thing, side: int) -> list[Components]:
         item = thing.items[side]
