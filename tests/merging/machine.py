@@ -288,7 +288,7 @@ class Merging(RuleBasedStateMachine):
             note(f"    # {name}: {_described(tree)}")
         note(f"    # {sent} commands: {_summary(outcome)}")
 
-        if dry is not None and before is planned and not isinstance(outcome, CrossesView):
+        if dry is not None and before is planned:
             assert _summary(dry) == _summary(outcome)
         if before is not planned:
             SEEN["disjoint" if is_disjoint else f"race, {sent} commands"] += 1
@@ -298,6 +298,7 @@ class Merging(RuleBasedStateMachine):
             assert after == before
             _check_refusal(outcome, sides, verdict, how)
             return None, before
+        assert how.ours or how.theirs or not outcome.resolved
         if is_disjoint and not outcome.is_replaced:
             assert sent == 1
         if sent == 1 and before != planned and verdict.tree != shown(after):
@@ -318,7 +319,7 @@ def _check_refusal(
 ) -> None:
     if not isinstance(error, MergeConflict):
         assert any(views(tree) for tree in sides[:3])
-        assert sides.base != sides.target
+        assert views(sides.base) or sides.base != sides.target
         SEEN["crosses a view"] += 1
         return
     kinds = {conflict.kind for conflict in error.conflicts}

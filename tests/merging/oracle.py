@@ -218,7 +218,7 @@ class _Merger:
             if reused.keys() - taken and not kept - old.names:
                 self.conflicts.append("removed and changed")
             is_new = any(there not in self.base for name, there in reused.items() if name in kept)
-            if is_new and key in one and other[key].body != old.body:
+            if is_new and key in one and other[key].body not in (old.body, one[key].body):
                 self.conflicts.append("changed twice")
 
     def _keep_directories(self) -> None:

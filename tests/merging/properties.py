@@ -31,7 +31,10 @@ def is_same(one: Tree, other: Tree) -> bool:
 def look_alike(one: Tree, other: Tree, ignored: Ignored) -> bool:
     """Return whether two trees differ only in inode numbers, times and ignored names."""
     left, right = ({**shown(without(tree, ignored)), "": _xattrs(tree)} for tree in (one, other))
-    return left == right
+    parts = 3 if views(one) != views(other) else 4  # hard links cannot cross a border
+    return {path: thing[:parts] for path, thing in left.items()} == {
+        path: thing[:parts] for path, thing in right.items()
+    }
 
 
 def touched(base: Tree, source: Tree, target: Tree) -> Tree:
@@ -71,11 +74,7 @@ def check(sides: Sides, after: Tree, result: MergeResult) -> None:
     if not result.resolved and not ignored and not any(map(views, sides[:3])):
         _check_old_contents(sides, after)
     if is_same(base, target) and not ignored:
-        if views(base) <= views(source):  # otherwise a hard link may have to cross a border
-            assert look_alike(after, source, ignored)
-        assert {path: one[2:4] for path, one in after.items()} == {
-            path: one[2:4] for path, one in source.items()
-        }
+        assert look_alike(after, source, ignored)
     if is_same(base, source):
         assert shown(after) == shown(target)
     assert result.changes or shown(after) == shown(target)

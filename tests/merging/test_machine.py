@@ -50,9 +50,9 @@ RULES = {
     "changed twice": planted(Comparison._merge_inode, "is_new and is_both and text is None", "0"),
     "moved twice": planted(Comparison._merge_names, "kind = MOVED_TWICE", "pass"),
     "removed and changed": planted(Comparison._removed, " and not self._differ(base, item)", ""),
-    "removed around it": planted(Shaping._need_directories, "if thing.has_conflict", "if True"),
+    "removed around it": planted(Shaping._load_around, "self._things.below(TARGET, item)", "pass"),
     "one name": planted(Comparison._added, "target is None:", "target is None or True:"),
-    "moved into each other": planted(Shaping._need_no_cycles, "if above in way:", "if False:"),
+    "moved into each other": planted(Shaping._break, "self._winner(*cycle)", "TARGET"),
     "pair a replaced file": planted(Things._counterpart, "if found is None:", "if False:"),
     "a removed name does not return": planted(
         Comparison._rivals, "found.append((thing, rival, side, True))", "pass"
