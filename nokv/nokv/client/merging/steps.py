@@ -135,12 +135,12 @@ class Steps:
             spare = in_order(thing.names[TARGET] - kept)
             if spare:
                 self._drop(thing, spare, 0 if thing.is_brought else len(added), is_last=not kept)
+        left = [slot[0] for thing, spare in self._spare.items() if thing.exists for slot in spare]
+        if all(directory.exists for directory in left):  # a replacement meets quotas in each batch
+            self._remove_trees()
         for thing, slot in sorted(wanted, key=lambda one: self._depth[one[1][0]]):
             self._place(thing, slot)
-        for thing, spare in self._spare.items():
-            if spare and spare[0][0].exists:
-                self._check(thing, Aspect.TREE)
-                self._remove_tree(thing, spare[0])
+        self._remove_trees()
         for thing in things:
             if thing.exists and (thing in self._brought or not thing.is_brought):
                 self._update(thing)
@@ -233,6 +233,15 @@ class Steps:
         self._add(thing, Rename(self._handle(old[0]), old[1], self._at(new[0]), new[1], flags))
         del self._entries[old[0]][old[1]]
         self._entries.setdefault(new[0], {})[new[1]] = thing
+
+    def _remove_trees(self) -> None:
+        """Remove the directories that end. What moves out of them must have left."""
+        for thing, spare in self._spare.items():
+            if spare and spare[0][0].exists and not thing.exists:
+                directory, name = slot = spare.pop()
+                self._check(thing, Aspect.TREE)
+                self._remove_tree(thing, slot)
+                del self._entries[directory][name]
 
     def _remove_tree(self, top: Thing, slot: Slot) -> None:
         """Remove a directory at once if the caller owns it, otherwise entry by entry."""

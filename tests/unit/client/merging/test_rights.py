@@ -6,6 +6,7 @@ import pytest
 from tests.merging.watching import step_limit
 from tests.unit.client.merging.scene import ALICE, BOB, COPY, REPO, Scene, do, in_scene
 
+from nokv.client.merging import merger
 from nokv.errors import Immutable, NotPermitted, OutsideRoot, PermissionDenied, QuotaExceeded
 from nokv.types.values import InodeFlag
 
@@ -94,6 +95,18 @@ async def test_a_quota_limits_the_total_change(
     await scene.merge()
     assert await scene.files() == "d/ d/a=12345 d/b=1"
     assert (await scene.fs.quota(limited)).size_bytes_max == 6
+
+
+@in_scene
+async def test_a_replacement_frees_a_quota_before_it_uses_it(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(merger, "BATCH", 1)
+    await scene.begin("mkdir v1; put v1/a 12345", "rm v1; mkdir v2; put v2/a 54321")
+    await scene.fs.set_quota(REPO, size_bytes=6)
+    with step_limit(1):
+        assert (await scene.merge(replace=True)).is_replaced
+    assert await scene.files() == "v2/ v2/a=54321"
 
 
 @in_scene
