@@ -18,7 +18,7 @@ PLAIN = (
     *("write", "write", "create", "create", "mkdir", "mkdir", "move", "move", "move", "remove"),
     *("remove", "replace", "replace", "back up", "link", "link", "symlink", "append", "patch"),
     *("rewrite", "chmod", "chown", "setxattr", "removexattr", "touch", "exchange", "trash"),
-    *("restore", "republish"),
+    *("restore", "republish", "remove tree", "remove tree"),
 )
 VIEWS = ("workspace", "clone", "snapshot", "rollback", "roll back now")
 REFUSALS = (
@@ -76,7 +76,7 @@ class Editor:
                 fitting = [path for path, thing in paths.items() if thing.kind != stat.S_IFLNK]
             case "move" | "remove" | "exchange" | "trash":
                 fitting = list(paths)[1:]
-            case "clone" | "republish" | "roll back now":
+            case "clone" | "republish" | "remove tree" | "roll back now":
                 fitting = directories[1:]
             case "snapshot":
                 fitting = directories
@@ -119,7 +119,7 @@ class Editor:
                 await fs.mkdir(place)
             case "move" | "exchange":
                 await fs.rename(path, place, exchange=edit.kind == "exchange")
-            case "remove":
+            case "remove" | "remove tree":
                 await (fs.remove_tree if stat.S_ISDIR((await fs.lstat(path)).mode) else fs.unlink)(
                     path
                 )

@@ -18,16 +18,17 @@ from nokv.client.merging.steps import Steps
 from nokv.client.merging.things import Things
 from nokv.errors import NokvError
 
-EXAMPLES = 80
+EXAMPLES = 60
+SEEDS = 12
 
 
-def run(seed: int, examples: int = EXAMPLES, **more: object) -> None:
-    how = hypothesis.settings(max_examples=examples, stateful_step_count=8, **more)
+def run(seed: int, **more: object) -> None:
+    how = hypothesis.settings(max_examples=EXAMPLES, stateful_step_count=8, **more)
     run_state_machine_as_test(hypothesis.seed(seed)(partial(Merging)), settings=how)
 
 
 @pytest.mark.long(keep=1)
-@pytest.mark.seeds(8)
+@pytest.mark.seeds(SEEDS)
 def test_merges_agree_with_deep_copies(seed: int) -> None:
     SEEN.clear()
     run(seed)
@@ -35,44 +36,40 @@ def test_merges_agree_with_deep_copies(seed: int) -> None:
     assert all(SEEN[outcome] for outcome in wanted), SEEN
 
 
-def hunt(seed: int) -> None:
-    try:
-        run(seed, phases=[hypothesis.Phase.generate], report_multiple_bugs=False)
-    except NokvError as error:
-        pytest.fail(f"a merge was refused: {error}")
-
-
-def planted(function: object, old: str, new: str, seed: int = 0) -> Rule:
-    return Rule(function, old, new, partial(hunt, seed))
+def hunt(seeds: range) -> None:
+    for seed in seeds:
+        try:
+            run(seed, phases=[hypothesis.Phase.generate], report_multiple_bugs=False)
+        except NokvError as error:
+            pytest.fail(f"a merge was refused: {error}")
 
 
 RULES = {
-    "changed twice": planted(Comparison._merge_inode, "is_new and is_both and text is None", "0"),
-    "moved twice": planted(Comparison._merge_names, "kind = MOVED_TWICE", "pass"),
-    "removed and changed": planted(Comparison._removed, " and not self._differ(base, item)", ""),
-    "removed around it": planted(Shaping._load_around, "self._things.below(TARGET, item)", "pass"),
-    "one name": planted(Comparison._added, "target is None:", "target is None or True:"),
-    "moved into each other": planted(Shaping._break, "self._winner(*cycle)", "TARGET"),
-    "pair a replaced file": planted(Things._counterpart, "if found is None:", "if False:"),
-    "a removed name does not return": planted(
-        Comparison._rivals, "found.append((thing, rival, side, True))", "pass"
+    "changed twice": (Comparison._merge_inode, "is_new and is_both and text is None", "0"),
+    "moved twice": (Comparison._merge_names, "kind = MOVED_TWICE", "pass"),
+    "removed and changed": (Comparison._removed, " and not self._differ(base, item)", ""),
+    "removed around it": (Shaping._load_around, "self._things.below(TARGET, item)", "pass"),
+    "one name": (Comparison._added, "target is None:", "target is None or True:"),
+    "moved into each other": (Shaping._break, "self._winner(*cycle)", "TARGET"),
+    "pair a replaced file": (Things._counterpart, "if found is None:", "if False:"),
+    "a removed name does not return": (
+        Comparison._rivals,
+        "found.append((thing, rival, side, True))",
+        "pass",
     ),
-    "compare bytes": planted(Contents._have_same_bytes, "size = one.node.size", "return True"),
-    "check the target": planted(Steps._check, "if aspects:", "if False:"),
-    "check a removed tree": planted(Steps._plan, "Aspect.TREE", "0"),
-    "check nothing else": planted(Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
-    "check before replacing": planted(_Attempt._replace, "if await differs", "if 0 and differs"),
-    "move the base without steps": planted(
-        _Attempt.run, "(is_empty and", "(not result.changes and"
-    ),
-    "ignore in both directions": planted(
-        _Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"
-    ),
-    "delete temporary snapshots": planted(_Attempt._clean_up, "await core.propose", "slice"),
+    "compare bytes": (Contents._have_same_bytes, "size = one.node.size", "return True"),
+    "check the target": (Steps._check, "if aspects:", "if False:"),
+    "check a removed tree": (Steps._plan, "Aspect.TREE", "0"),
+    "check nothing else": (Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
+    "check before replacing": (_Attempt._replace, "if await differs", "if 0 and differs"),
+    "move the base without steps": (_Attempt.run, "(is_empty and", "(not result.changes and"),
+    "ignore in both directions": (_Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"),
+    "delete temporary snapshots": (_Attempt._clean_up, "await core.propose", "slice"),
 }
 
 
 @pytest.mark.planted("merging", "rule")
 @pytest.mark.parametrize("rule", RULES)
 def test_the_machine_notices_a_missing_rule(rule: str) -> None:
-    RULES[rule].check_is_needed()
+    rounds = iter([range(0), range(SEEDS)])  # the test above runs these seeds with all rules
+    Rule(*RULES[rule], lambda: hunt(next(rounds))).check_is_needed()
