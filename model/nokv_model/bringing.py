@@ -63,6 +63,8 @@ def bring(step: Step, op: Bring) -> None:
     step.merging.brought[inode.key] = source.key
     if inode.is_regular:
         _fill(step, source, inode)
+    if op.is_rewritten:
+        inode.mtime_ns = step.wall_ns
     step.attach(parent, op.name, inode)
     kind = EventKind.PUBLISH if inode.is_regular else EventKind.CREATE
     step.event(kind, inode, (parent, op.name))
@@ -91,8 +93,6 @@ def refill(step: Step, op: Refill) -> None:
         step.resized(inode)
     _fill(step, source, inode)
     step.touch(inode, modified=True)
-    if access.owns(step.caller, inode):
-        inode.mtime_ns = source.mtime_ns
     is_alike = (source.mode, source.uid, source.gid) == (inode.mode, inode.uid, inode.gid)
     if not access.is_root(step.caller) and not is_alike:
         step.clear_privileges(inode)

@@ -307,7 +307,7 @@ def _bringing(draw: Below, forest: Forest, snapshot: Snapshot) -> list[c.MergeSt
     if not entries:
         return [Bring(At(*snapshot.root), draw.name(), parent, name)]
     above, source_name = draw.one(absent if absent and not draw.chance(4) else entries)
-    steps: list[c.MergeStep] = [Bring(At(*above.key), source_name, parent, name)]
+    steps: list[c.MergeStep] = [Bring(At(*above.key), source_name, parent, name, name == b"a")]
     source = snapshot.shown.inodes[above.entries[source_name]]
     inside = replace(parent, path=(*parent.path, name))
     inner = [one for one in sorted(source.entries) if source.view == above.view and draw.chance(2)]

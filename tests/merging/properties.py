@@ -79,8 +79,10 @@ def check(sides: Sides, after: Tree, result: MergeResult) -> None:
         assert shown(after) == shown(target)
     assert result.changes or shown(after) == shown(target)
     times = {(thing.data, thing.mtime_ns) for tree in (source, target) for thing in tree.values()}
+    newest = max(mtime_ns for _, mtime_ns in times)
     for thing in after.values():
-        assert thing.kind != stat.S_IFREG or (thing.data, thing.mtime_ns) in times
+        is_kept = thing.kind != stat.S_IFREG or (thing.data, thing.mtime_ns) in times
+        assert is_kept or thing.mtime_ns >= newest
     if not result.is_replaced:
         assert after[""][:2] == target[""][:2]
 

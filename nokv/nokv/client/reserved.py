@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from nokv.client.cluster.calls import ask, change
@@ -43,6 +44,12 @@ def own(
 def snapshot_of(uid: int, name: str) -> str:
     """Return the name of the snapshot with what a user's private copy began with."""
     return f"run-{uid}-{name}"
+
+
+def snapshot_of_copy(path: bytes) -> str:
+    """Return that name for the path of a private copy; empty for any other path."""
+    found = re.fullmatch(rb"/\.nokv(?:/shard-\d+)?/run-(\d{1,10})/([\w.-]+)", path)
+    return "" if found is None else snapshot_of(int(found[1]), found[2].decode())
 
 
 async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:

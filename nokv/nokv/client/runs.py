@@ -412,7 +412,7 @@ class Runs(Part):
         source = Directory(_address(run), plain_path(run.copy))
         target = Directory.of(run.path if path is None else path)
         async with nullcontext() if dry_run else self._idle(run):
-            result = await merge(self._core, self._options, source, target, wishes, run.snapshot)
+            result = await merge(self._core, self._options, source, target, wishes)
         if not dry_run:
             with suppress(DeadlineExceeded, NotFound, Unavailable):
                 await self.renew(name)

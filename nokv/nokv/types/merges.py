@@ -36,6 +36,8 @@ class Bring(Strict, frozen=True, tag=25):
     source_name: bytes
     parent: At
     name: bytes
+    is_rewritten: bool = False
+    """It takes the place of a file, so its mtime is the time of the merge."""
 
 
 class Refill(Strict, frozen=True, tag=26):

@@ -16,6 +16,7 @@ from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, READ, add_path
 from nokv.errors import MergeConflict, NotADirectory, UsageError
+from nokv.types.limits import MERGE_STEPS_MAX
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, Conflict, Difference, MergeResult
@@ -147,7 +148,9 @@ async def perform(
         say(f"nothing to merge into {path}")
     else:
         say(f"merge {done.id} into {path}: {what}")
-        undo = ("--undo", str(done.id), target, *["--replace"] * done.is_replaced)
+        removed = sum(one.before.entries for one in done.changes if one.before and not one.after)
+        is_large = done.is_replaced or len(done.changes) + removed > MERGE_STEPS_MAX
+        undo = ("--undo", str(done.id), target, *["--replace"] * is_large)
         say(f"undo: {output.command(printed, 'merge', *undo)}")
         if done.is_replaced and is_shown:
             say("programs that work in it must enter it again: cd .")

@@ -212,8 +212,9 @@ class Comparison:
         if keeps_owner and thing.is_brought:
             merged |= {name: theirs[name] for name in OWNER}
         thing.attributes = {name: value for name, value in merged.items() if value is not None}
-        if _is_touched(base, source) and target.node.mtime_ns == base.node.mtime_ns:
-            thing.mtime_ns = source.node.mtime_ns
+        if _is_touched(base, source) and equal(base, target):
+            is_kept = base.node.mtime_ns != target.node.mtime_ns >= source.node.mtime_ns
+            thing.mtime_ns = None if is_kept else source.node.mtime_ns
 
     # ------------------------------------------------------------ names that went to other files
 

@@ -101,11 +101,10 @@ async def merge(
     source: Directory | int,
     target: Directory,
     wishes: Wishes,
-    start: str = "",
 ) -> MergeResult:
     """Merge a directory into the target, or undo the merge with this id.
 
-    `start` is a snapshot of the source as it began. Raises as `AsyncClient.merge`.
+    Raises as `AsyncClient.merge`.
     """
     if not await core.speaks(MERGE_FORMAT):
         message = "this cluster is too old for merges"
@@ -114,7 +113,7 @@ async def merge(
     for attempt in range(1, TRIES + 1):
         try:
             async with AsyncExitStack() as stack:
-                return await _Attempt(core, options, wishes, stack).run(source, target, start)
+                return await _Attempt(core, options, wishes, stack).run(source, target)
         except (PredicateFailed, Stale, VersionNotPinned) as error:
             if attempt == TRIES:
                 message = f"{error.message}, {TRIES} times in a row"
@@ -134,10 +133,11 @@ class _Attempt(Part):
         self._things: list[Thing] = []
         self._contents: Contents
 
-    async def run(self, source: Directory | int, target: Directory, start: str) -> MergeResult:
+    async def run(self, source: Directory | int, target: Directory) -> MergeResult:
         wishes = self._wishes
         keep_ns = lease_ns(wishes.keep_s, hold=False)
-        tops = [decode_name(one.path) for one in (target, source) if isinstance(one, Directory)]
+        paths = [one.path for one in (source, target) if isinstance(one, Directory)]
+        tops = [decode_name(path) for path in reversed(paths)]
         ours, theirs, ignore = (
             Patterns([some] if isinstance(some, str) else some, tops)
             for some in (wishes.ours, wishes.theirs, wishes.ignore)
@@ -147,6 +147,7 @@ class _Attempt(Part):
         if given and there is not self._home:
             message = "neither of {} and {} is a clone of the other: they lie on different shards"
             raise InvalidArgument(message, *reversed(tops))
+        start = next(filter(None, map(reserved.snapshot_of_copy, paths)), "")
         read = GetSides(seen, given, start, undoes)
         sides = await query(self._home, self._options, read, SidesReply)
         inherited = [one for one in map(decode_name, sides.ignored) if one not in ignore.texts]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -206,7 +207,8 @@ class Steps:
             there, own_name = in_order(thing.names[SOURCE])[0]
             origin = there.items[SOURCE]
             assert origin is not None, f"{source.key} has a name in a directory that is not there"
-            self._add(thing, Bring(origin.at, own_name, parent, name))
+            is_rewritten = thing.items[TARGET] is not None and stat.S_ISREG(source.node.mode)
+            self._add(thing, Bring(origin.at, own_name, parent, name, is_rewritten))
             self._brought[thing] = replace(parent, path=(*parent.path, name), follow=False)
             if thing.items[TARGET] is not None:
                 self._check(thing, _FILE)

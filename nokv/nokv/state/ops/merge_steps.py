@@ -21,7 +21,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Dentry, Snapshot, body_of, decode_chunk
-from nokv.state.tree.access import R, X, as_owner, clear_privileges, may_create, need, owns
+from nokv.state.tree.access import R, X, as_owner, clear_privileges, may_create, need
 from nokv.state.tree.inodes import xattrs_of
 from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
@@ -110,7 +110,7 @@ class _Copier:
         need_reachable(ctx, parent)
         if dentry.view is None:
             inode = need_inode(self._source, there.view, dentry.inode)
-            self._make(ctx, Found(there.view, dentry.inode, inode, 0), parent, op.name)
+            self._make(ctx, Found(there.view, dentry.inode, inode, 0), parent, op)
         else:
             shown = self._shown(dentry.view)
             root = need_inode(self._source, shown.view, shown.ino)
@@ -129,8 +129,8 @@ class _Copier:
                 nested.append(one)
         return Shown(view, view_of(self._source, view).root, self._snapshot.version, tuple(nested))
 
-    def _make(self, ctx: Context, found: Found, parent: Found, name: bytes) -> None:
-        view, old = parent.view, found.inode
+    def _make(self, ctx: Context, found: Found, parent: Found, op: Bring) -> None:
+        view, old, name = parent.view, found.inode, op.name
         ino = found.ino if _is_unused(ctx, view, found.ino) else ctx.new_inode()
         nlink = 2 if is_directory(old) else 1
         inode = replace(
@@ -145,11 +145,10 @@ class _Copier:
         )
         if is_regular(old):
             rows = self._chunks(self._source, found)
-            inode = replace(
-                copy.write_whole(ctx, old, rows, view, ino, inode), mtime_ns=old.mtime_ns
-            )
+            inode = copy.write_whole(ctx, old, rows, view, ino, inode)
         elif is_directory(old):
             self._brought[view, ino] = found.view, found.ino
+        inode = replace(inode, mtime_ns=ctx.wall_ns if op.is_rewritten else old.mtime_ns)
         ctx.store_inode(view, ino, inode)
         for key, value in xattrs_of(self._source, found.view, found.ino) if old.xattr_bytes else ():
             self._count(0, len(value))
@@ -171,8 +170,6 @@ class _Copier:
         rows = self._chunks(source, found)
         drop_body(ctx, view, ino, before)
         after = copy.write_whole(ctx, new, rows, view, ino, before)
-        if owns(before, ctx.caller):
-            after = replace(after, mtime_ns=new.mtime_ns)
         if ctx.caller.uid and (new.mode, new.uid, new.gid) != (after.mode, after.uid, after.gid):
             after = replace(after, mode=clear_privileges(after.mode))
         ctx.store_inode(view, ino, after)

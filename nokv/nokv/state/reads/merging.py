@@ -35,6 +35,7 @@ from nokv.state.tree.merge_sides import (
     open_undo,
 )
 from nokv.state.views.bases import find_base
+from nokv.state.views.snapshots import stored
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (
     UNDO_PREFIX,
@@ -75,10 +76,12 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
         source = open_snapshot(shard, caller, request.source, now_ns)
         clone, cloned = find_clone(shard, source, seen)
         ignored = cloned.ignored[clone == source.view]
-        if request.start and not cloned.base:
+        copy = source if clone == source.view else seen
+        start = None if cloned.base else stored(shard, request.start)
+        if start is not None and start.identity == copy.identity:
             base = _regions(shard, open_snapshot(shard, caller, request.start, now_ns))
         else:
-            base = _base(shard, cloned, source if clone == source.view else seen, now_ns)
+            base = _base(shard, cloned, copy, now_ns)
     theirs, ours = (_shown(shard, caller, _regions(shard, one)) for one in (source, seen))
     return SidesReply(_shown(shard, caller, base), theirs, ours, ignored)
 

@@ -204,6 +204,31 @@ async def test_a_flattened_clone_needs_a_kept_base(scene: Scene) -> None:
 
 
 @in_scene
+async def test_a_flattened_run_is_merged_by_its_path_in_both_directions(scene: Scene) -> None:
+    fs = scene.fs
+    await scene.ours("put a 1")
+    runs = [await fs.runs.start(REPO) for _ in range(2)]
+    for run in runs:
+        await flatten(*scene, run.copy)
+    await fs.write_text(f"{runs[0].copy}/b", "2")
+    await fs.merge(runs[0].copy, REPO)
+    await fs.merge(REPO, runs[1].copy)
+    assert await fs.listdir(runs[1].copy) == ["a", "b"]
+
+
+@in_scene
+async def test_a_clone_of_a_run_has_a_base_of_its_own(scene: Scene) -> None:
+    fs = scene.fs
+    run = await fs.runs.start(REPO)
+    await fs.write_text(f"{run.copy}/a", "1")
+    await fs.clone(run.copy, COPY)
+    await fs.unlink(f"{run.copy}/a")
+    await scene.theirs("put b 2")
+    await fs.merge(COPY, run.copy)
+    assert await fs.listdir(run.copy) == ["b"]
+
+
+@in_scene
 async def test_two_clones_of_one_directory_are_not_merged(scene: Scene) -> None:
     await scene.begin("", "put a 1")
     await scene.fs.clone(REPO, "/w/other")

@@ -123,7 +123,7 @@ async def test_attributes_are_merged_one_by_one_and_times_never_conflict(scene: 
     await fs.chmod(COPY, 0o700)
     await scene.merge()
     attr = await fs.stat(f"{REPO}/a")
-    assert (attr.mode & 0o7777, attr.uid, attr.mtime_ns) == (0o600, 9, 5)
+    assert (attr.mode & 0o7777, attr.uid) == (0o600, 9)
     assert sorted(await fs.listxattr(f"{REPO}/a")) == ["user.k", "user.l"]
     assert (await fs.stat(REPO)).mode & 0o7777 == 0o755
 
@@ -198,3 +198,25 @@ async def test_a_rolled_back_directory_is_not_taken_for_a_clone_of_it(scene: Sce
     await scene.theirs("put d/a 3")
     await scene.merge()
     assert await scene.files() == "backup/ backup/a=2 d/ d/a=3"
+
+
+@pytest.mark.parametrize("verb", ["put", "save"])
+@in_scene
+async def test_changed_contents_are_newer_than_what_the_target_has_built(
+    scene: Scene, verb: str
+) -> None:
+    fs = scene.fs
+
+    async def mtime(name: str) -> int:
+        return (await fs.stat(f"{REPO}/{name}")).mtime_ns
+
+    await scene.begin("put a 1; put touched 1", f"{verb} a 2; put new 1")
+    for name in ("a", "new", "touched"):
+        await fs.utime(f"{COPY}/{name}", mtime_ns=5)
+    await scene.ours("put built 1")
+    done = await scene.merge()
+    assert await mtime("a") >= await mtime("built")
+    assert await mtime("new") == await mtime("touched") == 5
+    await scene.ours("put built 2")
+    await fs.undo_merge(REPO, done.id)
+    assert await mtime("a") >= await mtime("built")
