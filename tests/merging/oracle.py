@@ -225,13 +225,17 @@ class _Merger:
         """Bring back each removed directory that still has something in it."""
         names = [name for node in self.result.values() for name in node.names]
         names.sort(key=lambda name: name[1] not in self.ignored)
+        kept: set[Key] = set()
         for first, name in names:
             above = first
+            self.is_open |= above in kept and name not in self.ignored
             if above not in self.result and name not in self.ignored:
                 self.conflicts.append("removed around it")
             while above not in self.result:
                 node = self.ours.get(above) or self.theirs.get(above) or self.base[above]
                 self.result[above] = node
+                if name in self.ignored:
+                    kept.add(above)
                 ((above, _),) = node.names
 
     def _join(self) -> bool:
