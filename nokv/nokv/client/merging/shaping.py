@@ -80,7 +80,10 @@ class Shaping:
 
     def _need_directories(self, thing: Thing) -> None:
         for directory, name in () if thing.has_conflict else in_order(thing.final):
-            is_fine = directory.exists or directory.has_conflict or directory in self._joined
+            stays = directory.exists and (
+                directory not in self._kept or directory.forced is not None
+            )
+            is_fine = stays or directory.has_conflict or directory in self._joined
             if is_fine or (directory, name) not in thing.final:
                 continue
             there = directory.items[TARGET]
@@ -88,8 +91,9 @@ class Shaping:
             if not (there is None or is_theirs or directory.forced is not None) and (
                 thing in self._kept or self._states.is_ignored(TARGET, there.key, name)
             ):
-                directory.final, self._has_moved = directory.names[TARGET], True
-                self._kept.add(directory)
+                if not directory.exists:
+                    directory.final, self._has_moved = directory.names[TARGET], True
+                    self._kept.add(directory)
                 continue
             is_decided = directory.forced is not None
             side = directory.forced if is_decided else self._winner(thing)

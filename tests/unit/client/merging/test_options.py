@@ -263,3 +263,18 @@ def test_an_older_cluster_refuses_and_its_clones_merge_after_the_upgrade() -> No
             assert await old.files() == "b=2"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("other", ["a", "z"])
+@in_scene
+async def test_an_ignored_file_does_not_hide_the_conflict_of_another(
+    scene: Scene, other: str
+) -> None:
+    await scene.begin("mkdir d", "rm d", f"put d/cache 1; put d/{other} 2")
+    with pytest.raises(MergeConflict) as raised:
+        await scene.merge(ignore="cache")
+    assert [(one.kind, one.path) for one in raised.value.conflicts] == [
+        ("removed around it", f"d/{other}")
+    ]
+    await scene.merge(ignore="cache", theirs=other)
+    assert await scene.files() == "d/ d/cache=1"

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import struct
 from typing import NamedTuple
 
 import pytest
 from tests.merging.trees import look
 from tests.unit.client.merging.scene import COPY, REPO, Scene, in_scene
+
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST
 
 
 class Clean(NamedTuple):
@@ -220,3 +223,31 @@ async def test_changed_contents_are_newer_than_what_the_target_has_built(
     await scene.ours("put built 2")
     await fs.undo_merge(REPO, done.id)
     assert await mtime("a") >= await mtime("built")
+
+
+def access_list(uid: int) -> bytes:
+    """Return a list that lets a user read and search."""
+    entries = (
+        (1, 7, 2**32 - 1),
+        (2, 5, uid),
+        (4, 5, 2**32 - 1),
+        (16, 5, 2**32 - 1),
+        (32, 0, 2**32 - 1),
+    )
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *one) for one in entries)
+
+
+@in_scene
+async def test_access_lists_are_set_removed_and_kept_through_a_save(scene: Scene) -> None:
+    fs = scene.fs
+    await scene.ours("mkdir d; put a 1; put b 1")
+    await fs.setxattr(f"{REPO}/a", ACCESS_LIST, access_list(7))
+    await scene.begin("", "save b 2")
+    await fs.removexattr(f"{COPY}/a", ACCESS_LIST)
+    await fs.setxattr(f"{COPY}/d", DEFAULT_LIST, access_list(8))
+    await fs.setxattr(f"{REPO}/b", ACCESS_LIST, access_list(9))
+    await scene.merge()
+    assert await fs.listxattr(f"{REPO}/a") == []
+    assert await fs.getxattr(f"{REPO}/d", DEFAULT_LIST) == access_list(8)
+    assert await fs.getxattr(f"{REPO}/b", ACCESS_LIST) == access_list(9)
+    assert (await fs.stat(f"{REPO}/b")).mode & 0o777 == 0o750
