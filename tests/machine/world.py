@@ -35,7 +35,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.limits import PAGE_MAX
-from nokv.types.logs import FindMerge, LogRecord, LogReply
+from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
 from nokv.types.merges import GetSides
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
@@ -371,9 +371,11 @@ class World:
                 return reply
 
     def _plain_record(self, record: LogRecord) -> LogRecord:
-        """Open is what a record knows of a source that no path reached."""
+        """Remove what is open: a source that no path reached, and the base of an unknown clone."""
         logs = (inode.log for inode in self.model.state.forest.inodes.values())
         sources = {one.version: one.source for log in logs for one in log}
+        if record.kind == RecordKind.ACCEPT and record.first not in sources:
+            record = msgspec.structs.replace(record, base=0)
         if not sources.get(record.version, b"").startswith(b"..."):
             return record
         return msgspec.structs.replace(record, source=b"", source_record=0)
