@@ -18,7 +18,7 @@ from nokv.state.ops import backup
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, encode
-from nokv.state.views import lifecycle
+from nokv.state.views import pins
 from nokv.types.commands import (
     AdoptVolume,
     CreateBackup,
@@ -281,7 +281,7 @@ def test_a_snapshot_tells_of_the_backups_that_hold_it(files: Files) -> None:
 
 
 def test_backups_leave_room_for_snapshots(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "PINS_MAX", 3)
+    monkeypatch.setattr(pins, "PINS_MAX", 3)
     files.do(SnapshotCreate(at(), "first", b"/", 10**15))
     for name in "abcd":
         files.do(create(name))
