@@ -1081,7 +1081,7 @@ class AsyncClient(ReadHandle):
             source: the directory whose changes are taken. It remains as it is.
             target: the directory that changes.
             dry_run: only find the changes and conflicts.
-            ours: patterns, as in `.gitignore`, of conflicts that the target wins.
+            ours: patterns, as in `.gitignore` but without `!`, of conflicts that the target wins.
             theirs: those that the source wins. The longer pattern decides, then `ours`.
             ignore: patterns of what to leave out.
             text: first try to merge text files by lines, with `git merge-file`.

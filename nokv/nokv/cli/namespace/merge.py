@@ -21,6 +21,9 @@ from nokv.types.limits import MERGE_STEPS_MAX
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, Conflict, Difference, MergeResult
 
+LEFT_OUT_MAX: Final = 10
+"""Ignored paths that are printed."""
+
 OPTIONS: Final = ("dry_run", "ours", "theirs", "ignore", "text", "replace", "message")
 """The options that all kinds of merges pass on to the SDK."""
 
@@ -36,7 +39,7 @@ def add_merge(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv merge`."""
     parser.epilog = (
         "One directory must be a clone of the other. After a conflict nothing has changed, and the"
-        " exit code is 1. Patterns are as in .gitignore; quote them for the shell."
+        " exit code is 1. Patterns are as in .gitignore, without !; quote them for the shell."
     )
     add_path(
         parser, "source", READ.but(follows=True),
@@ -75,7 +78,15 @@ def add_merging(parser: argparse._ActionsContainer) -> None:
 
 def chosen(options: argparse.Namespace) -> dict[str, Any]:
     """Return `OPTIONS` as arguments for the SDK."""
-    return {name: getattr(options, name) for name in OPTIONS}
+    found = {name: getattr(options, name) for name in OPTIONS}
+    patterns = {name: [*map(_in_namespace, found[name])] for name in ("ours", "theirs", "ignore")}
+    return found | patterns
+
+
+def _in_namespace(pattern: str) -> str:
+    """Return a pattern that is an absolute path in a mount as a path of the namespace."""
+    place = relative.find_as_written(pattern) if pattern.startswith("/") else None
+    return pattern if place is None else place.path + "/" * pattern.endswith("/")
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -125,6 +136,8 @@ async def perform(
             "merge lines with --text, choose a side with --ours PATTERN (the target) or --theirs"
             " PATTERN, or leave paths out with --ignore PATTERN"
         )
+        if any(".git" in one.path.split("/") for one in error.conflicts):
+            error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)
         return EXIT_FAILED
     if is_shown and done.id and (done.is_replaced or any(map(_takes_a_name, done.changes))):
@@ -138,6 +151,10 @@ async def perform(
         say(line_of(change, sizes=True))
     for conflict in done.resolved:
         say(_conflict_line(conflict))
+    if done.left_out:
+        more = len(done.left_out) - LEFT_OUT_MAX
+        paths = output.shown(", ".join(done.left_out[:LEFT_OUT_MAX]))
+        say(f"ignored changes: {paths}{f', and {more} more' * (more > 0)}")
     if done.ignored:
         patterns = output.shown(", ".join(done.ignored))
         say(f"also ignored, because merges in the other direction left it out: {patterns}")
@@ -154,7 +171,7 @@ async def perform(
         say(f"undo: {output.command(printed, 'merge', *undo)}")
         if done.is_replaced and is_shown:
             say("programs that work in it must enter it again: cd .")
-        if getattr(options, "undo", None) and not done.moved_base:
+        if getattr(options, "undo", None) and done.changes and not done.moved_base:
             sys.stdout.flush()
             output.note(*_STILL_MERGED)
     return 0
@@ -174,6 +191,7 @@ def _fields(done: MergeResult, target: str) -> dict[str, Any]:
         "resolved": [_conflict_fields(one) for one in done.resolved],
         "conflicts": [],
         "ignored": done.ignored,
+        "left_out": done.left_out,
         "replaced": done.is_replaced,
         "moved_base": done.moved_base,
     }

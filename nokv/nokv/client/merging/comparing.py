@@ -125,17 +125,26 @@ class Comparison:
         same_attributes = attributes_of(one) == attributes_of(other)
         return not (same_attributes and self._contents.are_equal(one, other))
 
+    def _merged_lines(self, base: Item | None, source: Item, target: Item) -> bytes | None:
+        if base is None or not self._merges_text:
+            return None
+        return self._contents.merged_lines(base, source, target)
+
     def _added(self, thing: Thing) -> None:
         _, source, target = thing.items
         thing.final = thing.names[SOURCE]
         if source is None or target is None:
             return
         theirs, ours = attributes_of(source), attributes_of(target)
-        if without_owner(theirs) == without_owner(ours) and self._contents.are_equal(
-            source, target
-        ):
-            return
-        if self._conflicts.resolve(ONE_NAME, thing) == SOURCE:
+        if without_owner(theirs) == without_owner(ours):
+            if self._contents.are_equal(source, target):
+                return
+            # Editors on both sides may have kept the file of the base as their backup.
+            before = self._things.entry(BASE, in_order(thing.final)[0])
+            thing.text = self._merged_lines(before, source, target)
+        if thing.text is not None:
+            self._conflicts.add_merged_text(ONE_NAME, thing, thing)
+        elif self._conflicts.resolve(ONE_NAME, thing) == SOURCE:
             thing.is_brought = not source.is_directory
             thing.attributes = (
                 None if thing.is_brought else theirs | {one: ours[one] for one in OWNER}
@@ -151,7 +160,8 @@ class Comparison:
         ignored = {
             (directory, name)
             for directory, name in added
-            if (there := directory.items[side]) and self._states.is_ignored(side, there.key, name)
+            if (there := directory.items[side])
+            and self._states.is_ignored(side, there.key, name, item)
         }
         if added == ignored and not self._differ(base, item):
             thing.final = added
@@ -187,8 +197,8 @@ class Comparison:
         is_both = is_theirs and not equal(base, target)
         is_new = is_theirs and not (is_both and equal(source, target))
         text = None
-        if is_new and is_both and self._merges_text:
-            text = self._contents.merged_lines(base, source, target)
+        if is_new and is_both:
+            text = self._merged_lines(base, source, target)
         before, theirs, ours = map(attributes_of, (base, source, target))
         is_replaced = source.key != base.key
         keeps_owner = is_both and (is_replaced or target.key != base.key)  # an editor's doing
@@ -202,7 +212,7 @@ class Comparison:
         is_open = is_new and is_both and text is None
         they_win = (is_open or twice) and conflicts.resolve(CHANGED_TWICE, thing) == SOURCE
         if text is not None and not twice:
-            conflicts.add_merged_text(CHANGED_TWICE, thing)
+            conflicts.add_merged_text(CHANGED_TWICE, thing, thing)
         thing.text = text
         if is_new and text is None and (they_win or not is_open):
             thing.is_brought = is_replaced or not stat.S_ISREG(source.node.mode)
@@ -248,13 +258,22 @@ class Comparison:
         base, kept, edited = thing.items[BASE], thing.items[side], thing.items[other]
         if base is None or kept is None or edited is None or rival.items[BASE] is not None:
             return
-        # An editor has kept the old file as its backup, and the other side's edit would land there.
-        if not self._contents.are_equal(base, edited) and not self._contents.are_equal(
-            kept, edited
-        ):
-            winner = self._conflicts.resolve(CHANGED_TWICE, thing)
-            if winner is not None:
-                force(thing, winner)
+        if not (self._contents.are_equal(base, edited) or self._contents.are_equal(kept, edited)):
+            self._edited_backup(thing, rival, side)
+
+    def _edited_backup(self, thing: Thing, rival: Thing, side: int) -> None:
+        """Handle an edit that would land in the backup which an editor on `side` has kept."""
+        ours, theirs = (thing, rival) if side == SOURCE else (rival, thing)
+        source, target = theirs.items[SOURCE], ours.items[TARGET]
+        assert source is not None and target is not None, "both sides have the name"  # noqa: PT018
+        rival.text = self._merged_lines(thing.items[BASE], source, target)
+        if rival.text is not None:
+            self._conflicts.add_merged_text(CHANGED_TWICE, ours, theirs)
+            return
+        winner = self._conflicts.winner(thing, rival)
+        self._conflicts.add(CHANGED_TWICE, ours, winner, theirs)
+        if winner is not None:
+            force(thing, winner)
 
     # ------------------------------------------------------------ directories that a side saves
 

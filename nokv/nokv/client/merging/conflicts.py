@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from nokv.client.merging.parts import BASE, SOURCE, TARGET
+from nokv.client.merging.parts import BASE, SIDES, SOURCE, TARGET
 from nokv.client.merging.patterns import Patterns
 from nokv.client.merging.results import Conflict
 from nokv.client.merging.states import States
@@ -20,7 +20,7 @@ class Conflicts:
 
     def __init__(self, states: States, ours: Patterns, theirs: Patterns) -> None:
         self._states = states
-        self._patterns = {TARGET: ours, SOURCE: theirs}
+        self._patterns = ours, theirs
         self._found: dict[tuple[str, Thing, Thing], Conflict] = {}
 
     def found(self, *, resolved: bool) -> tuple[Conflict, ...]:
@@ -40,8 +40,11 @@ class Conflicts:
 
     def winner(self, *things: Thing) -> int | None:
         """Return the side with the longest pattern that matches any path of the things, or None."""
-        paths = [path for thing in things for side in range(3) for path in self._paths(thing, side)]
-        ours, theirs = (max(map(self._patterns[side].longest, paths)) for side in (TARGET, SOURCE))
+        paths = [(one, path) for one in things for side in SIDES for path in self._paths(one, side)]
+        ours, theirs = (
+            max(rules.longest(path, is_directory=one.item.is_directory) for one, path in paths)
+            for rules in self._patterns
+        )
         return SOURCE if theirs > ours else TARGET if ours else None
 
     def resolve(self, kind: str, thing: Thing) -> int | None:
@@ -56,9 +59,9 @@ class Conflicts:
         if side is None:
             thing.has_conflict = (theirs or thing).has_conflict = True
 
-    def add_merged_text(self, kind: str, thing: Thing) -> None:
+    def add_merged_text(self, kind: str, ours: Thing, theirs: Thing) -> None:
         """Record a conflict that merging by lines has resolved."""
-        self._add(kind, thing, thing, "text")
+        self._add(kind, ours, theirs, "text")
 
     def _add(self, kind: str, ours: Thing, theirs: Thing, resolution: str) -> None:
         here, there = self._text(ours, TARGET), self._text(theirs, SOURCE)

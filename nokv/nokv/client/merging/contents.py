@@ -89,7 +89,7 @@ class Contents:
             stat.S_ISREG(one.node.mode) and one.node.size <= TEXT_BYTES_MAX for one in items
         ):
             return None
-        return self._loader.fact(("text", base.key), lambda: self._merge(items))
+        return self._loader.fact((target.key, base.key, source.key), lambda: self._merge(items))
 
     async def _merge(self, items: tuple[Item, ...]) -> bytes | None:
         texts = [await self._read(one, 0, TEXT_BYTES_MAX) for one in items]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import stat
@@ -11,7 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nokv.client import reserved
+from nokv.client import diff, reserved
 from nokv.client.arguments import Globs
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
@@ -62,6 +63,9 @@ from nokv.wire.rpc import Consistency
 TRIES: Final = 16
 """Attempts to merge while the target changes where the merge depends on it."""
 
+REPLACING_TRIES: Final = 3
+"""Attempts to replace a target. Each one takes seconds, and any change of the target undoes it."""
+
 WORK_S: Final = 3600.0
 """Lease of the snapshots that a merge needs while it works."""
 
@@ -110,15 +114,21 @@ async def merge(
         message = "this cluster is too old for merges"
         raise NotSupported(message, hint="upgrade all nodes")
     options = options._replace(consistency=Consistency.LINEARIZABLE)
-    for attempt in range(1, TRIES + 1):
-        try:
-            async with AsyncExitStack() as stack:
-                return await _Attempt(core, options, wishes, stack).run(source, target)
-        except (PredicateFailed, Stale, VersionNotPinned) as error:
-            if attempt == TRIES:
-                message = f"{error.message}, {TRIES} times in a row"
+    for count in itertools.count(1):
+        async with AsyncExitStack() as stack:
+            attempt = _Attempt(core, options, wishes, stack)
+            try:
+                return await attempt.run(source, target)
+            except (PredicateFailed, Stale, VersionNotPinned) as error:
                 hint = "try again when it is quieter, or leave out what changes with --ignore"
-                raise error.reworded(message, hint=hint) from None
+                if attempt.is_replacing:
+                    hint = (
+                        "stop the programs that write to it: a replacement would lose their writes"
+                    )
+                if count >= (REPLACING_TRIES if attempt.is_replacing else TRIES):
+                    raise error.reworded(
+                        f"{error.message}, {count} times in a row", hint=hint
+                    ) from None
     raise AssertionError("the last attempt returns or raises")
 
 
@@ -127,6 +137,7 @@ class _Attempt(Part):
 
     def __init__(self, core: Core, options: Options, wishes: Wishes, stack: AsyncExitStack) -> None:
         super().__init__(core, options)
+        self.is_replacing = False
         self._wishes, self._stack = wishes, stack
         self._home = core
         """The part of the client for the shard that has both directories."""
@@ -152,10 +163,11 @@ class _Attempt(Part):
         sides = await query(self._home, self._options, read, SidesReply)
         inherited = [one for one in map(decode_name, sides.ignored) if one not in ignore.texts]
         ignore = Patterns([*ignore.texts, *inherited])
-        is_empty, conflicts = await self._plan(sides, ours, theirs, ignore)
+        is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
         conflicts.raise_remaining(decode_name(target.path))
         resolved, is_large = conflicts.found(resolved=True), self._is_large()
         result = MergeResult(0, changes_of(self._things), resolved, is_large, False, (*inherited,))  # noqa: FBT003
+        result = result._replace(left_out=left_out)
         if is_large and not wishes.replace:
             raise _too_large(f"it has {len(result.changes)} changes")
         if wishes.dry_run or (is_empty and not undoes):
@@ -193,8 +205,8 @@ class _Attempt(Part):
 
     async def _plan(
         self, sides: SidesReply, ours: Patterns, theirs: Patterns, ignore: Patterns
-    ) -> tuple[bool, Conflicts]:
-        """Decide about all things. Return whether the source has nothing new, and the conflicts."""
+    ) -> tuple[bool, Conflicts, tuple[str, ...]]:
+        """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
         loader = Loader(self._home, self._options)
         states = States(loader, await match_parts(loader, sides), ignore)
         things, conflicts = Things(states), Conflicts(states, ours, theirs)
@@ -203,7 +215,7 @@ class _Attempt(Part):
         await comparison.run()
         await Shaping(things, self._contents, conflicts, comparison.unlisted).run()
         await loader.each(things.all, lambda thing: new_xattrs(thing, self._contents))
-        return comparison.is_empty, conflicts
+        return comparison.is_empty, conflicts, states.left_out()
 
     def _steps(self, texts: At, views: Mapping[int, int]) -> Steps:
         return Steps(self._things, self._contents, self._core.caller.uid, texts, views)
@@ -258,7 +270,7 @@ class _Attempt(Part):
 
     async def _replace(self, op: Merge, texts: At, sides: SidesReply, target: Directory) -> Merged:
         """Apply the steps to a private copy of the target, which the target then accepts."""
-        top = sides.target[0]
+        top, self.is_replacing = sides.target[0], True
         copy, made = await self._copy(op.seen, At(top.view, top.inode), target.path)
         plan = self._steps(texts, {one.view: made.view + at for at, one in enumerate(sides.target)})
         source = op.source or f"{UNDO_PREFIX}{op.undoes}{BEFORE_SUFFIX}"
@@ -276,7 +288,10 @@ class _Attempt(Part):
         op = replace(op, replacement=await self._pin(copy))
         now = await self._pin(target)  # so that changes elsewhere in its view do not count
         if await differs(self._home, self._options, op.seen, now):
-            raise PredicateFailed("{} has changed during the merge", decode_name(target.path))
+            changes = diff.Comparison(self._core, self._options).diff(op.seen, now, expand=False)
+            names = [one.path async for one in changes][:1]
+            path = "/".join([decode_name(target.path), *names])
+            raise PredicateFailed("{} has changed during the merge", path)
         return expect((await self._send(replace(op, seen=now))).value, Merged)
 
     async def _copy(self, snapshot: str, at: At, path: bytes) -> tuple[Directory, ViewMade]:

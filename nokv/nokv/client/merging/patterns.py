@@ -1,4 +1,4 @@
-"""The patterns of `ours`, `theirs` and `ignore`, which match paths as in `.gitignore`."""
+"""The patterns of `ours`, `theirs` and `ignore`, as in `.gitignore`, without `!`."""
 
 from __future__ import annotations
 
@@ -17,25 +17,34 @@ class Patterns:
         """Take the patterns. One that begins with a path in `tops` counts from there on.
 
         Raises:
-            InvalidArgument: a pattern is empty, or has `..`.
+            InvalidArgument: a pattern is empty, has `..`, or begins with `!`.
         """
         self.texts = tuple(dict.fromkeys(_relative(text, tuple(tops)) for text in texts))
-        self._rules = [(len(text), _parts(text)) for text in self.texts]
+        self._rules = [(text, _parts(text)) for text in self.texts]
 
     def __bool__(self) -> bool:
         """Whether there is any pattern."""
         return bool(self._rules)
 
-    def longest(self, path: Components) -> int:
+    def longest(self, path: Components, *, is_directory: bool) -> int:
         """Return the length of the longest pattern that matches a path, or 0."""
         names = [decode_name(name) for name in path] if self._rules else []
-        return max((length for length, parts in self._rules if _matches(parts, names)), default=0)
+        directories = names if is_directory else names[:-1]
+        rules = self._rules
+        found = (
+            one for one, parts in rules if _matches(parts, directories if one[-1] == "/" else names)
+        )
+        return max(map(len, found), default=0)
 
 
 def _relative(text: str, tops: tuple[str, ...]) -> str:
     if not text or ".." in text.split("/"):
         message = f"{text!r} is not a pattern of paths in the merged directory"
         raise InvalidArgument(message, hint="write a name or a path, such as '*.pyc' or src/build")
+    if text.startswith("!"):
+        message = f"{text!r}: a pattern cannot make an exception to another one"
+        hint = f"use narrower patterns; for a name that begins with !, write '**/{text}'"
+        raise InvalidArgument(message, hint=hint)
     for top in tops:
         if f"{text}/".startswith(f"{top}/"):
             return text.removeprefix(top) or "/"

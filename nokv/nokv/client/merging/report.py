@@ -18,11 +18,32 @@ from nokv.types.diffs import Changed, Seen
 def changes_of(things: list[Thing]) -> tuple[Difference, ...]:
     """Return the changes of the target, ordered by path."""
     depth = depths(things)
-    rows = [row for thing in things for row in _rows(thing, depth)]
+    usage = _usage(things)
+    rows = [row for thing in things for row in _rows(thing, depth, usage)]
     return tuple(sorted(rows, key=lambda row: (row.path.split("/"), row.kind != "D")))
 
 
-def _rows(thing: Thing, depth: dict[Thing, int]) -> Iterator[Difference]:
+def _usage(things: list[Thing]) -> dict[Thing, tuple[int, int]]:
+    """Return the entries and bytes that each new directory gets, which may be fewer than it had."""
+    found = {one: (0, 0) for one in things if _is_filled(one)}
+    for thing in things:
+        slots = [slot for slot in thing.final if slot[0] in found]
+        node = _after(thing) if slots and thing not in found else None
+        more = (1, 0) if node is None else (1 + node.entries, node.size)
+        while slots:
+            directory, _ = slots.pop()
+            found[directory] = found[directory][0] + more[0], found[directory][1] + more[1]
+            slots += [slot for slot in directory.final if slot[0] in found]
+    return found
+
+
+def _is_filled(thing: Thing) -> bool:
+    return thing.exists and thing.is_brought and thing.item.is_directory and not thing.item.is_view
+
+
+def _rows(
+    thing: Thing, depth: dict[Thing, int], usage: dict[Thing, tuple[int, int]]
+) -> Iterator[Difference]:
     old, target = thing.names[TARGET], thing.items[TARGET]
     lost = in_order(old - thing.final)
     gained = [one for one in in_order(thing.final - old) if not is_cloned(one[0], depth)]
@@ -31,6 +52,8 @@ def _rows(thing: Thing, depth: dict[Thing, int]) -> Iterator[Difference]:
         return
     before = None if target is None else _seen(target)
     after = _after(thing) if thing.exists else None
+    if after and thing in usage:
+        after = replace(after, entries=usage[thing][0], size=usage[thing][1])
     kind = "M" if before and after and before.file_type == after.file_type else "T"
     if len(lost) == len(gained) == 1:
         yield Difference(

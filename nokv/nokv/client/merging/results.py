@@ -46,3 +46,5 @@ class MergeResult(NamedTuple):
     """Whether the clone has another base now. An undo cannot restore it after a later merge."""
     ignored: tuple[str, ...] = ()
     """Patterns that applied too, because merges in the other direction have used them."""
+    left_out: tuple[str, ...] = ()
+    """The ignored paths at or below which the source has changes."""

@@ -89,7 +89,7 @@ class Shaping:
             there = directory.items[TARGET]
             is_theirs = (directory, name) not in thing.names[TARGET]
             if not (there is None or is_theirs or directory.forced is not None) and (
-                thing in self._kept or self._states.is_ignored(TARGET, there.key, name)
+                thing in self._kept or self._states.is_ignored(TARGET, there.key, name, thing.item)
             ):
                 if not directory.exists:
                     directory.final, self._has_moved = directory.names[TARGET], True

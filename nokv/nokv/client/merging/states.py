@@ -53,6 +53,7 @@ class States:
         self._items: dict[tuple[int, Key], Item | None] = {}
         self._paths: dict[tuple[int, Key], tuple[Components, bool]] = {}
         """Directory -> its path, and whether it is ignored."""
+        self._hidden: list[tuple[int, Key, bytes]] = []
 
     # ------------------------------------------------------------ what the source has changed
 
@@ -110,7 +111,8 @@ class States:
         if (side, key) not in self._items:
             item = self._whole(side, key)
             if item is not None and item.names and self.ignored and side != TARGET:
-                names = tuple(one for one in item.names if not self.is_ignored(side, *one))
+                names = tuple(one for one in item.names if not self.is_ignored(side, *one, item))
+                self._hidden += [(side, *one) for one in item.names if one not in names]
                 item = item._replace(names=names) if names else None
             self._items[side, key] = item
         return self._items[side, key]
@@ -183,8 +185,8 @@ class States:
         """Return the path of a directory for a message."""
         return decode_name(b"/".join(self._path(side, key)[0])) or "."
 
-    def is_ignored(self, side: int, directory: Key, name: bytes) -> bool:
-        """Whether a name is ignored.
+    def is_ignored(self, side: int, directory: Key, name: bytes, item: Item) -> bool:
+        """Whether a name of an inode is ignored.
 
         Base and source must agree on it, even if its directory has moved. Otherwise it would look
         as if the source had removed it.
@@ -192,31 +194,44 @@ class States:
         if not self.ignored:
             return False
         path, is_ignored = self._path(side, directory)
-        if is_ignored or self.ignored.longest((*path, name)):
+        if is_ignored or self.ignored.longest((*path, name), is_directory=item.is_directory):
             return True
         other = BASE + SOURCE - side
         if side == TARGET or self._whole(other, directory) is None:
             return False
         there = self._plain_path(other, directory)
-        return not self.ignored.longest(there) and bool(self.ignored.longest((*there, name)))
+        if self.ignored.longest(there, is_directory=True):
+            return False
+        return bool(self.ignored.longest((*there, name), is_directory=item.is_directory))
+
+    def left_out(self) -> tuple[str, ...]:
+        """Return the ignored paths at or below which the source has changes, as far as seen."""
+        found = set()
+        for side, directory, name in set(self._hidden):
+            while self._paths[side, directory][1]:
+                item = self._whole(side, directory)
+                assert item is not None, f"directory {directory} has a path and is not there"
+                ((directory, name),) = item.names  # noqa: PLW2901
+            found.add(decode_name(b"/".join((*self._paths[side, directory][0], name))))
+        return tuple(sorted(found))
 
     def _path(self, side: int, directory: Key) -> tuple[Components, bool]:
-        for key, above, name in reversed(self._way(side, directory, known=True)):
+        for item in reversed(self._way(side, directory, known=True)):
+            ((above, name),) = item.names
             path = (*self._paths[side, above][0], name)
-            self._paths[side, key] = path, self.is_ignored(side, above, name)
+            self._paths[side, item.key] = path, self.is_ignored(side, above, name, item)
         return self._paths[side, directory]
 
     def _plain_path(self, side: int, directory: Key) -> Components:
-        return tuple(name for _, _, name in reversed(self._way(side, directory, known=False)))
+        return tuple(one.names[0][1] for one in reversed(self._way(side, directory, known=False)))
 
-    def _way(self, side: int, key: Key, *, known: bool) -> list[tuple[Key, Key, bytes]]:
-        """Return (directory, parent, name) up to the top, or with `known` up to a known path."""
+    def _way(self, side: int, key: Key, *, known: bool) -> list[Item]:
+        """Return a directory and its ancestors below the top; with `known`, below a known one."""
         self._paths.setdefault((side, TOP), ((), False))
         way = []
         while key != TOP and not (known and (side, key) in self._paths):
             item = self._whole(side, key)
             assert item is not None, f"directory {key} has an entry and is not there"
-            ((above, name),) = item.names
-            way.append((key, above, name))
-            key = above
+            way.append(item)
+            ((key, _),) = item.names
         return way

@@ -132,7 +132,7 @@ class Things:
 
     def at(self, side: int, slot: Slot) -> Thing | None:
         """Return the thing that has a name on a side, or None."""
-        item = self._entry(side, slot)
+        item = self.entry(side, slot)
         return None if item is None else self._of(side, item)
 
     def below(self, side: int, directory: Item) -> list[Thing]:
@@ -141,7 +141,8 @@ class Things:
         self.states.loader.need_all(keys, lambda key: self.find(side, key))
         return [thing for key in keys if (thing := self.find(side, key)) is not None]
 
-    def _entry(self, side: int, slot: Slot) -> Item | None:
+    def entry(self, side: int, slot: Slot) -> Item | None:
+        """Return the inode that has a name on a side, or None."""
         directory = slot[0].items[side]
         return None if directory is None else self.states.entry(side, directory, slot[1])
 
@@ -166,7 +167,7 @@ class Things:
         """Return the thing of an inode that the base has, or that has replaced one of the base."""
         base = self.states.item(BASE, item.key)
         if base is None:
-            base = self._entry(BASE, in_order(self._slots(side, item))[0])
+            base = self.entry(BASE, in_order(self._slots(side, item))[0])
         if base is None:
             return None
         thing = self._by_key.get((BASE, base.key))
@@ -193,7 +194,7 @@ class Things:
     def _namesake(self, side: int, own_side: int, item: Item) -> Item | None:
         """Return the inode of the same kind that has exactly the same names on another side."""
         slots = self._slots(own_side, item)
-        found = self._entry(side, in_order(slots)[0])
+        found = self.entry(side, in_order(slots)[0])
         if found is None or found.is_directory != item.is_directory:
             return None
         there = {(one.key, name) for slot, name in slots if (one := slot.items[side]) is not None}

@@ -278,3 +278,32 @@ async def test_an_ignored_file_does_not_hide_the_conflict_of_another(
     ]
     await scene.merge(ignore="cache", theirs=other)
     assert await scene.files() == "d/ d/cache=1"
+
+
+@in_scene
+async def test_a_final_slash_matches_only_directories(scene: Scene) -> None:
+    await scene.begin("put build 1", "put build 2; mkdir d/build/e; put d/build/e/o 1; put d/a 12")
+    done = await scene.merge(ignore="build/")
+    assert await scene.files() == "build=2 d/ d/a=12"
+    assert done.left_out == ("d/build",)
+    assert [(one.after.entries, one.after.size) for one in done.changes if one.path == "d"] == [
+        (1, 2)
+    ]
+
+
+@pytest.mark.parametrize("option", ["ours", "theirs", "ignore"])
+@in_scene
+async def test_an_exception_to_a_pattern_is_refused(scene: Scene, option: str) -> None:
+    await scene.begin("", "put a.log 1; put keep.log 2")
+    await scene.refused(InvalidArgument, **{option: ["*.log", "!keep.log"]})
+
+
+@pytest.mark.parametrize(("theirs", "ours"), [("mv a a~", ""), ("", "mv a a~"), ("mv a a~",) * 2])
+@in_scene
+async def test_text_is_merged_if_editors_keep_backups(scene: Scene, theirs: str, ours: str) -> None:
+    await scene.begin("put a 1\n2\n3\n4", theirs, ours)
+    await scene.theirs("put a T\n2\n3\n4")
+    await scene.ours("put a 1\n2\n3\nO")
+    assert [(one.path, one.their_path) for one in await scene.conflicts()] == [("a", "a")]
+    await scene.merge(text=True)
+    assert await scene.fs.read_text(f"{REPO}/a") == "T\n2\n3\nO"
