@@ -164,6 +164,8 @@ class Router:
         self._finding: asyncio.Task[None] | None = None
         self._watch: asyncio.Task[None] | None = None
         self._reported = False
+        self._used: list[Node] = []
+        """Nodes with a connection or an attempt, also if they have left the members meanwhile."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._first: Router | None = None
@@ -217,12 +219,12 @@ class Router:
     async def close(self) -> None:
         """Close all connections. Pending calls raise Unavailable."""
         self._closed = True
-        openings = [node.opening for node in self._nodes]
+        openings = [node.opening for node in self._used]
         tasks = [task for task in (self._watch, self._finding, *openings) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for node in self._nodes:
+        for node in dict.fromkeys((*self._nodes, *self._used)):
             if node.connection is not None:
                 await node.connection.close()
 
@@ -280,6 +282,7 @@ class Router:
         task = asyncio.get_running_loop().create_task(
             self._open(node), name=f"nokv-connect-{node.address}"
         )
+        self._used = [one for one in self._used if one.live or one.opening] + [node]
         node.opening = task
         task.add_done_callback(lambda done: _forget(node, done))
         return task

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.client.loopback import CLUSTER, Cluster, Node, client, cluster
 
 from nokv.client import AsyncClient, ClientConfig, connect
-from nokv.client.cluster import routing
+from nokv.client.cluster import nodes, routing
 from nokv.client.cluster.nodes import Nodes
 from nokv.client.cluster.routing import Router, backoff_s, parse_cluster
 from nokv.errors import (
@@ -346,5 +346,17 @@ def test_a_full_node_says_so_at_once() -> None:
             async with asyncio.timeout(10):
                 with pytest.raises(Overloaded, match="limit of 1 connections"):
                     await running.connect(config=ClientConfig(deadline_s=60))
+
+    asyncio.run(main())
+
+
+def test_close_ends_the_connection_to_a_node_that_is_no_member() -> None:
+    """A leader's list can drop a node while the client connects to it."""
+
+    async def main() -> None:
+        async with client() as (running, fs):
+            dropped = nodes.Node(running.addresses.split(",")[0])
+            connection = await fs.core.router.connection(dropped)
+        assert connection.closed
 
     asyncio.run(main())
