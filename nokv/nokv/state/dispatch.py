@@ -74,7 +74,8 @@ SESSIONLESS: tuple[type, ...] = (
 _KEEPING_WALKS = frozenset(
     {Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, Symlink, Unlink}
 )
-"""Operations after which `Txn.walks` is still right. Only these may use it.
+"""Operations after which `Txn.walks` is still right. Only these and the steps of a merge
+may use it.
 
 `SetAttr` of a directory and `Unlink` of a symbolic link clear it themselves.
 """

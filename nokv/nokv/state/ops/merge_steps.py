@@ -22,6 +22,7 @@ from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Dentry, Snapshot, body_of, decode_chunk
 from nokv.state.tree.access import R, X, as_owner, clear_privileges, may_create, need
+from nokv.state.tree.directories import searchable
 from nokv.state.tree.inodes import xattrs_of
 from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
@@ -29,10 +30,10 @@ from nokv.state.tree.visiting import visit
 from nokv.state.views.lifecycle import Shown
 from nokv.types.commands import MergeStep, MergeSteps
 from nokv.types.events import EventKind
-from nokv.types.limits import COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX, MERGE_STEPS_MAX
+from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX, MERGE_STEPS_MAX
 from nokv.types.merges import Bring, Refill
 from nokv.types.results import Done
-from nokv.types.values import StoredChunk
+from nokv.types.values import At, StoredChunk
 
 _ORDINARY = {**create.HANDLERS, **remove.HANDLERS, **rename.HANDLERS, **set_attr.HANDLERS}
 
@@ -74,13 +75,14 @@ def run_steps(ctx: Context, source: Snapshot, steps: tuple[MergeStep, ...], firs
     ctx.caller = as_owner(caller)
     for number, step in enumerate(steps):
         txn.version = first + number
-        ctx.forget_places()
         try:
             handlers[type(step)](ctx, step)
         except NokvError as error:
             error.operation = number
             raise
-        txn.walks.clear()
+        if not isinstance(step, Bring | Refill):  # these leave all paths as they are
+            txn.walks.clear()
+            ctx.forget_places()
     ctx.caller = caller
 
 
@@ -91,18 +93,21 @@ class _Copier:
         self._snapshot = snapshot
         self._source = visit(ctx.txn, ctx.caller, snapshot.view, snapshot.version)
         self._holds = self._inline_bytes = 0
+        self._directories: dict[At, Found] = {}
         self._brought: dict[tuple[int, int], tuple[int, int]] = {}
         """(view, inode) of each new directory -> those in the source."""
 
     def bring(self, ctx: Context, op: Bring) -> None:
         """Create an inode, or a clone of a view, as the source has it."""
-        there = resolve_parent(self._source, ctx.caller, 0, op.source)
-        need(there.inode, ctx.caller, R | X)
+        there = self._directories.get(op.source)
+        if there is None:
+            there = resolve_parent(self._source, ctx.caller, 0, op.source)
+            need(there.inode, ctx.caller, R | X)
+            self._directories[op.source] = there
         dentry = load_dentry(self._source, there.view, there.ino, op.source_name)
         if dentry is None:
             raise NotFound("{}: no such file or directory", told_at(op.source, op.source_name))
-        parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
-        need(parent.inode, ctx.caller, X)
+        parent = searchable(ctx, op.parent)
         create.need_free(ctx, parent, op.parent, op.name)
         origin = self._brought.get((parent.view, parent.ino))
         if parent.inode.flags or (origin, op.name) != ((there.view, there.ino), op.source_name):
@@ -115,7 +120,8 @@ class _Copier:
             shown = self._shown(dentry.view)
             root = need_inode(self._source, shown.view, shown.ino)
             need(root, ctx.caller, R | X)
-            add_clone(ctx, shown, root, parent, op.name)
+            counted = need_inode(ctx.txn, parent.view, parent.ino)
+            add_clone(ctx, shown, root, Found(parent.view, parent.ino, counted, 0), op.name)
 
     def _shown(self, view: int) -> Shown:
         """Return a view of the snapshot with those below it. Raises VersionNotPinned."""
@@ -180,7 +186,12 @@ class _Copier:
         """Return the chunk records of a file. Raises CopyTooLarge."""
         rows = []
         start, end = keys.body_range(found.view, found.ino, found.inode.body)
-        for key, value in source.scan(Family.CHUNK, start, end) if found.inode.body else ():
+        if found.inode.size > CHUNK_BYTES:
+            stored = source.scan(Family.CHUNK, start, end)
+        else:  # a lookup is much cheaper than a scan
+            only = source.get(Family.CHUNK, start)
+            stored = iter([(start, only)] if only else [])
+        for key, value in stored:
             chunk = decode_chunk(body_of(value))
             self._count(1 + len(chunk.objects), sum(len(one.data) for one in chunk.extents))
             rows.append((key, chunk))
