@@ -59,7 +59,7 @@ RULES = {
     ),
     "compare bytes": (Contents._have_same_bytes, "size = one.node.size", "return True"),
     "check the target": (Steps._check, "if aspects:", "if False:"),
-    "check a removed tree": (Steps._plan, "Aspect.TREE", "0"),
+    "check a removed tree": (Steps._remove_trees, "Aspect.TREE", "0"),
     "check nothing else": (Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
     "check before replacing": (_Attempt._replace, "if await differs", "if 0 and differs"),
     "move the base without steps": (_Attempt.run, "(is_empty and", "(not result.changes and"),
