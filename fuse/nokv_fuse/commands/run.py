@@ -140,7 +140,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.force and not (options.accept or options.merge):
         hint = "check the copy first, then: nokv run --accept NAME --force"
         raise UsageError("--force needs --accept or --merge", hint=hint)
-    given = [name for name, value in merge.chosen(options).items() if value]
+    given = [name for name in merge.OPTIONS if getattr(options, name)]
     if given and not (options.merge or options.merge_if_ok):
         message = f"--{given[0].replace('_', '-')} needs --merge or --merge-if-ok"
         raise UsageError(message, hint="options of the command come after --")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
+from nokv.client import reserved
 from nokv.client.cluster.calls import on_shard, query
 from nokv.client.cluster.core import Core
 from nokv.client.entries import file_type
@@ -31,9 +32,6 @@ from nokv.types.reads import Access
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import ListViews, SnapshotReply, ViewsReply
-
-_COPY: Final = re.compile(r"/\.nokv/(?:shard-\d+/)?run-\d+/([^/]+)")
-"""The path of a private copy."""
 
 _NOT_LOGGED: Final = re.compile(r"run-\d+-.*|base\+\d+")
 """Snapshots that only serve a copy."""
@@ -357,7 +355,7 @@ class Logs(Part):
         kind = RecordKind(record.kind).name.lower()
         path = await self._path(record.path, record.version)
         source = await self._core.shards.path_of(shard_of(record.version), record.source)
-        copy = _COPY.fullmatch(decode_name(source))
+        copy = reserved.copy_at(source)
         return LogEntry(
             *(record.version, kind, record.wall_ns, record.uid, path),
             tuple(dict.fromkeys(filter(None, (record.parent, record.source_record)))),

@@ -46,10 +46,10 @@ def snapshot_of(uid: int, name: str) -> str:
     return f"run-{uid}-{name}"
 
 
-def snapshot_of_copy(path: bytes) -> str:
-    """Return that name for the path of a private copy; empty for any other path."""
+def copy_at(path: bytes) -> tuple[int, str] | None:
+    """Return the user and the name of the private copy with this path; None for any other path."""
     found = re.fullmatch(rb"/\.nokv(?:/shard-\d+)?/run-(\d{1,10})/([\w.-]+)", path)
-    return "" if found is None else snapshot_of(int(found[1]), found[2].decode())
+    return None if found is None else (int(found[1]), found[2].decode())
 
 
 async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:

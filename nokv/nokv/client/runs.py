@@ -38,6 +38,7 @@ from nokv.client.views import (
     plain_path,
     replace_contents,
     send_snapshot,
+    temporary_snapshot,
     write_back_of,
 )
 from nokv.errors import (
@@ -373,8 +374,7 @@ class Runs(Part):
 
     async def _pin(self, at: At, name: str, path: AnyPath) -> SnapshotMade:
         """Create a snapshot for a moment. Logs leave it out."""
-        lease = lease_ns(ACCEPT_S, hold=False)
-        op = SnapshotCreate(at, name, plain_path(path), lease, is_temporary=True)
+        op = temporary_snapshot(at, name, path, ACCEPT_S)
         return await send_snapshot(self._core, self._options, op)
 
     async def _differs(self, shard: int, since: str, until: str) -> bool:

@@ -173,9 +173,13 @@ async def create_temporary(
     core: Core, options: Options, path: AnyPath, name: str, ttl_s: float
 ) -> SnapshotMade:
     """Create a snapshot that the directory's log leaves out."""
+    return await _create(core, options, temporary_snapshot(address(path), name, path, ttl_s))
+
+
+def temporary_snapshot(at: At, name: str, path: AnyPath, ttl_s: float) -> SnapshotCreate:
+    """Return the command for such a snapshot of the directory at `at`, listed as `path`."""
     lease = lease_ns(ttl_s, hold=False)
-    op = SnapshotCreate(address(path), name, plain_path(path), lease, is_temporary=True)
-    return await _create(core, options, op)
+    return SnapshotCreate(at, name, plain_path(path), lease, is_temporary=True)
 
 
 async def _create(core: Core, options: Options, op: SnapshotCreate) -> SnapshotMade:

@@ -34,7 +34,7 @@ from nokv.client.merging.things import Thing, Things, path_of
 from nokv.client.paths import AnyPath, decode_name, encode_name
 from nokv.client.paths import at as address
 from nokv.client.reads import Part
-from nokv.client.views import differs, lease_ns, plain_path
+from nokv.client.views import differs, lease_ns, plain_path, temporary_snapshot
 from nokv.errors import (
     CopyTooLarge,
     DeadlineExceeded,
@@ -56,7 +56,7 @@ from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, GetSides, Merged, Side
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At
-from nokv.types.views import Clone, SnapshotCreate, SnapshotDelete, SnapshotMade, ViewMade
+from nokv.types.views import Clone, SnapshotDelete, SnapshotMade, ViewMade
 from nokv.wire.codec import checked, expect
 from nokv.wire.rpc import Consistency
 
@@ -158,18 +158,22 @@ class _Attempt(Part):
         if given and there is not self._home:
             message = "neither of {} and {} is a clone of the other: they lie on different shards"
             raise InvalidArgument(message, *reversed(tops))
-        start = next(filter(None, map(reserved.snapshot_of_copy, paths)), "")
+        copy = next(filter(None, map(reserved.copy_at, paths)), None)
+        start = reserved.snapshot_of(*copy) if copy else ""
         read = GetSides(seen, given, start, undoes)
         sides = await query(self._home, self._options, read, SidesReply)
         inherited = [one for one in map(decode_name, sides.ignored) if one not in ignore.texts]
         ignore = Patterns([*ignore.texts, *inherited])
         is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
         conflicts.raise_remaining(decode_name(target.path))
-        resolved, is_large = conflicts.found(resolved=True), self._is_large()
-        result = MergeResult(0, changes_of(self._things), resolved, is_large, False, (*inherited,))  # noqa: FBT003
-        result = result._replace(left_out=left_out)
+        plan = self._steps(At(), {})
+        resolved, is_large = conflicts.found(resolved=True), _is_large(plan)
+        changes, ignored = changes_of(self._things), tuple(inherited)
+        result = MergeResult(
+            0, changes, resolved, is_large, moved_base=False, ignored=ignored, left_out=left_out
+        )
         if is_large and not wishes.replace:
-            raise _too_large(f"it has {len(result.changes)} changes")
+            raise _too_large(f"it has {len(changes)} changes")
         if wishes.dry_run or (is_empty and not undoes):
             return result
         op = Merge(seen, given, (), (), keep_ns, wishes.message, undoes, force=wishes.force)
@@ -177,18 +181,18 @@ class _Attempt(Part):
         async with self._staged_texts(sides.target[0].view) as texts:
             if not is_large:
                 try:
-                    done = await self._in_place(op, texts)
+                    done = await self._in_place(op, self._steps(texts, {}) if texts else plan)
                     return result._replace(id=done.merge, moved_base=done.moved_base)
                 except (CopyTooLarge, TooLarge) as error:
                     if not wishes.replace:
                         raise _too_large(error.message) from None
-            done = await self._replace(op, texts, sides, target)
+            done = await self._replace(op, texts or At(), sides, target)
         return result._replace(id=done.merge, moved_base=done.moved_base, is_replaced=True)
 
     async def _pin(self, directory: Directory, name: str = "") -> str:
         """Take a snapshot that ends with this attempt, and return its name."""
-        name, lease = name or f"merging-{os.urandom(8).hex()}", lease_ns(WORK_S, hold=False)
-        op = SnapshotCreate(directory.at, name, directory.path, lease, is_temporary=True)
+        name = name or f"merging-{os.urandom(8).hex()}"
+        op = temporary_snapshot(directory.at, name, directory.path, WORK_S)
         made = expect((await self._do(op)).value, SnapshotMade)
         self._home = await self._core.shards.core(shard_of(made.version))
         self._stack.push_async_callback(self._clean_up, self._home, SnapshotDelete(name))
@@ -220,29 +224,18 @@ class _Attempt(Part):
     def _steps(self, texts: At, views: Mapping[int, int]) -> Steps:
         return Steps(self._things, self._contents, self._core.caller.uid, texts, views)
 
-    def _is_large(self) -> bool:
-        """Whether the merge is certainly too large for one command."""
-        plan = self._steps(At(), {})
-        files = [one for one in dict.fromkeys(plan.subjects) if one.is_brought or one.is_refilled]
-        sources = [item.node for one in files if one.exists and (item := one.items[SOURCE])]
-        blocks = sum(one.size // BLOCK_BYTES for one in sources if one.sha256)
-        is_long = len(plan.steps) > MERGE_STEPS_MAX or len(plan.checks) > MERGE_CHECKS_MAX
-        return is_long or blocks > MERGE_HOLDS_MAX
-
     # ------------------------------------------------------------ applying
 
     @asynccontextmanager
-    async def _staged_texts(self, view: int) -> AsyncIterator[At]:
-        """Store the texts that were merged by lines in a staged directory, and yield it."""
+    async def _staged_texts(self, view: int) -> AsyncIterator[At | None]:
+        """Store the texts that were merged by lines in a staged directory, and yield it or None."""
         things = [one for one in self._things if one.text is not None]
         if not things:
-            yield At()
+            yield None
             return
         core, options = self._home, self._options
-        session, begin = (
-            await core.session(options.deadline_s),
-            StageBegin(view, stat.S_IFDIR | 0o700),
-        )
+        session = await core.session(options.deadline_s)
+        begin = StageBegin(view, stat.S_IFDIR | 0o700)
         async with staged(core, session, begin, options.deadline_s) as stage:
             for thing in things:
                 async with uploading(core, options, session) as upload:
@@ -251,8 +244,7 @@ class _Attempt(Part):
                     checked(await upload.publish(op))
             yield stage.root
 
-    async def _in_place(self, op: Merge, texts: At) -> Merged:
-        plan = self._steps(texts, {})
+    async def _in_place(self, op: Merge, plan: Steps) -> Merged:
         op = replace(op, checks=plan.checks, steps=tuple(plan.steps))
         return expect((await self._send_steps(op, plan.subjects)).value, Merged)
 
@@ -305,6 +297,15 @@ class _Attempt(Part):
             self._clean_up, self._home, RemoveTree(parent, name.encode())
         )
         return copy, expect(made.value, ViewMade)
+
+
+def _is_large(plan: Steps) -> bool:
+    """Whether a merge is certainly too large for one command."""
+    files = [one for one in dict.fromkeys(plan.subjects) if one.is_brought or one.is_refilled]
+    sources = [item.node for one in files if one.exists and (item := one.items[SOURCE])]
+    blocks = sum(one.size // BLOCK_BYTES for one in sources if one.sha256)
+    is_long = len(plan.steps) > MERGE_STEPS_MAX or len(plan.checks) > MERGE_CHECKS_MAX
+    return is_long or blocks > MERGE_HOLDS_MAX
 
 
 def _too_large(reason: str) -> ResultTooLarge:

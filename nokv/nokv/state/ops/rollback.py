@@ -24,9 +24,8 @@ from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, move_log
-from nokv.state.tree.merge_sides import cloned_of, source_fields
+from nokv.state.tree.merge_sides import cloned_of, open_snapshot, source_fields
 from nokv.state.tree.resolve import Found
-from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
 from nokv.state.views.bases import move_cloned
 from nokv.state.views.following import move_tracks
@@ -102,8 +101,7 @@ def take_copy(ctx: Context, op: Accept, name: str) -> RolledBack:
         message = "the directory was replaced since the snapshot"
         raise PredicateFailed(message)
     need_unchanged(ctx, since)
-    snapshot = need_snapshot(ctx.txn, op.snapshot, ctx.cluster_ns)
-    need_open(ctx.txn, ctx.caller, snapshot)
+    snapshot = open_snapshot(ctx.txn, ctx.caller, op.snapshot, ctx.cluster_ns)
     if snapshot.inode != before.ino:
         message = "{!r} is not a snapshot of a copy of this directory"
         raise InvalidArgument(message, op.snapshot)

@@ -8,7 +8,7 @@ from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Shard
 from nokv.state.store.records import Cloned, Snapshot
-from nokv.state.tree.logs import load_log, load_record
+from nokv.state.tree.logs import load_log, load_record, newest_record
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import need_open
 from nokv.state.views.bases import load_cloned
@@ -116,10 +116,9 @@ def _is_origin(shard: Shard, cloned: Cloned, snapshot: Snapshot) -> bool:
 
 def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:
     """Return what a log records of the directory whose changes are accepted or merged."""
-    log = load_log(shard, source.view, source.inode)
     fields: dict[str, object] = {
         "source": path_of(shard, source.view, source.inode),
-        "source_record": 0 if log is None else log.newest,
+        "source_record": newest_record(shard, source.view, source.inode),
     }
     if cloned is not None:
         fields["base"] = cloned.base - 1 if cloned.base else cloned.version
