@@ -515,6 +515,13 @@ class Forbidden(NokvError, PermissionError):
     refused = True
 
 
+class TokenRefused(Forbidden):
+    """The token is unknown, revoked or has expired, or the cluster requires one."""
+
+    code, errno_value = 73, errno.EACCES
+    default_hint = "ask the operator of the cluster for a token: nokv token create"
+
+
 class Delegated(NokvError):
     """A directory is cached by mounts, or is about to change. Only nodes and mounts get this."""
 

@@ -31,6 +31,7 @@ from nokv.state.ops import (
     set_quota,
     snapshot_clone,
     stage,
+    tokens,
     write_back,
 )
 from nokv.state.views import flatten
@@ -104,6 +105,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **write_back.HANDLERS,
     **merge.HANDLERS,
     **merge_steps.HANDLERS,
+    **tokens.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -127,6 +129,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **write_back.CHECKS,
     **merge.CHECKS,
     **merge_steps.CHECKS,
+    **tokens.CHECKS,
 }
 
 

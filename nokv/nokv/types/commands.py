@@ -25,6 +25,7 @@ from nokv.types.shards import (
     Place,
     RemoveShard,
 )
+from nokv.types.tokens import CreateToken, MakeScope, RevokeToken
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, RestoreTrash, Trash
 from nokv.types.values import At, Caller, ChunkMap, Marks, Strict, Volume
 from nokv.types.views import (
@@ -37,6 +38,7 @@ from nokv.types.views import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotRenew,
+    WorkspaceConvert,
     WorkspaceCreate,
 )
 
@@ -462,7 +464,7 @@ class AdoptVolume(Strict, frozen=True, tag=43):
     """Declare that no other cluster of this volume exists any more. Result: Done."""
 
 
-# ---------------------------------------------------------------- write-back; only for uid 0
+# ---------------------------------------------------------------- write-back; for uid 0 and tokens
 
 
 class DelegateWrites(Strict, frozen=True, tag=93):
@@ -730,6 +732,10 @@ Op = (
     | ReturnWrites
     | Merge
     | MergeSteps
+    | WorkspaceConvert
+    | MakeScope
+    | CreateToken
+    | RevokeToken
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -764,6 +770,9 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     Displace,
     MakeTree,
     EndTree,
+    MakeScope,
+    CreateToken,
+    RevokeToken,
 )
 """Accepted only from clients that have the cluster's token."""
 
@@ -794,6 +803,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     EndTree,
     EndRecalls,
     ReturnWrites,
+    RevokeToken,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""
 

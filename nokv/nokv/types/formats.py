@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 16
+STATE_FORMAT: Final = 17
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -45,6 +45,9 @@ WRITE_BACK_FORMAT: Final = 15
 
 MERGE_FORMAT: Final = 16
 """From this format on, clones can be merged, and directories have logs."""
+
+TOKEN_FORMAT: Final = 17
+"""From this format on, there are tokens, and a directory can become a workspace."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

@@ -170,6 +170,36 @@ LOG_RECORDS_MAX = 1000
 MESSAGE_BYTES_MAX = 4096
 """The message of a snapshot or merge, and the command line of a private copy."""
 
+TOKENS_MAX = 16_384
+"""Tokens of a volume. Ended ones give way to new ones."""
+
+TOKENS_A_PAGE = 1024
+"""Tokens in one reply."""
+
+TOKEN_NAME_CHARACTERS_MAX = 63
+"""A token's name."""
+
+TOKEN_TTL_NS_MIN = 1_000_000_000
+"""The shortest life of a token."""
+
+TOKEN_TTL_NS_MAX = 100 * 365 * 86_400 * 1_000_000_000
+"""The longest life of a token that expires."""
+
+TOKEN_KEEP_NS = 7 * 86_400 * 1_000_000_000
+"""How long an ended token remains listed, and its private workspace exists."""
+
+SCOPES_MAX = 16
+"""Scopes of one token, without its private workspaces."""
+
+SESSIONS_PER_TOKEN_MAX = 128
+"""Live sessions of one token in one shard."""
+
+TOKEN_SESSION_TTL_NS_MAX = 60_000_000_000
+"""The longest time to live of a token's session, so that its locks end soon after the token."""
+
+SNAPSHOTS_PER_TOKEN_MAX = 512
+"""Snapshots that one token has made in one shard, including those of its merges and rollbacks."""
+
 VIEW_DEPTH_MAX = 64
 """Origins below a clone of a clone of a clone."""
 

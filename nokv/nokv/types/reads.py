@@ -28,6 +28,7 @@ from nokv.types.merges import (
     SidesReply,
 )
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
+from nokv.types.tokens import FindScopes, GetTokens, ListTokens, ScopesReply, TokensReply
 from nokv.types.trash import ListTrash, TrashPage
 from nokv.types.values import At, Attr, Lenient, StoredChunk, Strict
 from nokv.types.views import (
@@ -273,7 +274,13 @@ Read = (
     | ListNodes
     | ReadLog
     | FindMerge
+    | GetTokens
+    | ListTokens
+    | FindScopes
 )
+
+OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens)
+"""Answered only for clients that have the cluster's token."""
 
 
 # ---------------------------------------------------------------- replies
@@ -401,6 +408,8 @@ class Event(Lenient, frozen=True):
     kept_bytes: int = 0
     """For a publish: the first bytes of the file that it did not change. For an append, that is
     where it began."""
+    by: str = ""
+    """The name of the token that made the change; empty without one."""
 
 
 class SeenInode(Lenient, frozen=True):
@@ -607,4 +616,6 @@ ReadValue = (
     | ChangesReply
     | NodesReply
     | LogReply
+    | TokensReply
+    | ScopesReply
 )

@@ -11,6 +11,7 @@ from nokv.types.copies import Copied
 from nokv.types.formats import since
 from nokv.types.locks import LockSet
 from nokv.types.merges import Merged
+from nokv.types.tokens import ScopeMade
 from nokv.types.trash import Replaced, Trashed
 from nokv.types.values import Attr, Lenient
 from nokv.types.views import RolledBack, SnapshotMade, ViewMade
@@ -141,6 +142,7 @@ ResultValue = (
     | WritesDelegated
     | Replayed
     | Merged
+    | ScopeMade
 )
 
 

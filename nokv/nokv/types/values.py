@@ -8,11 +8,11 @@ append new fields, never move or remove one.
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 
-from nokv.types.formats import since
+from nokv.types.formats import TOKEN_FORMAT, since
 
 ACCESS_LIST = b"system.posix_acl_access"
 DEFAULT_LIST = b"system.posix_acl_default"
@@ -54,6 +54,41 @@ class InodeFlag(IntFlag):
     APPEND = 2
 
 
+class ScopeKind(IntEnum):
+    """What a token may do in a scope. The numbers are stored."""
+
+    READ = 1
+    WRITE = 2
+    PRIVATE = 3
+    """Like WRITE, for the token's own workspace in `/.nokv`."""
+    SNAPSHOT = 4
+    """Read one snapshot."""
+
+
+class Scope(Strict, frozen=True):
+    """A part of the namespace that a token may use."""
+
+    SINCE: ClassVar[int] = TOKEN_FORMAT
+
+    kind: int
+    """ScopeKind."""
+    number: int
+    """From `MakeScope`, or the id of a snapshot. It also determines the shard."""
+    placed: int = 0
+    """On another shard than 0: the number of the placed directory that it lies in."""
+
+
+class Grant(Strict, frozen=True):
+    """The token that a request came with. Only nodes set it."""
+
+    SINCE: ClassVar[int] = TOKEN_FORMAT
+
+    token: int
+    """The token's id."""
+    name: str
+    scopes: tuple[Scope, ...]
+
+
 class Caller(Strict, frozen=True):
     """The user for whom a command or read runs.
 
@@ -65,7 +100,14 @@ class Caller(Strict, frozen=True):
     groups: tuple[int, ...] = ()
     """Supplementary groups, at most GROUPS_MAX."""
     principal: str = ""
-    """The authenticated identity; always empty, because there is no authentication yet."""
+    """Unused."""
+    grant: Annotated[Grant | None, since(TOKEN_FORMAT)] = None
+    """With a token, the caller can use nothing but its scopes."""
+
+    @property
+    def token(self) -> int:
+        """The id of the caller's token, or 0."""
+        return 0 if self.grant is None else self.grant.token
 
 
 class At(Strict, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
+from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.values import At, Lenient, Strict, text_of
 
 HELD = 0
@@ -75,6 +75,18 @@ class WorkspaceCreate(Strict, frozen=True, tag=48):
     name: bytes
     mode: int
     """Permission bits."""
+
+
+class WorkspaceConvert(Strict, frozen=True, tag=101):
+    """Give a directory a view of its own, without copying data. Result: ViewMade.
+
+    It keeps its identity, as in a rollback. A workspace or clone remains as it is.
+    """
+
+    SINCE: ClassVar[int] = TOKEN_FORMAT
+
+    parent: At
+    name: bytes
 
 
 class Rollback(Strict, frozen=True, tag=49):

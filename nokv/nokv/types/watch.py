@@ -68,6 +68,8 @@ class WatchEvent(Lenient, frozen=True):
     names: tuple[bytes, ...] = ()
     """The names of a bulk create; their inode numbers count up from `inode`."""
     wall_ns: int = 0
+    by: str = ""
+    """The name of the token that made the change; empty without one."""
 
 
 KIND_NAMES: dict[int, str] = {kind.value: kind.name.lower() for kind in EventKind} | {

@@ -20,6 +20,7 @@ import msgspec
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, ResultTooLarge
 from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
+from nokv.state.ops.tokens import revoke_all
 from nokv.state.ops.write_back import revoke
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import BACKUP_PIN, pins_at
@@ -263,6 +264,7 @@ def restore_volume(ctx: Context, op: RestoreVolume) -> Done:
     ctx.counters.owner_epoch = op.owner_epoch
     for view in ctx.txn.writers:  # their holders work in the original
         revoke(ctx.txn, view)
+    revoke_all(ctx)
     return Done()
 
 

@@ -27,7 +27,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import set_acl, set_lock
+from nokv.state.ops import set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota
@@ -384,5 +384,6 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **list_views.HANDLERS,
     **route.HANDLERS,
     **set_lock.READS_IN_SHARD,
+    **tokens.READS,
 }
 """Reads of the shard as a whole."""

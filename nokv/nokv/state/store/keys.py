@@ -54,6 +54,11 @@ CLONED_PREFIX = b"cloned/"
 LOG_OF_PREFIX = b"log-of/"
 LOGGED_PREFIX = b"logged/"
 LOG_RECORD_PREFIX = b"record/"
+TOKEN_PREFIX = b"token/"
+TOKEN_NAME_PREFIX = b"token-name/"
+TOKEN_END_PREFIX = b"token-end/"
+TOKEN_SESSION_PREFIX = b"token-session/"
+SCOPE_PREFIX = b"scope/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -187,9 +192,9 @@ def snapshot(name: str) -> bytes:
     return SNAPSHOT_PREFIX + name.encode()
 
 
-def maker(uid: int) -> bytes:
-    """Return the META key that counts the snapshots a uid made."""
-    return MAKER_PREFIX + pack(uid)
+def maker(number: int) -> bytes:
+    """Return the META key that counts the snapshots of a token, or of a uid without one."""
+    return MAKER_PREFIX + pack(number)
 
 
 def track(number: int) -> bytes:
@@ -220,6 +225,31 @@ def logged(log: int, version: int) -> bytes:
 def log_record(version: int) -> bytes:
     """Return the META key of a record of any log."""
     return LOG_RECORD_PREFIX + pack(version)
+
+
+def token(number: int) -> bytes:
+    """Return the META key of a token."""
+    return TOKEN_PREFIX + pack(number)
+
+
+def token_name(name: str) -> bytes:
+    """Return the META key that leads to the newest token with a name."""
+    return TOKEN_NAME_PREFIX + name.encode()
+
+
+def token_end(until_cluster_ns: int, number: int) -> bytes:
+    """Return the META key that lists a token by its end."""
+    return TOKEN_END_PREFIX + pack2(until_cluster_ns, number)
+
+
+def token_session(number: int, session_id: int) -> bytes:
+    """Return the META key that lists a live session by its token."""
+    return TOKEN_SESSION_PREFIX + pack2(number, session_id)
+
+
+def scope(number: int) -> bytes:
+    """Return the META key of a scope. Its value is the number of the view that it is now."""
+    return SCOPE_PREFIX + pack(number)
 
 
 def lease(until_cluster_ns: int, name: str) -> bytes:

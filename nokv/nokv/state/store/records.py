@@ -18,6 +18,7 @@ from xxhash import xxh3_64_digest
 from nokv.types.formats import FIRST_STATE_FORMAT, since
 from nokv.types.logs import LogRecord
 from nokv.types.merges import Region
+from nokv.types.tokens import Token
 from nokv.types.values import Lease, StoredChunk, StoredObject, Strict
 
 BORN_BYTES = 8
@@ -86,6 +87,8 @@ class Counters(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Shard 0: the highest number that any shard ever had."""
     newest_tree: Annotated[int, since(5)] = 0
     """Other shards: the newest entry whose tree was ever made here."""
+    tokens: Annotated[int, since(17)] = 0
+    """Shard 0: the stored tokens, including ended ones."""
 
 
 class Acls(Strict, frozen=True):
@@ -236,6 +239,10 @@ class View(Strict, frozen=True):
     """Its write delegation. That of a dead view only shows whether its holder returned it."""
     incomplete: Annotated[bool, since(15)] = False
     """A holder has lost changes, or its delegation was revoked."""
+    scope: Annotated[int, since(17)] = 0
+    """The number by which tokens refer to it, or 0. Views that it has replaced have the same."""
+    token: Annotated[int, since(17)] = 0
+    """The token that made this copy, and so could read its origin; 0 without one."""
 
 
 class TrashEntry(Strict, frozen=True):
@@ -338,6 +345,8 @@ class Snapshot(Strict, frozen=True):
     track: Annotated[int, since(12)] = 0
     """Number of the track that follows its directory; 0 if it was made under state format 1."""
     message: Annotated[str, since(16)] = ""
+    token: Annotated[int, since(17)] = 0
+    """The token that made it, or 0."""
 
 
 class Cloned(Strict, frozen=True):
@@ -417,6 +426,8 @@ class Session(Strict, frozen=True):
     """Ranges that its owners hold, and requests that wait."""
     pins: int = 0
     """Number of pins that end with it."""
+    token: Annotated[int, since(17)] = 0
+    """The token that opened it, or 0. No other token can use it."""
 
 
 class Drop(Strict, frozen=True):
@@ -572,6 +583,8 @@ class StoredEvent(Strict, frozen=True):
     """For an exchange: the (view, inode) that the target name had."""
     kept_bytes: Annotated[int, since(4)] = 0
     """For a publish: the first bytes of the file that it did not change."""
+    by: Annotated[str, since(17)] = ""
+    """The name of the caller's token."""
 
 
 class EventRecord(Strict, frozen=True):
@@ -616,6 +629,7 @@ decode_snapshot = msgspec.msgpack.Decoder(Snapshot).decode
 decode_cloned = msgspec.msgpack.Decoder(Cloned).decode
 decode_log = msgspec.msgpack.Decoder(Log).decode
 decode_log_record = msgspec.msgpack.Decoder(LogRecord).decode
+decode_token = msgspec.msgpack.Decoder(Token).decode
 decode_track = msgspec.msgpack.Decoder(Track).decode
 decode_counters = msgspec.msgpack.Decoder(Counters).decode
 decode_position = msgspec.msgpack.Decoder(Position).decode
