@@ -25,7 +25,7 @@ import msgspec
 import nokv
 from nokv import client, errors
 from nokv.cli import main as cli
-from nokv.client import diff, placing, runs, trash, views, watch
+from nokv.client import diff, placing, runs, tokens, trash, views, watch
 from nokv.client.files import file_objects, locks, publish, upload
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
@@ -159,6 +159,7 @@ HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
     ("Trash", "fs.trash", trash.TrashCan),
     ("Private copies", "fs.runs", runs.Runs),
     ("Shards", "fs.shards", placing.ShardSet),
+    ("Tokens", "fs.tokens", tokens.Tokens),
     ("Files open for reading", "reader", file_objects.AsyncReader),
     ("Files open for writing", "writer", file_objects.AsyncWriter),
     ("Text files open for reading", "text", file_objects.AsyncTextReader),
@@ -178,6 +179,7 @@ VALUES: tuple[type[Any], ...] = (
     *(trash_types.Trashed, trash_types.TrashRow, copies.QuotaReply, placing.ShardInfo, runs.Run),
     *(client.Outcome, client.MergeResult, client.Conflict),
     *(client.Log, client.LogEntry, client.Lineage),
+    *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),
 )
 """What the methods return, and the configuration of a client."""
 

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias, T
 
 import msgspec
 
+from nokv.client.paths import AnyPath
 from nokv.errors import InvalidArgument, NokvError, Remedy
 from nokv.types.commands import TIME_NOW, Predicate
 from nokv.types.limits import UINT63_MAX
@@ -54,6 +55,18 @@ Globs: TypeAlias = str | Sequence[str]
 
 Words: TypeAlias = Sequence[str]
 """A command line, as `sys.argv` has it."""
+
+Account: TypeAlias = int | str
+"""A user, by number or name, or `USER:GROUP`."""
+
+Accounts: TypeAlias = Sequence[int | str]
+"""Groups, by number or name."""
+
+Names: TypeAlias = str | Sequence[str]
+"""A name, or any number of them."""
+
+Places: TypeAlias = "AnyPath | Sequence[AnyPath]"
+"""A path, or any number of them."""
 
 Size: TypeAlias = int | str
 """A number of bytes, or a text such as `100GiB`."""
@@ -155,6 +168,14 @@ def _some(one: Callable[[object], bool]) -> Callable[[object], bool]:
     return lambda value: all(map(one, value)) if isinstance(value, list) and value else one(value)
 
 
+def _each(one: Callable[[object], bool]) -> Callable[[object], bool]:
+    return lambda value: isinstance(value, (list, tuple)) and all(map(one, value))
+
+
+def _account(value: object) -> bool:
+    return _count(value) or (_text(value) and "\0" not in str(value))
+
+
 def _entry(value: object) -> bool:
     if isinstance(value, (Trashed, TrashRow, Replaced)):
         return _count(value.view) and _count(value.trash)
@@ -187,6 +208,8 @@ _BYTES: Final = frozenset({bytes})
 _MODES: Final = ("create", "replace", "merge")
 
 RULES: Final[Mapping[str, Rule]] = {
+    "Account": Rule(_account, "a uid, a user's name, or USER:GROUP"),
+    "Accounts": Rule(_each(_account), "a list of gids or names of groups"),
     "AnyPath": Rule(_path, _PATH, _NAMES),
     "CacheDir": Rule(lambda value: value == "" or _local(value), "the path of a local directory"),
     "Caller": Rule(_caller, "a nokv.types.values.Caller of whole numbers, with groups in a tuple"),
@@ -205,11 +228,13 @@ RULES: Final[Mapping[str, Rule]] = {
         lambda value: isinstance(value, Mapping), "a dict of paths and file contents"
     ),
     "Mode": Rule(lambda value: _text(value) and value in _MODES, "create, replace or merge"),
+    "Names": Rule(lambda value: _text(value) or _each(_text)(value), "a name, or a list of them"),
     "OnError": Rule(callable, "a function that takes an error"),
     "OnOutcome": Rule(callable, "a function that takes an outcome"),
     "OnStart": Rule(callable, "a function that takes a number of files and one of bytes"),
     "Offset": Rule(_whole(-UINT63_MAX, UINT63_MAX), "a whole number of 64 bits"),
     "Paths": Rule(_some(_path), f"{_PATH}; or a list of them"),
+    "Places": Rule(lambda value: _path(value) or _each(_path)(value), f"{_PATH}; or a list"),
     "Progress": Rule(callable, "a function that takes a number of bytes"),
     "Sequence[tuple[AnyPath, str | os.PathLike[str]]]": Rule(
         _pairs(_path, _local), "a list of tuples: a path and a local path"

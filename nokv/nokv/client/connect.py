@@ -19,6 +19,7 @@ from nokv.errors import NotSupported
 from nokv.objects.disk import CacheSettings, find_cache
 from nokv.objects.port import ObjectStore
 from nokv.types.values import Caller
+from nokv.wire.secret import token_from_environment
 from nokv.wire.tls import TlsFiles, connect_context, files_from_environment
 
 
@@ -59,7 +60,7 @@ class Connecting(Unawaited):
 
     async def _connect(self) -> AsyncClient:
         files = self._tls or files_from_environment()
-        files = files and TlsFiles(*map(os.path.abspath, files))
+        files = files and TlsFiles(*map(_absolute, files))
         router = Router(
             self._addresses,
             cluster=self._cluster_id,
@@ -104,6 +105,10 @@ class Connecting(Unawaited):
         await self._client.close()
 
 
+def _absolute(path: str) -> str:
+    return path and os.path.abspath(path)  # noqa: PTH100 - it resolves `..`
+
+
 @checked
 def connect(
     cluster: str | Sequence[str] | None = None,
@@ -130,7 +135,9 @@ def connect(
         cluster_id: refuse nodes of any other cluster.
         tls: the client's certificate and key, and the authority to trust. None: the files named by
             NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY, or no TLS if these are not set.
-        token: the cluster's token; only administration tools need it.
+        token: the secret of a token (`fs.tokens`), whose user then replaces `caller`; or the
+            cluster's token, for administration. Empty: the one in NOKV_TOKEN, or in the file of
+            NOKV_TOKEN_FILE, if set. A token needs TLS or loopback, but no certificate.
         store: the object store; None: the volume's own, with the credentials of this process.
         fault_point: for tests: called at named points (`nokv.client.cluster.core.FaultPoint`).
         rng: random numbers for the delays between retries.
@@ -149,12 +156,14 @@ def connect(
         Unavailable: immediately if the cluster of `nokv up` is stopped; when connecting if no node
             answers in time.
         Overloaded: when connecting, if all nodes have their maximum number of connections.
+        TokenRefused: when connecting or later, if the token is unknown or has ended.
         WrongCluster: when connecting, if the nodes belong to another cluster.
         NotSupported: when connecting with `root`, if the cluster's state format lacks it.
     """
     addresses, cluster_id = find_cluster(cluster, cluster_id)
     config = ClientConfig() if config is None else config
     who = caller or own_caller()
+    token = token.strip() or token_from_environment()
     top = tuple(name for name in components(root) if name != b".")
     cache = find_cache(cache_dir, cache_size)
     return Connecting(

@@ -63,6 +63,7 @@ from nokv.client.placing import ShardSet
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.reads import ReadHandle, shown_path
 from nokv.client.runs import Runs
+from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
 from nokv.client.trees.copy import CopyTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
@@ -1016,13 +1017,18 @@ class AsyncClient(ReadHandle):
         return ShardSet(self._core, self._options)
 
     @property
+    def tokens(self) -> Tokens:
+        """The tokens: create, list, revoke, and the client's own."""
+        return Tokens(self._core, self._options)
+
+    @property
     def snapshots(self) -> Snapshots:
         """The snapshots of the volume: create, get, list, renew, delete."""
         return Snapshots(self._core, self._options)
 
     @property
     def workspaces(self) -> Workspaces:
-        """The workspaces: create, list, delete."""
+        """The workspaces: create, convert, list, delete."""
         return Workspaces(self._core, self._options)
 
     def at(self, snapshot: str) -> SnapshotView:

@@ -46,6 +46,7 @@ from nokv.client.syncfiles import (
     WriterFile,
     open_file,
 )
+from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
 from nokv.client.views import Snapshots, Workspaces
 from nokv.client.watch import WINDOW_BYTES
@@ -54,6 +55,7 @@ from nokv.objects.disk import find_cache
 from nokv.objects.threads import Threads
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
+from nokv.wire.secret import token_from_environment
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -617,6 +619,7 @@ class SyncWorkspaces(Facade[Workspaces]):
     """Workspaces, clones and rolled-back directories; see `nokv.client.views.Workspaces`."""
 
     create = _sync(Workspaces.create)
+    convert = _sync(Workspaces.convert)
     list = _sync(Workspaces.list)
     own_bytes = _sync(Workspaces.own_bytes)
     is_incomplete = _sync(Workspaces.is_incomplete)
@@ -659,6 +662,15 @@ class SyncShardSet(Facade[ShardSet]):
     remove = _sync(ShardSet.remove)
     mkdir = _sync(ShardSet.mkdir)
     rmdir = _sync(ShardSet.rmdir)
+
+
+class SyncTokens(Facade[Tokens]):
+    """The tokens of a volume; see `nokv.client.tokens.Tokens`."""
+
+    create = _sync(Tokens.create)
+    list = _sync(Tokens.list)
+    revoke = _sync(Tokens.revoke)
+    own = _sync(Tokens.own)
 
 
 @checked_methods
@@ -731,7 +743,7 @@ class Client(SyncReadHandle[AsyncClient]):
 
     @property
     def workspaces(self) -> SyncWorkspaces:
-        """The workspaces: create, list, delete."""
+        """The workspaces: create, convert, list, delete."""
         return SyncWorkspaces(self._owner, self._then(attrgetter("workspaces")))
 
     @property
@@ -748,6 +760,11 @@ class Client(SyncReadHandle[AsyncClient]):
     def shards(self) -> SyncShardSet:
         """The shards: list, add, remove, and the directories that are placed on them."""
         return SyncShardSet(self._owner, self._then(attrgetter("shards")))
+
+    @property
+    def tokens(self) -> SyncTokens:
+        """The tokens: create, list, revoke, and the client's own."""
+        return SyncTokens(self._owner, self._then(attrgetter("tokens")))
 
     def at(self, snapshot: str) -> SyncSnapshotView:
         """Return a read-only handle of a snapshot. Paths stay absolute, as in the live tree."""
@@ -810,6 +827,7 @@ def connect_sync(
     addresses, cluster_id = find_cluster(cluster, cluster_id)
     how |= {"config": config, "caller": caller, "cluster_id": cluster_id}
     connect(addresses, **how)  # checks the arguments
+    how["token"] = how.get("token") or token_from_environment()
     # A child may have another environment or working directory when it connects again.
     how["cache_dir"], how["cache_size"] = find_cache(how.get("cache_dir"), how.get("cache_size"))
     owner = Owner(functools.partial(connect, addresses, **how))

@@ -45,7 +45,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.types.commands import Op, RemoveTree, VersionIs
-from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -75,6 +75,7 @@ from nokv.types.views import (
     ViewMade,
     ViewReply,
     ViewsReply,
+    WorkspaceConvert,
     WorkspaceCreate,
 )
 from nokv.types.write_back import GetWriteBack, WriteBackReply
@@ -336,6 +337,28 @@ class Workspaces(Part):
         umask = await umask_in(self._core, self._options, parent)
         op = WorkspaceCreate(At(0, 1, parent), name, mode & ~umask)
         return expect((await self._do(op)).value, ViewMade)
+
+    async def convert(self, path: AnyPath) -> ViewMade:
+        """Make a directory a workspace, without copying data. A workspace remains as it is.
+
+        It keeps its quota, log and snapshots. As after a rollback, files that are open below it
+        become stale. A file that also has a name outside becomes two files.
+
+        Raises:
+            NotSupported: some nodes run an older version.
+        """
+        core, (parent, name) = self._core, split(path)
+        shard, there = await core.shards.find(address(path, follow=False))
+        home = await core.shards.core(shard)
+        if not await home.speaks(TOKEN_FORMAT):
+            message = "this cluster is too old to make a directory a workspace"
+            raise NotSupported(message, hint="upgrade all nodes")
+        if shard and len(there.path) == 1:  # a placed directory: its name is on shard 0
+            op = WorkspaceConvert(At(), there.path[0])
+            result = await home.propose(op, (), self._options.deadline_s, local=True)
+        else:
+            result = await self._do(WorkspaceConvert(At(0, 1, parent), name))
+        return expect(result.value, ViewMade)
 
     async def list(self) -> tuple[ViewReply, ...]:
         """Return all views except the live tree, including deleted ones not yet reclaimed.

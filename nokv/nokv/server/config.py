@@ -188,6 +188,14 @@ class TlsConfig(_Section, frozen=True, kw_only=True):
         return bool(self.ca)
 
 
+class AuthConfig(_Section, frozen=True, kw_only=True):
+    """Who may connect to the RPC port; the same on every node."""
+
+    required: bool = False
+    """Refuse clients that have neither a token nor a certificate, also on loopback. With TLS, the
+    node refuses them in any case."""
+
+
 class BackupConfig(_Section, frozen=True, kw_only=True):
     """Backups that the leader's worker creates on a schedule."""
 
@@ -223,6 +231,7 @@ class NodeConfig(_Section, frozen=True, kw_only=True):
     worker: WorkerConfig = WorkerConfig()
     backup: BackupConfig = BackupConfig()
     tls: TlsConfig = TlsConfig()
+    auth: AuthConfig = AuthConfig()
     members: dict[str, MemberConfig] = {}
     """`[members.2]` with `peer` and `rpc`: the addresses at which this node reaches node 2.
     Default: the addresses given to `nokv init`."""

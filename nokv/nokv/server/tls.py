@@ -34,7 +34,9 @@ class NodeTls(NamedTuple):
     """TLS contexts for a node's processes."""
 
     server: ssl.SSLContext
-    """For the peer and RPC ports."""
+    """For the peer port, which demands a certificate."""
+    rpc: ssl.SSLContext
+    """For the RPC port, where a client may show a token instead."""
     client: ssl.SSLContext
     """For connections that the node opens, including the one to its own RPC port."""
     cluster: str
@@ -121,7 +123,10 @@ def load_tls(config: TlsConfig, cluster: str, node: int) -> NodeTls | None:
         raise ConfigError(
             message, hint=f"this is {wanted}: run nokv certs node {node}, or node any"
         )
-    return NodeTls(server, client, cluster, chain_expires_s(certificate, config.cert, config.ca))
+    rpc = server_context(TlsFiles(config.ca, config.cert, config.key))
+    rpc.verify_mode = ssl.CERT_OPTIONAL
+    expires_s = chain_expires_s(certificate, config.cert, config.ca)
+    return NodeTls(server, rpc, client, cluster, expires_s)
 
 
 class CurrentTls:

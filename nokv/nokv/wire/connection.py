@@ -20,15 +20,17 @@ from msgspec import Struct
 from nokv.errors import (
     CursorTooOld,
     DeadlineExceeded,
+    Forbidden,
     InvalidArgument,
     NokvError,
     Overloaded,
     Remedy,
+    TokenRefused,
     Unavailable,
     WrongCluster,
 )
 from nokv.types.formats import STATE_FORMAT, encode_at, needed_format
-from nokv.wire.address import parse_address
+from nokv.wire.address import is_loopback, parse_address
 from nokv.wire.codec import decode_error
 from nokv.wire.framing import FrameParser, frame
 from nokv.wire.identity import identity_of
@@ -46,7 +48,8 @@ from nokv.wire.rpc import (
     request_codec,
     response_codec,
 )
-from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT, reason_of, server_name
+from nokv.wire.secret import is_scoped
+from nokv.wire.tls import CA_ENV, CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT, reason_of, server_name
 
 IN_FLIGHT_MAX: Final = 1024
 """Maximum number of unanswered calls per connection. Must not exceed the server's limit."""
@@ -140,6 +143,9 @@ class RpcConnection(asyncio.Protocol):
             InvalidArgument: the address is invalid.
         """
         host, port = parse_address(address)
+        if tls is None and is_scoped(hello.token) and not is_loopback(host):
+            message = f"a token needs TLS, because {address} is not a loopback address"
+            raise Forbidden(message, hint=f"name the cluster's authority in {CA_ENV}")
         loop = asyncio.get_running_loop()
         connection = cls(address, shard, on_close)
         try:
@@ -157,6 +163,9 @@ class RpcConnection(asyncio.Protocol):
                 raise Unavailable(message)
             if tls is not None:
                 connection.check_certificate(reply)
+            if is_scoped(hello.token) and reply.caller is None:
+                message = f"{address} is too old for tokens, and would not restrict this client"
+                raise Forbidden(message, hint="upgrade all nodes")
         except BaseException as error:
             ended = connection.closed
             connection.abort()
@@ -415,6 +424,8 @@ class RpcConnection(asyncio.Protocol):
             self._stream(response.id, body, len(payload))
             return
         if isinstance(body, ErrorReply):
+            if not response.id and body.code == TokenRefused.code:
+                self._fail(error_of(body))
             if body.leader:
                 self.leader = body.leader
             if call is not None and not call.answer.done():

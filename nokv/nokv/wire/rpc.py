@@ -51,8 +51,13 @@ class Hello(Strict, frozen=True, tag=1):
     volume: str = ""
     role: int = Role.CLIENT
     token: bytes = b""
+    """The cluster's token; or with Role.CLIENT, the secret of a token (`nokv.types.tokens`)."""
     agent: str = ""
     """The client's description of itself for the server's log; at most 255 characters."""
+
+    def __repr__(self) -> str:
+        """Leave the token out."""
+        return f"Hello(cluster={self.cluster!r}, role={self.role}, agent={self.agent!r})"
 
 
 class Propose(Strict, frozen=True, tag=2):
@@ -294,6 +299,12 @@ class HelloReply(Lenient, frozen=True, tag=1):
     """The state format in force. It never decreases."""
     sharded: bool = False
     """Whether directories may be placed on further shards."""
+    caller: Caller | None = None
+    """With a token: the caller that replaces the one of each request. Older nodes ignore tokens."""
+    token_end_ns: int = 0
+    """The cluster time at which that token expires, or 0."""
+    requires_auth: bool = False
+    """Whether this node refuses connections that have neither a token nor a certificate."""
 
 
 class ErrorReply(Lenient, frozen=True, tag=8):

@@ -1,7 +1,7 @@
 """Mutual TLS: loads the certificate files and creates TLS contexts.
 
 Both sides present a certificate signed by the cluster's authority, which `nokv.wire.identity`
-reads. Only TLS 1.3 is accepted (RFC 8446).
+reads. A client with a token needs none. Only TLS 1.3 is accepted (RFC 8446).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NO_TLS_HINT: Final = (
 )
 PLAIN_HINT: Final = (
     f"if the cluster uses TLS, name your certificate: {CA_ENV}, {CERT_ENV} and {KEY_ENV}"
-    " (nokv certs client); else look at that node's log"
+    f" (nokv certs client), or with a token {CA_ENV} alone; else look at that node's log"
 )
 
 EXPIRY_WARN_S: Final = 30 * 86_400
@@ -40,7 +40,10 @@ _NOT_NOW: Final = frozenset({9, 10})
 
 
 class TlsFiles(NamedTuple):
-    """PEM files: the trusted authority, the own certificate and its key."""
+    """PEM files: the trusted authority, the own certificate and its key.
+
+    A client with a token needs only the authority: `TlsFiles(ca, "", "")`.
+    """
 
     ca: str
     cert: str
@@ -51,12 +54,14 @@ def files_from_environment(environ: Mapping[str, str] | None = None) -> TlsFiles
     """Return the files named in NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY; None without TLS.
 
     Raises:
-        ConfigError: only some of the three are set.
+        ConfigError: the authority is missing, or only one of certificate and key is set.
     """
     environ = os.environ if environ is None else environ
     names = (CA_ENV, CERT_ENV, KEY_ENV)
     # A file of variables, unlike a shell, does not replace `~`.
     files = TlsFiles(*(os.path.expanduser(environ.get(name, "").strip()) for name in names))  # noqa: PTH111
+    if files.ca and not (files.cert or files.key):
+        return files
     return check_files(files, f"{CA_ENV}, {CERT_ENV} and {KEY_ENV}")
 
 
@@ -79,6 +84,8 @@ def client_expires_s(files: TlsFiles) -> float:
     Raises:
         ConfigError: it is not valid now. A node would only close the connection, without a reason.
     """
+    if not (files.cert or files.key):
+        return math.inf
     server, trusting = server_context(files), client_context(files)
     trusting.verify_mode = ssl.CERT_NONE
     try:
@@ -132,7 +139,8 @@ def server_context(files: TlsFiles) -> ssl.SSLContext:
 def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
-    for path in files:
+    has_certificate = bool(files.cert or files.key)
+    for path in files if has_certificate else files[:1]:
         try:
             Path(path).read_bytes()
         except OSError as error:
@@ -145,6 +153,8 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
     except ssl.SSLError as error:
         message = f"{files.ca} contains no certificate of an authority: {reason_of(error)}"
         raise ConfigError(message) from None
+    if not has_certificate:
+        return context
     try:
         # The empty password makes OpenSSL refuse an encrypted key instead of prompting.
         context.load_cert_chain(files.cert, files.key, password="")

@@ -27,6 +27,8 @@ from nokv.objects.memory import MemoryStore
 from nokv.objects.volume import claim_volume
 from nokv.server.config import RpcConfig
 from nokv.server.net.rpc import Call, RpcServer
+from nokv.server.net.tokens import Tokens
+from nokv.server.shard.access import allowed
 from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.watches import Watches
@@ -46,6 +48,7 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
 from nokv.types.results import Result
+from nokv.types.tokens import GetTokens, TokensReply
 from nokv.types.values import Caller, Marks, Volume
 from nokv.wire.codec import checked, decode_command, encode_command, result_codec
 from nokv.wire.rpc import (
@@ -118,7 +121,8 @@ class Node:
         self.silent = False
         """Answers nothing any more, like a stopped process; connections stay."""
         self.reads: list[Query] = []
-        self.server = RpcServer(RpcConfig(listen="127.0.0.1:0"), self)
+        self.tokens = Tokens(cluster.read_tokens, time.monotonic)
+        self.server = RpcServer(RpcConfig(listen="127.0.0.1:0"), self, tokens=self.tokens)
         self.watches = Watches(cluster.machine, lambda: True)
 
     async def start(self) -> None:
@@ -152,6 +156,7 @@ class Node:
         cluster = self.cluster
         if self.silent:
             return
+        body = allowed(body, call.role, call.connection.caller)
         if isinstance(body, Query):
             self.reads.append(body)
             cluster.reads += 1
@@ -206,6 +211,7 @@ class Cluster:
         """Set whenever a renewal arrived."""
         self.lose_renewals = False
         self.reads = 0
+        self.token_reads = 0
         self.arrived = asyncio.Event()
         """Set whenever a Propose was applied."""
         self.cluster_ns = 1
@@ -286,6 +292,14 @@ class Cluster:
         assert isinstance(value, SessionReply)
         return value
 
+    async def read_tokens(self, ids: tuple[int, ...]) -> TokensReply:
+        self.token_reads += 1
+        if self.leader is None:
+            raise NotReady("no leader")
+        _, value = self.machine.read(ROOT, GetTokens(ids))
+        assert isinstance(value, TokensReply)
+        return value
+
     # ------------------------------------------------------------ requests
 
     def propose(self, call: Call, body: Propose) -> None:
@@ -297,7 +311,8 @@ class Cluster:
         if fault is Fault.REFUSE:
             call.fail(NotReady("refused by the test"))
             return
-        self.proposals.submit(Answering(self, call, fault), body.commands, self._check)
+        answering, caller = Answering(self, call, fault), call.connection.caller
+        self.proposals.submit(answering, body.commands, self._check, caller)
         if self.proposals.stalled and self._ticks is None:
             self._tick()
 
@@ -388,6 +403,10 @@ class Cluster:
         how.setdefault("caller", ROOT)
         how.setdefault("store", self.store)
         return connect(self.addresses, **how)
+
+    def operator(self, **how: Any) -> Connecting:
+        """Return a client with the cluster's token, for `fs.tokens`. Any text counts here."""
+        return self.connect(token="of-the-cluster", **how)
 
 
 @asynccontextmanager

@@ -43,10 +43,12 @@ from nokv.client.sync import (
     SyncShardSet,
     SyncSnapshots,
     SyncSnapshotView,
+    SyncTokens,
     SyncTrashCan,
     SyncWorkspaces,
     connect_sync,
 )
+from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
 from nokv.client.views import Snapshots, Workspaces
 from nokv.errors import (
@@ -119,10 +121,11 @@ def test_the_same_names() -> None:
     assert names(Workspaces) == names(SyncWorkspaces)
     assert names(TrashCan) == names(SyncTrashCan)
     assert names(ShardSet) == names(SyncShardSet)
+    assert names(Tokens) == names(SyncTokens)
     assert names(Runs) == names(SyncRuns)
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
-    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage"}
+    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens"}
     assert changes == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
@@ -137,6 +140,7 @@ def test_the_same_names() -> None:
         "workspaces",
         "trash",
         "shards",
+        "tokens",
         "runs",
     }:
         one, other = getattr(AsyncClient, name), getattr(Client, name)

@@ -267,8 +267,9 @@ def test_a_clients_files_come_from_its_environment(folder: Path) -> None:
     assert files_from_environment(environ) == (ca, cert, key)
     assert files_from_environment({}) is None
     assert connect_context() is None
+    assert files_from_environment({"NOKV_TLS_CA": ca}) == (ca, "", "")
     with pytest.raises(ConfigError, match="one is missing"):
-        files_from_environment({"NOKV_TLS_CA": ca})
+        files_from_environment({"NOKV_TLS_CA": ca, "NOKV_TLS_CERT": cert})
 
 
 # ---------------------------------------------------------------- the RPC port

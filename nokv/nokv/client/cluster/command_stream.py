@@ -31,6 +31,7 @@ from nokv.errors import (
     Remedy,
     SequenceReused,
     SessionExpired,
+    TokenRefused,
     TooLarge,
     Unavailable,
     UnknownSession,
@@ -379,6 +380,9 @@ class CommandStream:
                 await asyncio.sleep(backoff_s(failures - 1, self._rng))
                 try:
                     await self._router.find_leader(ATTEMPT_S)
+                except TokenRefused as error:
+                    self._give_up(error)
+                    return
                 except NokvError:
                     continue
                 again, self._again = self._again, []
@@ -387,6 +391,15 @@ class CommandStream:
                 self._flush()
         finally:
             self._pump = None
+
+    def _give_up(self, error: TokenRefused) -> None:
+        """Settle the waiting commands, because no node will answer this client again."""
+        calls, self._again = [*self._again, *self._outbox], []
+        self._outbox.clear()
+        lost = f"the command may have been applied before the connection ended: {error.message}"
+        for call in calls:
+            if self._open.get(call.seq) is call:
+                self._settle(call, OutcomeUnknown(lost) if call.unresolved else error.reworded())
 
     # ------------------------------------------------------------ settling
 

@@ -163,7 +163,8 @@ class Core:
         self.config: Final = config
         self.options: Final = Options(config.deadline_s)
         """Those of a handle that has no others."""
-        self.caller: Final = caller
+        self.caller = caller
+        """With a token, `start` replaces it with the token's, which has a grant."""
         self.fault_point: Final = fault_point or _no_fault
         self.storage: Final = storage or Storage(
             store,
@@ -197,6 +198,7 @@ class Core:
     async def start(self) -> None:
         """Connect to the cluster."""
         await self.router.start(self.config.deadline_s)
+        self.caller = self.router.caller or self.caller
 
     async def close(self) -> None:
         """Close everything, also if the caller is cancelled. Background work gets five seconds."""

@@ -29,6 +29,7 @@ from nokv.errors import (
     NotReady,
     Overloaded,
     Remedy,
+    TokenRefused,
     Unavailable,
     WrongCluster,
 )
@@ -38,18 +39,16 @@ from nokv.wire.address import parse_address
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
-    PROTOCOL,
     Consistency,
-    Hello,
     Ping,
     Query,
     QueryReply,
     RequestBody,
     ResponseBody,
-    Role,
     Status,
     StatusReply,
 )
+from nokv.wire.secret import hello_with, is_scoped
 from nokv.wire.tls import CLIENT_HINT
 
 log = logging.getLogger("nokv.client")
@@ -78,6 +77,9 @@ BACKOFF_MAX_S: Final = 1.0
 
 _PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 """Errors of a read that may succeed at another node or a little later."""
+
+_REFUSALS = (Overloaded, WrongCluster, NotReady, Forbidden)
+"""Errors of a hello that come from a running node."""
 
 
 def parse_cluster(text: str) -> tuple[str, ...]:
@@ -126,7 +128,7 @@ class Router:
         rng: random numbers for pauses and the order of nodes.
         tls: for all connections; None: unencrypted.
         renew_tls: reads the files of `tls` again, after a connection could not be opened.
-        token: the cluster's token for administration tools; empty for ordinary clients.
+        token: the secret of a token, or the cluster's token; empty: neither.
         shard: the number of the shard.
     """
 
@@ -154,6 +156,12 @@ class Router:
         """Whether the volume had further shards when a node last told."""
         self.root: tuple[bytes, ...] = ()
         """The directory to which commands and reads are confined; empty: the whole namespace."""
+        self.caller: Caller | None = None
+        """With a token, once a node has answered: its user and grant."""
+        self.token_end_ns = 0
+        """The cluster time at which that token expires, or 0."""
+        self.refusal: TokenRefused | None = None
+        """Why the token has ended. This is final, so nothing is tried again."""
         self._agent = agent
         self._tls, self._renew_tls = tls, renew_tls
         self._tls_problem = ""
@@ -273,10 +281,24 @@ class Router:
         live = node.live
         if live is not None:
             return live
+        self.check_token()
         if self._closed:
             message = "the client is closed"
             raise Unavailable(message)
         return await asyncio.shield(node.opening or self._begin_opening(node))
+
+    def check_token(self) -> None:
+        """Raise TokenRefused if a node has reported that the client's token has ended."""
+        if self.refusal is not None:
+            raise self.refusal.reworded()
+
+    def _note_refusal(self, error: NokvError) -> None:
+        """Close all connections if an error means that the token has ended."""
+        if isinstance(error, TokenRefused) and is_scoped(self._token) and self.refusal is None:
+            self.refusal = error
+            for node in self._used:
+                if node.live is not None:
+                    node.live.abort()
 
     def _begin_opening(self, node: Node) -> asyncio.Task[RpcConnection]:
         task = asyncio.get_running_loop().create_task(
@@ -288,17 +310,22 @@ class Router:
         return task
 
     async def _open(self, node: Node) -> RpcConnection:
-        role = Role.ADMIN if self._token else Role.CLIENT
-        hello = Hello(PROTOCOL, self.cluster, role=role, token=self._token, agent=self._agent[:255])
         try:
             connection = await RpcConnection.connect(
-                node.address, hello, timeout_s=CONNECT_TIMEOUT_S, shard=self.shard, tls=self._tls
+                node.address,
+                hello_with(self._token, self.cluster, self._agent),
+                timeout_s=CONNECT_TIMEOUT_S,
+                shard=self.shard,
+                tls=self._tls,
+                on_close=self._note_refusal,
             )
         except NokvError as error:
+            if self.cluster:  # otherwise the node may be of another cluster
+                self._note_refusal(error)
             if isinstance(error, WrongCluster) and self.volume is not None and not node.refusal:
                 advice = "connect or mount again to use that one"
                 log.warning("another cluster answers at %s: %s", node.address, advice)
-            is_up = isinstance(error, Overloaded | WrongCluster) or error.hint == CLIENT_HINT
+            is_up = isinstance(error, _REFUSALS) or error.hint == CLIENT_HINT
             node.refusal = error if is_up or error.remedy is Remedy.CLOSE_FILES else None
             self._rest(node)
             await self._read_certificate()
@@ -310,6 +337,7 @@ class Router:
             message = f"{node.address} belongs to cluster {reply.cluster}, not {self.cluster}"
             raise WrongCluster(message, hint="give the addresses of one cluster only")
         self.cluster = reply.cluster
+        self.caller, self.token_end_ns = reply.caller, reply.token_end_ns
         self.volume = self.volume or reply.volume
         node.connection = connection
         self._take_format(reply.format)
@@ -447,6 +475,7 @@ class Router:
         live = self.leader
         if live is not None:
             return live
+        self.check_token()
         if self._finding is None:
             self._finding = asyncio.get_running_loop().create_task(
                 self._find_forever(), name="nokv-find-leader"
@@ -479,6 +508,7 @@ class Router:
         began = asyncio.get_running_loop().time()
         attempt = 0
         while True:
+            self.check_token()
             if self._leader is None:
                 self._leader = await self._ask_for_leader()
             if self._leader is not None:
@@ -709,7 +739,7 @@ class Router:
         """Close connections to nodes that do not answer pings, and connect to the others."""
         loop = asyncio.get_running_loop()
         members_due_s = loop.time() + MEMBERS_INTERVAL_S
-        while True:
+        while self.refusal is None:
             await asyncio.sleep(PING_INTERVAL_S)
             if loop.time() >= members_due_s:
                 members_due_s = loop.time() + MEMBERS_INTERVAL_S

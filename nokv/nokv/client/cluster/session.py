@@ -28,6 +28,7 @@ from nokv.errors import (
     InvalidArgument,
     NokvError,
     SessionExpired,
+    TokenRefused,
     Unavailable,
     WindowFull,
 )
@@ -150,7 +151,9 @@ class Session:
 
         Raises:
             SessionExpired: it has ended.
+            TokenRefused: the client's token has.
         """
+        self._router.check_token()
         if not self.valid:
             message = f"session {self.id:x} has ended"
             raise SessionExpired(
@@ -165,7 +168,8 @@ class Session:
     def _die(self, error: NokvError) -> None:
         if self._dead is None:
             if not self._closing:
-                log.warning("session %x has ended: this client was paused or cut off", self.id)
+                reason = self._router.refusal or "this client was paused or cut off"
+                log.warning("session %x has ended: %s", self.id, reason)
             self._dead = error
 
     async def _keep_alive(self) -> None:
@@ -182,7 +186,7 @@ class Session:
                 break
             try:
                 await self.renew(interval_s)
-            except SessionExpired as error:
+            except (SessionExpired, TokenRefused) as error:
                 self._die(error)
             except NokvError as error:
                 log.info("session %x was not renewed: %s", self.id, error.message)

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Final, Protocol, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv.errors import (
     BadRequest,
@@ -27,6 +28,7 @@ from nokv.errors import (
     NokvError,
     NotReady,
     Overloaded,
+    TokenRefused,
     TooLarge,
     Unavailable,
     WrongCluster,
@@ -35,8 +37,9 @@ from nokv.errors import (
 from nokv.monitoring.exposition import Histogram
 from nokv.server.config import RpcConfig
 from nokv.server.net.acceptor import BACKLOG, TlsAcceptor
+from nokv.server.net.tokens import Tokens, Use, unconfirmed
 from nokv.server.tls import NodeTls
-from nokv.types.values import Lenient
+from nokv.types.values import Caller, Lenient
 from nokv.wire.codec import fields_of
 from nokv.wire.framing import HEADER, FrameParser, frame
 from nokv.wire.identity import Identity, identity_of
@@ -56,6 +59,7 @@ from nokv.wire.rpc import (
     request_codec,
     response_codec,
 )
+from nokv.wire.secret import SECRET_BYTES_MAX, is_scoped
 
 log = logging.getLogger("nokv.rpc")
 
@@ -73,6 +77,12 @@ STREAM_ERROR_ID: Final = 0
 
 REFUSALS_MAX: Final = 64
 """Connections beyond the limit that may wait for their refusal. Further ones are closed at once."""
+
+STRANGERS_MAX: Final = 64
+"""TLS connections without a certificate that have sent no hello yet. Beyond it, the oldest ends."""
+
+STRANGER_BYTES_MAX: Final = 64 * 1024
+"""How much such a connection may send before its hello is accepted."""
 
 _WRITE_HIGH_BYTES: Final = 1024 * 1024
 _PONG: Final = Pong()
@@ -168,8 +178,15 @@ class RpcServer:
         tls: NodeTls | None = None,
         now_s: Callable[[], float] = time.monotonic,
         shard: int = 0,
+        tokens: Tokens | None = None,
     ) -> None:
         self.now_s: Final = now_s
+        self.tokens: Final = tokens
+        """Admits the connections that show a token; None: the server refuses them."""
+        self.requires_auth = False
+        """Whether a connection needs a token or a certificate even without TLS."""
+        self.strangers: dict[Connection, int] = {}
+        """TLS connections with neither certificate nor hello -> bytes received; oldest first."""
         self.shard: Final = shard
         self.refusal: Callable[[int], str] = lambda _shard: ""
         """Returns why the process of another shard stays down, or an empty string."""
@@ -204,7 +221,7 @@ class RpcServer:
         if tls is not None:
             self._acceptor = TlsAcceptor(
                 lambda: Connection(self),
-                tls.server,
+                tls.rpc,
                 handshake_s=config.hello_ms / 1000,
                 on_failure=self._count_failure,
                 pass_on=None if shard else self._pass_on_unread,
@@ -215,7 +232,7 @@ class RpcServer:
     def use_tls(self, tls: NodeTls) -> None:
         """Use other TLS settings for new connections."""
         assert self._acceptor is not None, "TLS cannot be turned on later"
-        self.tls, self._acceptor.context = tls, tls.server
+        self.tls, self._acceptor.context = tls, tls.rpc
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen and return the bound address. Raises OSError."""
@@ -260,6 +277,8 @@ class RpcServer:
             self._sweeper.cancel()
         for connection in list(self.connections):
             connection.end()
+        if self.tokens is not None:
+            await self.tokens.close()
 
     # ------------------------------------------------------------ output
 
@@ -314,7 +333,9 @@ class Connection(asyncio.Protocol):
         "_calls",
         "_excessive",
         "_first",
+        "_greeting",
         "_identity",
+        "_is_dismissed",
         "_output",
         "_parser",
         "_reading_paused",
@@ -322,7 +343,9 @@ class Connection(asyncio.Protocol):
         "_streams",
         "_take_due",
         "_transport",
+        "_use",
         "_writing_paused",
+        "caller",
         "greeted",
         "role",
     )
@@ -349,7 +372,13 @@ class Connection(asyncio.Protocol):
         self._excessive = False
         """Whether there were too many connections when this one was opened."""
         self._identity: Identity | None = None
-        """The identity in the client's certificate; None without TLS."""
+        """The identity in the client's certificate; None without one."""
+        self.caller: Caller | None = None
+        """The caller of the connection's token; None without one."""
+        self._use: Use | None = None
+        self._greeting: tuple[int, HelloReply] | None = None
+        """The id of the hello and its answer, while the token is looked up."""
+        self._is_dismissed = False
 
     # ------------------------------------------------------------ asyncio.Protocol
 
@@ -370,15 +399,22 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         server.connections.add(self)
+        if server.tls is not None and self._identity is None:
+            server.strangers[self] = 0
+            if len(server.strangers) > STRANGERS_MAX:
+                next(iter(server.strangers)).dismiss(Overloaded("too many clients send no hello"))
         server.sweep_soon()
         if self._first:
             self.data_received(self._first)
 
     def _is_certified(self, tls: NodeTls) -> bool:
-        """Read the identity from the certificate. Return whether it belongs to this cluster."""
+        """Read the identity from the certificate. Return False if it is of another cluster."""
         assert self._transport is not None
+        certificate = self._transport.get_extra_info("peercert")
+        if certificate is None:
+            return True  # its hello needs a token
         try:
-            self._identity = identity_of(self._transport.get_extra_info("peercert"))
+            self._identity = identity_of(certificate)
         except Forbidden as error:
             log.warning("closed a connection: %s", error.message)
             return False
@@ -392,6 +428,15 @@ class Connection(asyncio.Protocol):
         server = self._server
         server.connections.discard(self)
         self._transport = None
+        self._drop_all()
+        self._output.clear()
+
+    def _drop_all(self) -> None:
+        """Give up the connection's token, requests and streams."""
+        server = self._server
+        server.strangers.pop(self, None)
+        if server.tokens is not None:
+            server.tokens.leave(self, self._use)
         for call in self._calls:
             call.open = False
             server.requests -= 1
@@ -401,7 +446,6 @@ class Connection(asyncio.Protocol):
         for stream in streams.values():
             stream.ended()
         self._backlog.clear()
-        self._output.clear()
         server.settled()
 
     def pause_writing(self) -> None:
@@ -422,7 +466,14 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Cut the data into requests and handle as many as the limits allow."""
+        if self._is_dismissed:
+            return
+        strangers = self._server.strangers
         try:
+            if self in strangers:
+                strangers[self] += len(data)
+                if strangers[self] > STRANGER_BYTES_MAX:
+                    raise TooLarge("the hello is too large")
             frames = self._parser.feed(data)
         except TooLarge as error:
             self._condemn(error)
@@ -442,6 +493,7 @@ class Connection(asyncio.Protocol):
         return (
             len(self._calls) < self._server.config.requests_per_connection_max
             and not self._writing_paused
+            and self._greeting is None
         )
 
     def _take(self) -> None:
@@ -486,6 +538,9 @@ class Connection(asyncio.Protocol):
                 self._greet(request)
             else:
                 self._pass_on(request, data)
+            return
+        if self._use is not None and self._use.until_s <= now_s:  # the process was suspended
+            self.dismiss(unconfirmed())
             return
         if isinstance(body, Ping):
             self._send(request.id, _PONG)
@@ -570,17 +625,59 @@ class Connection(asyncio.Protocol):
             self._send(request.id, error_reply(Overloaded(message, hint=hint)))
             self.end()
             return
+        server, hello = self._server, request.body
+        server.strangers.pop(self, None)
         try:
-            reply = self._server.handler.hello(request.body)
-            certified = self._identity
-            if request.body.role == Role.WORKER and certified and certified.kind != "node":
-                raise Forbidden(f"{certified.uri} is no node's certificate: a worker needs one")
+            reply = server.handler.hello(hello)
+            self._check_credentials(hello)
         except NokvError as error:
+            if isinstance(error, TokenRefused) and server.tokens is not None:
+                server.tokens.refused_total += 1
             self._condemn(error, request.id)
             return
+        if server.requires_auth or server.tls is not None:
+            reply = replace(reply, requires_auth=True)
+        if is_scoped(hello.token):
+            assert server.tokens is not None
+            self._greeting = request.id, reply
+            server.tokens.enter(self, hello.token)
+            return
         self.greeted = True
-        self.role = request.body.role
+        self.role = hello.role
         self._send(request.id, reply)
+
+    def _check_credentials(self, hello: Hello) -> None:
+        """Raise Forbidden unless a hello has enough. The handler checks the cluster's token."""
+        server, certified = self._server, self._identity
+        if hello.role == Role.WORKER and server.tls is not None:
+            if certified is None or certified.kind != "node":
+                shown = "the client has" if certified is None else f"{certified.uri} is"
+                raise Forbidden(f"{shown} no node's certificate: a worker needs one")
+        elif is_scoped(hello.token):
+            if server.tokens is None or len(hello.token) > SECRET_BYTES_MAX:
+                raise TokenRefused("this cluster does not know the token")
+        elif hello.role == Role.CLIENT and certified is None:
+            hint = "set NOKV_TOKEN or NOKV_TOKEN_FILE; its operator makes one: nokv token create"
+            if server.tls is not None:
+                raise TokenRefused("this cluster requires a token or a certificate", hint=hint)
+            if server.requires_auth:
+                raise TokenRefused("this cluster requires a token", hint=hint)
+
+    def admit(self, use: Use) -> None:
+        """Answer the hello, and serve the connection as a token."""
+        assert self._greeting is not None
+        (number, reply), self._greeting = self._greeting, None
+        self._use, self.caller, self.greeted = use, use.token.caller, True
+        end_ns = use.token.until_cluster_ns
+        self._send(number, replace(reply, caller=self.caller, token_end_ns=end_ns))
+        self._take_soon()
+
+    def dismiss(self, error: NokvError, number: int = STREAM_ERROR_ID) -> None:
+        """Send an error and close the connection. It gets no further answers or events."""
+        self._is_dismissed = True
+        self._drop_all()
+        self._send(number if self._greeting is None else self._greeting[0], error_reply(error))
+        self.end()
 
     def _refuse_bytes(self, data: bytes, error: BadRequest) -> None:
         """Answer a malformed request with an error, under its id if that can be read."""
@@ -597,10 +694,7 @@ class Connection(asyncio.Protocol):
     def _condemn(self, error: NokvError, number: int = STREAM_ERROR_ID) -> None:
         """Send an error and close the connection."""
         self._server.hostile_total += 1
-        self._backlog.clear()
-        self._send(number, error_reply(error))
-        self.flush()
-        self.end()
+        self.dismiss(error, number)
 
     def sweep(self, now_s: float) -> None:
         """Fail requests that missed their deadline. Close the connection if the hello is late."""

@@ -189,7 +189,7 @@ class LeaderDuties:
         origin = self._machine.origin()
         silent = origin is not None and not origin.ready
         kept = self._machine.has_leases() or self._machine.has_trash()
-        return self._ages.live > 0 or silent or kept
+        return self._ages.live > 0 or silent or kept or self._machine.has_timed_tokens()
 
     def start_volume(self) -> None:
         """Initialise the volume if that has not happened yet."""

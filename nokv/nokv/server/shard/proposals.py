@@ -9,6 +9,7 @@ from typing import Final, Protocol
 
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.rpc import error_reply
+from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.error_mapping import proposal_error
 from nokv.server.shard.order import Order, Turn
 from nokv.server.shard.recalls import Recalls
@@ -16,6 +17,7 @@ from nokv.state.machine import StateMachine
 from nokv.types.commands import Command, DelegateWrites
 from nokv.types.delegations import Delegate
 from nokv.types.formats import STATE_FORMAT
+from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import Outcome as WireOutcome
 from nokv.wire.rpc import ResponseBody, ResultsReply
@@ -75,14 +77,25 @@ class Proposals:
         """Batch -> since when some of its commands wait outside the log."""
 
     def submit(
-        self, call: Client, commands: Sequence[bytes], check: Callable[[Command], None]
+        self,
+        call: Client,
+        commands: Sequence[bytes],
+        check: Callable[[Command], None],
+        caller: Caller | None = None,
     ) -> None:
-        """Propose a batch and answer it. `check` raises the error of a command to refuse."""
+        """Propose a batch and answer it. `check` raises the error of a command to refuse.
+
+        `caller` is that of the connection's token, which replaces the one of each command.
+        """
         batch, recalls = _Batch(self, call, len(commands)), self.recalls
         is_broken = False
         for position, data in enumerate(commands):
             try:
-                command = decode_command(data)
+                command, payload = decode_command(data), data
+                if caller is None:
+                    check_stated(command.caller)
+                else:
+                    command, payload = as_token(command, caller)
                 check(command)
                 if is_grant := type(command.op) in _GRANTS:
                     recalls.check(command.op)
@@ -96,7 +109,8 @@ class Proposals:
                 continue
             # Older nodes refuse unknown fields, even unused ones, so encode the command again
             # without them.
-            payload = encode_command(command) if self.machine.format < STATE_FORMAT else data
+            if self.machine.format < STATE_FORMAT:
+                payload = encode_command(command)
             if is_grant or self.grants or recalls.may_hold_back:
                 batch.propose_in_order(position, command, payload)
             else:

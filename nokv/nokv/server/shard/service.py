@@ -27,6 +27,7 @@ from nokv.errors import (
 from nokv.kv.errors import StoreFailed
 from nokv.server.datadir import NodeFile
 from nokv.server.net.rpc import Call
+from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes, read_error
@@ -249,7 +250,9 @@ class Service:
     # ------------------------------------------------------------ requests
 
     def handle(self, call: Call, body: RequestBody) -> None:
-        """Dispatch one request."""
+        """Dispatch one request, if its connection may send it."""
+        caller = call.connection.caller
+        body = allowed(body, call.role, caller)
         if isinstance(body, Query):
             self._query(call, body)
         elif isinstance(body, Propose):
@@ -267,7 +270,7 @@ class Service:
             self._watches.check(body)
             self._reads.append((call, body))
         elif isinstance(body, Status):
-            call.answer(self.status())
+            call.answer(self.status() if caller is None else public_status(self.status()))
         elif isinstance(body, MakeDigest):
             self._make_digest(call, body)
         elif isinstance(body, OpenBackup | ReadBackup | CloseBackup):
@@ -275,8 +278,6 @@ class Service:
         elif isinstance(body, ReportGc | RunGc):
             self._gc(call, body)
         elif isinstance(body, ReportStore):
-            if call.role != Role.WORKER:
-                raise Forbidden("ReportStore is for the cluster itself")
             self._store_problem = (
                 f"the object store cannot be used: {body.problem}" if body.problem else ""
             )
@@ -292,8 +293,6 @@ class Service:
     # ------------------------------------------------------------ backups
 
     def _backup(self, call: Call, body: OpenBackup | ReadBackup | CloseBackup) -> None:
-        if call.role == Role.CLIENT:
-            raise for_operators(type(body).__name__)
         if not self._port.between_entries:
             raise NotReady("an entry is being applied")
         version = self._machine.version
@@ -314,12 +313,8 @@ class Service:
     def _gc(self, call: Call, body: ReportGc | RunGc) -> None:
         leads = self.leader_node() == self._identity.node and self._duties.active
         if isinstance(body, ReportGc):
-            if call.role != Role.WORKER:
-                raise Forbidden("ReportGc is for the cluster itself")
             call.answer(self.gc.report(body, leads=leads, commands=self.commands_total))
             return
-        if call.role == Role.CLIENT:
-            raise for_operators("RunGc")
         if not leads:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
@@ -357,7 +352,7 @@ class Service:
                 self.gc.gone, hint="stop this cluster; run `nokv doctor` for details"
             )
         self.commands_total += len(commands)
-        self.proposals.submit(call, commands, partial(self._check, call))
+        self.proposals.submit(call, commands, partial(self._check, call), call.connection.caller)
 
     def _wait_s(self, command: Command) -> float:
         """Return how long the answer to an applied command must wait."""

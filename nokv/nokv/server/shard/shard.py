@@ -42,6 +42,7 @@ from nokv.server.datadir import (
 )
 from nokv.server.net.door import Door, Doors, Port, report
 from nokv.server.net.rpc import RpcServer
+from nokv.server.net.tokens import Tokens
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes
@@ -52,6 +53,7 @@ from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Membership, PeerNetwork, configured_members
 from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.sessions import SessionAges
+from nokv.server.shard.token_reads import FirstShard, read_here
 from nokv.server.shard.watches import Watches
 from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.machine import StateMachine
@@ -200,7 +202,7 @@ class Shard:
         self.stopping = False
         self.service: Final = self._make_service()
         self.driver: Final = Driver(self.group, self.network)
-        self.rpc: Final = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard)
+        self.rpc: Final = self._make_rpc()
         self.service.not_ready = self.not_ready
         if not shard:
             cluster = self.identity.cluster.cluster
@@ -225,6 +227,17 @@ class Shard:
         self._taking: set[asyncio.Task[None]] = set()
         self._rounds = 0
         self._timers: list[asyncio.TimerHandle] = []
+
+    def _make_rpc(self) -> RpcServer:
+        config, shard = self.config, self.number
+        self._first = FirstShard(
+            config.rpc.listen, self.identity, lambda: self.tls and self.tls.client
+        )
+        ask = self._first.read if shard else partial(read_here, self.group, self.port.machine)
+        self.tokens = Tokens(ask, self.now_s)
+        server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
+        server.requires_auth = config.auth.required
+        return server
 
     def _make_service(self) -> Service:
         machine = self.port.machine
@@ -370,6 +383,7 @@ class Shard:
             self._loop.remove_reader(self._channel_end.fileno())
         self.port.hold_until = None
         self.backups.close_all()
+        await self._first.close()
         await self.driver.close()
         self.kv.close()
         os.close(self._lock_fd)

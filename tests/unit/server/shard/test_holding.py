@@ -47,6 +47,7 @@ PARENTS = Mkdir(at(), b"a", 0o755), Mkdir(at("a"), b"b", 0o755), Mkdir(at("a/b")
 class Call(Answered):
     open = True
     role = Role.CLIENT
+    connection = mock.Mock(caller=None)
 
     def codes(self) -> list[int]:
         assert isinstance(self.got, ResultsReply)

@@ -1,0 +1,306 @@
+"""Tokens: create, list and revoke them. docs/namespace.md (Tokens) defines what they allow."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from nokv.client.accounts import find_group, find_user
+from nokv.client.arguments import Account, Accounts, Names, Places, checked_methods
+from nokv.client.cluster.calls import change, find_snapshot
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.paths import AnyPath, at, decode_name
+from nokv.client.placing import reserved_at
+from nokv.client.reads import Part, shown_path
+from nokv.errors import InvalidArgument, NokvError, NotFound, NotSupported, quoted
+from nokv.types.commands import RemoveTree, SetAttr
+from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.limits import PAGE_MAX, SCOPES_MAX, TOKEN_TTL_NS_MAX, TOKEN_TTL_NS_MIN
+from nokv.types.shards import shard_of
+from nokv.types.tokens import (
+    NEVER,
+    PRIVATE_PREFIX,
+    SECRET_PREFIX,
+    CreateToken,
+    FindScopes,
+    ListTokens,
+    MakeScope,
+    RevokeToken,
+    ScopeMade,
+    ScopesReply,
+    Token,
+    TokensReply,
+    hash_secret,
+    id_of,
+    label_of,
+)
+from nokv.types.values import At, Caller, Scope, ScopeKind
+from nokv.types.views import WorkspaceCreate
+from nokv.wire.codec import expect
+
+EXPIRES_S: Final = 86_400.0
+"""How long a token lasts by default."""
+
+PRIVATE_MODE: Final = 0o700
+
+
+class ScopeInfo(NamedTuple):
+    """A part of the namespace that a token may use."""
+
+    kind: str
+    """`write`, `read`, `snapshot`, or `private` for its own workspace in `/.nokv`."""
+    place: str
+    """Its present path, or the snapshot's name. Empty if it was removed, or is in a trash."""
+
+
+class TokenInfo(NamedTuple):
+    """A token, without its secret."""
+
+    name: str
+    label: str
+    """Identifies it in the names of its private workspace and snapshots."""
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    scopes: tuple[ScopeInfo, ...]
+    state: str
+    """`active`, `expired` or `revoked`."""
+    left_s: float | None
+    """Seconds until its end, negative after it. None: it lasts until it is revoked."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewToken:
+    """A token that was just created. Nobody can read its secret again later."""
+
+    secret: str = field(repr=False)
+    info: TokenInfo
+
+
+@checked_methods
+class Tokens(Part):
+    """The tokens of a volume: `fs.tokens`. All but `own` need a client with the cluster's token."""
+
+    async def create(
+        self,
+        name: str,
+        *,
+        write: Places = (),
+        read: Places = (),
+        snapshots: Names = (),
+        user: Account,
+        groups: Accounts = (),
+        expires_s: float | None = EXPIRES_S,
+    ) -> NewToken:
+        """Create a token, which gives a client one user's rights in up to 16 scopes.
+
+        Modes and access lists still count inside, so the user should own the write scopes.
+
+        Args:
+            name: up to 63 letters, digits and `. _ @ : -`. Events show it.
+            write: workspaces, clones or placed directories that it may read and change.
+            read: those that it may only read.
+            snapshots: names of snapshots that it may read.
+            user: a uid, a name on this machine, or `USER:GROUP`; never root. The default group is
+                the user's own on this machine, or else has the same number.
+            groups: its supplementary groups, by number or name.
+            expires_s: seconds until it ends; None: never.
+
+        Raises:
+            AlreadyExists: a token that has not ended has the name.
+            InvalidArgument: a directory is no workspace (see `fs.workspaces.convert`), or a read
+                scope lies in a write scope.
+            NotSupported: some nodes run an older version.
+        """
+        uid, gid = _user(user)
+        gids = tuple(dict.fromkeys(find_group(str(one)) for one in groups))
+        ttl_ns = NEVER if expires_s is None else int(expires_s * 1e9)
+        if expires_s is not None and not TOKEN_TTL_NS_MIN <= ttl_ns <= TOKEN_TTL_NS_MAX:
+            message = f"a token cannot last {expires_s:g} s"
+            raise InvalidArgument(message, hint="choose from 1 second to 100 years")
+        paths = [(ScopeKind.WRITE, one) for one in _listed(write)]
+        paths += [(ScopeKind.READ, one) for one in _listed(read)]
+        names = [snapshots] if isinstance(snapshots, str) else snapshots
+        if not 1 <= (count := len(paths) + len(names)) <= SCOPES_MAX:
+            message = f"a token must have 1 to {SCOPES_MAX} scopes, got {count}"
+            raise InvalidArgument(message, hint="name workspaces to write or read, or snapshots")
+        await self._check_format()
+        core, options = self._core, self._options._replace(caller=Caller())
+        scopes = [await _scope_at(core, options, kind, path) for kind, path in paths]
+        scopes += [await _scope_of_snapshot(core, options, one) for one in names]
+        scopes = list(dict.fromkeys(scopes))
+        await _check_overlap(core, scopes)
+        secret = SECRET_PREFIX + secrets.token_urlsafe(32)
+        digest = hash_secret(secret)
+        own = PRIVATE_PREFIX + label_of(id_of(digest)).encode()
+        shards = sorted({0, *(shard_of(one.number) for one in scopes)})
+        places = [reserved_at(shard) if shard else b"/.nokv" for shard in shards]
+        try:
+            scopes += [await _private(core, options, one, own, uid, gid) for one in places]
+            await self._do_in(0, CreateToken(name, digest, uid, gid, gids, tuple(scopes), ttl_ns))
+        except (InvalidArgument, FileExistsError):  # after other errors, a worker removes them
+            for place in places:
+                with suppress(NokvError):
+                    await change(core, options, RemoveTree(at(place), own))
+            raise
+        token = Token(name, digest, uid, gid, gids, tuple(scopes), 0, ttl_ns)
+        return NewToken(secret, _info(token.caller, await self._places(scopes), ttl_ns, 0))
+
+    async def list(self, *, ended: bool = False) -> tuple[TokenInfo, ...]:
+        """Return the tokens by name. With `ended`, include those that ended in the last week."""
+        if not await self._core.speaks(TOKEN_FORMAT):
+            return ()
+        tokens = [one async for one in all_tokens(self._core)]
+        now_ns = await self._cluster_ns()
+        tokens = [one for one in tokens if ended or not one.has_ended(now_ns)]
+        places = await self._places(scope for one in tokens for scope in one.scopes)
+        found = []
+        for one in sorted(tokens, key=lambda one: (one.name, one.created_wall_ns)):
+            info = _info(one.caller, places, one.until_cluster_ns, now_ns)
+            found.append(info._replace(state="revoked") if one.is_revoked else info)
+        return tuple(found)
+
+    async def revoke(self, name: str) -> None:
+        """End a token. Its connections end within two seconds, on every node.
+
+        Raises:
+            NotFound: it does not exist, or has ended already.
+        """
+        await self._check_format()
+        await self._do_in(0, RevokeToken(name))
+
+    async def own(self) -> TokenInfo | None:
+        """Return the token of this client, or None."""
+        caller = self._core.caller
+        if caller.grant is None:
+            return None
+        places = await self._places(caller.grant.scopes)
+        return _info(caller, places, self._core.router.token_end_ns, await self._cluster_ns())
+
+    async def _check_format(self) -> None:
+        if not await self._core.speaks(TOKEN_FORMAT):
+            message = "this cluster is too old for tokens"
+            raise NotSupported(message, hint="upgrade all nodes")
+
+    async def _cluster_ns(self) -> int:
+        return (await self._core.router.leader_status(self._options.deadline_s)).cluster_ns
+
+    async def _places(self, scopes: Iterable[Scope]) -> dict[Scope, str]:
+        """Return where scopes are now, as programs name them. A removed shard has none."""
+        shards, places = self._core.shards, {}
+        existing = {0, *(one.number for one in await shards.listed())}
+        wanted = [one for one in dict.fromkeys(scopes) if shard_of(one.number) in existing]
+        for scope, place in (await _find(self._core, wanted)).items():
+            is_path = scope.kind != ScopeKind.SNAPSHOT
+            shown = await shards.path_of(shard_of(scope.number), place) if is_path else place
+            places[scope] = decode_name(shown)
+        return places
+
+
+async def all_tokens(core: Core) -> AsyncIterator[Token]:
+    """Yield the tokens, including those that ended in the last week."""
+    after, more = 0, True
+    while more:
+        page = await core.read(ListTokens(after), TokensReply)
+        for token in page.rows:
+            after = id_of(token.digest)
+            yield token
+        more = page.more
+
+
+def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) -> TokenInfo:
+    grant = caller.grant
+    assert grant is not None
+    scopes = [ScopeInfo(ScopeKind(s.kind).name.lower(), places.get(s, "")) for s in grant.scopes]
+    left_s = None if end_ns == NEVER else (end_ns - now_ns) / 1e9
+    state = "active" if left_s is None or left_s > 0 else "expired"
+    user = caller.uid, caller.gid, caller.groups
+    return TokenInfo(grant.name, label_of(grant.token), *user, tuple(scopes), state, left_s)
+
+
+def _listed(paths: Places) -> Sequence[AnyPath]:
+    return [paths] if isinstance(paths, (str, bytes, os.PathLike)) else paths
+
+
+def _user(user: Account) -> tuple[int, int]:
+    name, has_group, group = str(user).partition(":")
+    uid, gid = find_user(name)
+    if not uid:
+        message = "a token cannot be uid 0"
+        raise InvalidArgument(message, hint="choose another user, such as 1000")
+    return uid, find_group(group) if has_group else gid
+
+
+async def _find(core: Core, scopes: Sequence[Scope]) -> dict[Scope, bytes]:
+    """Return the path of each scope in its shard, or the name of its snapshot."""
+    places: dict[Scope, bytes] = {}
+    for shard in {shard_of(one.number) for one in scopes}:
+        there = await core.shards.core(shard)
+        own = [one for one in scopes if shard_of(one.number) == shard]
+        for start in range(0, len(own), PAGE_MAX):
+            page = tuple(own[start : start + PAGE_MAX])
+            found = await there.read(FindScopes(page), ScopesReply)
+            places.update(zip(page, found.places, strict=True))
+    return places
+
+
+async def _check_overlap(core: Core, scopes: Sequence[Scope]) -> None:
+    """Raise InvalidArgument for a read scope in a write scope, where the token could write."""
+    places = await _find(core, scopes)
+    for inner in (one for one in scopes if one.kind == ScopeKind.READ):
+        shard = shard_of(inner.number)
+        for outer in (one for one in scopes if one.kind == ScopeKind.WRITE):
+            is_below = (places[inner] + b"/").startswith(places[outer] + b"/")
+            if is_below and shard_of(outer.number) == shard:
+                paths = [await core.shards.path_of(shard, places[one]) for one in (inner, outer)]
+                message = "the read scope {} lies in the write scope {}, so it would be writable"
+                hint = "move it out, or protect it with its owner and mode"
+                raise InvalidArgument(message, *map(shown_path, paths), hint=hint)
+
+
+async def _placed(core: Core, path: AnyPath) -> tuple[int, int]:
+    """Return the shard of a path, and the number of its placed directory or 0."""
+    shard, there = await core.shards.find(at(path))
+    return shard, int(there.path[0]) if shard else 0
+
+
+async def _scope_at(core: Core, options: Options, kind: ScopeKind, path: AnyPath) -> Scope:
+    _, placed = await _placed(core, path)
+    try:
+        made = expect((await change(core, options, MakeScope(at(path)))).value, ScopeMade)
+    except InvalidArgument:
+        shown = shown_path(path)
+        hint = f"make it one, without copying data: nokv workspace convert {quoted(shown)}"
+        if not at(path).path:
+            hint = "choose a workspace below it"
+        raise InvalidArgument("{} is not a workspace", shown, hint=hint) from None
+    return Scope(kind, made.number, placed)
+
+
+async def _scope_of_snapshot(core: Core, options: Options, name: str) -> Scope:
+    found = await find_snapshot(core, options, name)
+    if (found.view, found.inode) == (At().view, At().inode):
+        message = "snapshot {!r} is one of /, so it has the private files of all tokens"
+        raise InvalidArgument(message, name, hint="use a snapshot of a directory below")
+    placed = 0
+    if shard_of(found.snapshot):
+        shard, placed = await _placed(core, found.path)
+        if shard != shard_of(found.snapshot):
+            message = "the placed directory of snapshot {!r} is no longer at {}"
+            raise NotFound(message, name, shown_path(found.path))
+    return Scope(ScopeKind.SNAPSHOT, found.snapshot, placed)
+
+
+async def _private(
+    core: Core, options: Options, parent: bytes, name: bytes, uid: int, gid: int
+) -> Scope:
+    """Create a token's private workspace in a reserved directory."""
+    path = parent + b"/" + name
+    await change(core, options, WorkspaceCreate(at(parent), name, PRIVATE_MODE))
+    await change(core, options, SetAttr(at(path), mode=PRIVATE_MODE, uid=uid, gid=gid))
+    return await _scope_at(core, options, ScopeKind.PRIVATE, path)

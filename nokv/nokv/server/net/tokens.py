@@ -1,0 +1,201 @@
+"""Admits connections with tokens, and ends them when their tokens end.
+
+Only shard 0 knows whether a token is valid. Each process asks it, linearizably, when a connection
+begins, and twice a second while it lasts. An answer counts from the moment of the question. So a
+revoked token is served for at most TRUST_S, even by a process that is cut off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, Protocol
+
+from nokv.errors import NokvError, NotReady, Overloaded, TokenRefused
+from nokv.types.limits import TOKENS_A_PAGE
+from nokv.types.tokens import Token, TokensReply, hash_secret, id_of
+
+CONFIRM_S: Final = 0.5
+"""How often the tokens in use are confirmed."""
+
+TRUST_S: Final = 1.8
+"""How long a confirmation lasts."""
+
+RETRY_S: Final = 0.05
+"""Pause after a question that failed."""
+
+CONNECTIONS_PER_TOKEN_MAX: Final = 128
+"""Connections of one token to one process."""
+
+Ask = Callable[[tuple[int, ...]], Awaitable[TokensReply]]
+"""Reads the tokens with these ids from shard 0, linearizably. Raises NokvError."""
+
+
+class Holder(Protocol):
+    """A connection that has shown a secret (`nokv.server.net.rpc.Connection`)."""
+
+    def admit(self, use: Use) -> None:
+        """Answer the hello, and serve the connection as this token."""
+        ...
+
+    def dismiss(self, error: NokvError) -> None:
+        """Send an error and close the connection."""
+        ...
+
+
+@dataclass(slots=True)
+class Use:
+    """A token with connections to this process."""
+
+    token: Token
+    until_s: float
+    """When its last confirmation ends."""
+    holders: set[Holder] = field(default_factory=set)
+
+
+def unconfirmed() -> NotReady:
+    """Return the error of a process that has no recent answer from shard 0. Clients try again."""
+    return NotReady("this node cannot confirm tokens now, because shard 0 does not answer")
+
+
+class Tokens:
+    """The tokens in use at one process. Without any, it has neither tasks nor timers."""
+
+    def __init__(self, ask: Ask, now_s: Callable[[], float]) -> None:
+        self._ask = ask
+        self._now_s = now_s
+        self._uses: dict[int, Use] = {}
+        self._waiting: dict[Holder, bytes] = {}
+        """Connections whose hello has no answer yet, with the hashes of their secrets."""
+        self._admitting: asyncio.Task[None] | None = None
+        self._confirming: asyncio.Task[None] | None = None
+        self._lapsing: asyncio.TimerHandle | None = None
+        self.refused_total = 0
+        """Connections that were refused or ended because they had no valid token."""
+        self.unconfirmed_total = 0
+        """The same, because shard 0 did not answer."""
+
+    @property
+    def in_use(self) -> int:
+        """The number of tokens that have connections."""
+        return len(self._uses)
+
+    def enter(self, holder: Holder, secret: bytes) -> None:
+        """Admit or dismiss a connection later. All that arrive meanwhile share one question."""
+        self._waiting[holder] = hash_secret(secret.decode("utf-8", "replace"))
+        if self._admitting is None or self._admitting.done():
+            self._admitting = asyncio.create_task(self._admit_all(), name="tokens-admit")
+
+    def leave(self, holder: Holder, use: Use | None) -> None:
+        """Forget a connection that has ended."""
+        self._waiting.pop(holder, None)
+        if use is not None and holder in use.holders:
+            use.holders.remove(holder)
+            if not use.holders:
+                del self._uses[id_of(use.token.digest)]
+
+    async def close(self) -> None:
+        """Ask no more questions."""
+        if self._lapsing is not None:
+            self._lapsing.cancel()
+        tasks = [task for task in (self._admitting, self._confirming) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _read(self, ids: tuple[int, ...]) -> tuple[dict[int, Token], int, float] | None:
+        """Return tokens by id, cluster time, and how long both count; None without an answer."""
+        until_s = self._now_s() + TRUST_S
+        try:
+            async with asyncio.timeout(TRUST_S - CONFIRM_S):
+                reply = await self._ask(ids)
+        except (NokvError, TimeoutError):
+            return None
+        return {id_of(one.digest): one for one in reply.rows}, reply.cluster_ns, until_s
+
+    # ------------------------------------------------------------ new connections
+
+    async def _admit_all(self) -> None:
+        while self._waiting:
+            asked = dict(islice(self._waiting.items(), TOKENS_A_PAGE))
+            answer = await self._read(tuple({id_of(digest) for digest in asked.values()}))
+            for holder, digest in asked.items():
+                if self._waiting.pop(holder, None) is None:
+                    continue
+                if answer is None:
+                    self.unconfirmed_total += 1
+                    holder.dismiss(unconfirmed())
+                    continue
+                found, cluster_ns, until_s = answer
+                token = found.get(id_of(digest))
+                if token is not None and not hmac.compare_digest(token.digest, digest):
+                    token = None
+                if token is None or token.has_ended(cluster_ns):
+                    self.refused_total += 1
+                    holder.dismiss(_refusal(token))
+                else:
+                    self._admit(holder, token, until_s)
+
+    def _admit(self, holder: Holder, token: Token, until_s: float) -> None:
+        use = self._uses.setdefault(id_of(token.digest), Use(token, until_s))
+        use.until_s = max(use.until_s, until_s)
+        if len(use.holders) >= CONNECTIONS_PER_TOKEN_MAX:
+            message = f"token {token.name!r} has {len(use.holders)} connections to this node"
+            holder.dismiss(Overloaded(message, hint="close some clients, or use more tokens"))
+            return
+        use.holders.add(holder)
+        holder.admit(use)
+        if self._confirming is None or self._confirming.done():
+            self._confirming = asyncio.create_task(self._confirm_all(), name="tokens-confirm")
+        self._end_lapsed()
+
+    # ------------------------------------------------------------ open connections
+
+    async def _confirm_all(self) -> None:
+        while self._uses:
+            due_s = min(use.until_s for use in self._uses.values()) - TRUST_S + CONFIRM_S
+            await asyncio.sleep(max(RETRY_S, due_s - self._now_s()))
+            ids = tuple(self._uses)
+            for start in range(0, len(ids), TOKENS_A_PAGE):
+                await self._confirm(ids[start : start + TOKENS_A_PAGE])
+
+    async def _confirm(self, ids: tuple[int, ...]) -> None:
+        answer = await self._read(ids)
+        if answer is None:
+            return
+        found, cluster_ns, until_s = answer
+        for number in self._uses.keys() & ids:
+            token, use = found.get(number), self._uses[number]
+            if token is None or token.has_ended(cluster_ns):
+                self.refused_total += self._end(number, _refusal(token))
+            else:
+                use.until_s = max(use.until_s, until_s)
+
+    def _end_lapsed(self) -> None:
+        """End the connections whose confirmation is over, now and when the next one is."""
+        now_s = self._now_s()
+        for number in [number for number, use in self._uses.items() if use.until_s <= now_s]:
+            self.unconfirmed_total += self._end(number, unconfirmed())
+        if self._lapsing is not None:
+            self._lapsing.cancel()
+        if self._uses:
+            left_s = min(use.until_s for use in self._uses.values()) - now_s
+            self._lapsing = asyncio.get_running_loop().call_later(left_s, self._end_lapsed)
+
+    def _end(self, number: int, error: NokvError) -> int:
+        """End the connections of a token, and return their number."""
+        use = self._uses.pop(number)
+        holders, use.holders, use.until_s = use.holders, set(), 0.0
+        for holder in holders:
+            holder.dismiss(error)
+        return len(holders)
+
+
+def _refusal(token: Token | None) -> TokenRefused:
+    if token is None:
+        return TokenRefused("this cluster does not know the token")
+    what = "was revoked" if token.is_revoked else "has expired"
+    return TokenRefused(f"token {token.name!r} {what}")

@@ -1,0 +1,77 @@
+"""Finds a client's token, and builds the hello that carries it. No error repeats a secret."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from nokv.errors import ConfigError
+from nokv.types.tokens import SECRET_PREFIX
+from nokv.wire.rpc import PROTOCOL, Hello, Role
+
+TOKEN_ENV: Final = "NOKV_TOKEN"  # noqa: S105 - the name of a variable
+TOKEN_FILE_ENV: Final = "NOKV_TOKEN_FILE"  # noqa: S105
+
+SECRET_BYTES_MAX: Final = 256
+
+_FILE_BYTES_MAX: Final = 4096
+_PREFIX: Final = SECRET_PREFIX.encode()
+
+
+def is_scoped(secret: bytes) -> bool:
+    """Return whether a secret is one of `nokv token create`, and not the cluster's token."""
+    return secret.startswith(_PREFIX)
+
+
+def hello_with(secret: bytes, cluster: str, agent: str) -> Hello:
+    """Return the hello of a client with a token, with the cluster's token, or with neither."""
+    role = Role.ADMIN if secret and not is_scoped(secret) else Role.CLIENT
+    return Hello(PROTOCOL, cluster, role=role, token=secret, agent=agent[:255])
+
+
+def token_from_environment(environ: Mapping[str, str] | None = None) -> str:
+    """Return the token in NOKV_TOKEN or in the file of NOKV_TOKEN_FILE; empty if neither is set.
+
+    Raises:
+        ConfigError: both are set, or one has no token. An empty one is an error too, because a
+            client without a token may have more rights.
+    """
+    environ = os.environ if environ is None else environ
+    text, path = environ.get(TOKEN_ENV), environ.get(TOKEN_FILE_ENV)
+    if text and path:
+        message = f"both {TOKEN_ENV} and {TOKEN_FILE_ENV} are set"
+        raise ConfigError(message, hint="unset one of them")
+    if path:
+        return _cleaned(_read(path.strip()), f"the file of {TOKEN_FILE_ENV}")
+    if text is None and path is None:
+        return ""
+    return _cleaned(text or "", TOKEN_FILE_ENV if text is None else TOKEN_ENV)
+
+
+def _read(path: str) -> str:
+    if SECRET_PREFIX in path and not os.path.exists(path):  # noqa: PTH110 - it never raises
+        message = f"{TOKEN_FILE_ENV} has a token instead of a path"
+        raise ConfigError(message, hint=f"put it into {TOKEN_ENV}")
+    try:
+        with Path(os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111 - it never raises
+            data = file.read(_FILE_BYTES_MAX)
+    except OSError as error:
+        message = f"cannot read the file of {TOKEN_FILE_ENV}: {error.strerror}"
+        raise ConfigError(message, hint="check its path, owner and mode") from None
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_wide else "utf-8", "replace")
+
+
+def _cleaned(text: str, where: str) -> str:
+    text = text.removeprefix("\ufeff").strip()
+    if re.fullmatch(r"\"[^\"]*\"|'[^']*'", text):  # some programs keep the quotes of a variable
+        text = text[1:-1]
+    if not re.fullmatch(rf"[\w-]{{1,{SECRET_BYTES_MAX}}}", text, re.ASCII):
+        message = f"{where} has something other than a token" if text else f"{where} is empty"
+        hint = "give it the line that nokv token create prints, or unset the variable"
+        raise ConfigError(message, hint=hint)
+    return text
