@@ -81,6 +81,8 @@ def check_caller(caller: Caller) -> None:
         _refuse(f"{len(groups)} supplementary groups; at most {GROUPS_MAX}, each up to {ID_MAX}")
     if caller.principal and len(caller.principal.encode()) > PRINCIPAL_BYTES_MAX:
         _refuse(f"a principal of more than {PRINCIPAL_BYTES_MAX} bytes")
+    if caller.grant is not None and not (caller.uid and ID_MAX < caller.grant.token <= UINT63_MAX):
+        _refuse(f"token {caller.grant.token} of uid {caller.uid}")
 
 
 def check_name(name: bytes) -> None:

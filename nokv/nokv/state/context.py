@@ -103,6 +103,7 @@ class Context:
         "seq",
         "session",
         "session_id",
+        "successors",
         "txn",
         "unsettled",
         "usage_writes",
@@ -146,6 +147,8 @@ class Context:
         """In a `Replay`: the inode that the running step has yet to make."""
         self.needs_complete = 0
         """A view that the command does not change, but that must have all changes of its holder."""
+        self.successors: list[tuple[int, int, int]] = []
+        """A view, and the (view, directory) that may have taken its place. Scopes follow."""
 
     @property
     def version(self) -> int:
@@ -437,6 +440,7 @@ class Context:
                 replaces,
                 other,
                 kept_bytes,
+                "" if self.caller.grant is None else self.caller.grant.name,
             )
         )
 

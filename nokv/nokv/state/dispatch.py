@@ -25,6 +25,7 @@ from nokv.state.ops import (
     remove,
     rename,
     rollback,
+    scope,
     session,
     set_attr,
     set_lock,
@@ -34,6 +35,7 @@ from nokv.state.ops import (
     tokens,
     write_back,
 )
+from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
 from nokv.types.commands import (
     INTERNAL_OPS,
@@ -106,6 +108,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **merge.HANDLERS,
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
+    **scope.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -130,6 +133,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **merge.CHECKS,
     **merge_steps.CHECKS,
     **tokens.CHECKS,
+    **scope.CHECKS,
 }
 
 
@@ -152,7 +156,8 @@ def run(ctx: Context, op: Op | InnerOp) -> ResultValue:
     Any NokvError undoes the command.
     """
     kind = type(op)
-    value: ResultValue = _HANDLERS[kind](ctx, op)
+    handler: Callable[[Context, Any], ResultValue] = _HANDLERS[kind]
+    value = handler(ctx, op) if ctx.caller.grant is None else run_checked(ctx, op, handler)
     if kind not in _KEEPING_WALKS:
         ctx.txn.walks.clear()
     return value

@@ -42,8 +42,13 @@ def store_session(txn: Txn, session_id: int, session: Session) -> None:
 def find_result(txn: Txn, command: Command, session: Session) -> bytes | None:
     """Return the stored result if the command is a retry, or None if it has to be applied.
 
-    Raises SessionExpired, SequenceReused, InvalidArgument or WindowFull if it may not be applied.
+    Raises SessionExpired, SequenceReused, InvalidArgument or WindowFull if it may not be applied,
+    and UnknownSession if the session does not belong to the caller's token.
     """
+    grant = command.caller.grant
+    if grant is not None and grant.token != session.token:
+        message = f"no session {command.session:016x}"
+        raise UnknownSession(message)
     seq, acked = command.seq, session.acked
     if seq > acked:
         stored = txn.own(_SESSION, keys.result(command.session, seq))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from nokv.errors import GenerationMismatch, NotADirectory, NotFound, PredicateFailed, TooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
+from nokv.state.tree.cover import ANCESTOR, Above
 from nokv.state.tree.resolve import Found, resolve
 from nokv.types.commands import Absent, Exists, GenerationIs, Predicate, VersionIs
 from nokv.types.limits import PREDICATES_MAX
@@ -29,6 +30,8 @@ def _look(ctx: Context, predicate: Predicate) -> Found | None:
     check_at(predicate.at)
     try:
         return resolve(ctx.txn, ctx.caller, ctx.source_session(predicate.at), predicate.at)
+    except Above as above:
+        return Found(*above.place, ANCESTOR, 0)
     except (NotFound, NotADirectory):
         return None
 

@@ -16,10 +16,11 @@ from nokv.errors import CrossesView, InvalidArgument, NokvError, Stale, TooLarge
 from nokv.state import dispatch
 from nokv.state.arguments import ID_MAX, check_at
 from nokv.state.context import Context, load_dentry, view_of
-from nokv.state.ops.write_back import is_reachable, view_at
+from nokv.state.ops.write_back import is_reachable, need_writer, view_at
 from nokv.state.predicates import check_predicates
+from nokv.state.scopes.running import check_command
 from nokv.state.store.records import Writer
-from nokv.state.tree.access import need_root
+from nokv.state.tree.access import as_owner
 from nokv.state.tree.directories import write_listings
 from nokv.types.commands import (
     Create,
@@ -65,7 +66,8 @@ def run(ctx: Context, op: Replay, predicates: tuple[Predicate, ...]) -> Replayed
     ctx.counters.version = last = first + max(len(op.steps), 1) - 1
     check_at(op.root)
     check_predicates(ctx, predicates)
-    need_root(ctx.caller, "write-back")
+    need_writer(ctx.caller)
+    check_command(ctx, op)
     view, record = view_at(ctx, op.root)
     writer = None if record is None or record.dead else record.writer
     if writer is None or writer.token != op.token:
@@ -91,6 +93,8 @@ def _apply(
     txn, counters, lowest = ctx.txn, ctx.counters, writer.next_inode
     next_inode = counters.next_inode
     ctx.listings = {}
+    if ctx.caller.uid:
+        ctx.caller = as_owner(ctx.caller)
     try:
         for txn.version, step in enumerate(steps, ctx.version):
             op, new = step.op, step.new

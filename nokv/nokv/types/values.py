@@ -233,6 +233,8 @@ class Lease(Strict, frozen=True):
     inode: int
     body: int
     version: int
+    is_blind: Annotated[bool, since(TOKEN_FORMAT)] = False
+    """It keeps the objects, but opens no map. A node sets this for some leases of tokens."""
 
 
 class Marks(Strict, frozen=True):

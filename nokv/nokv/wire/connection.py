@@ -42,6 +42,7 @@ from nokv.wire.rpc import (
     OpenBackup,
     OpenWatch,
     Query,
+    Renew,
     Request,
     RequestBody,
     ResponseBody,
@@ -342,7 +343,7 @@ class RpcConnection(asyncio.Protocol):
         self._next_id += 1
         left_ms = max(1, int((deadline - self._loop.time()) * 1000))
         request = Request(self._next_id, left_ms, self._shard, body)
-        if isinstance(body, Query | OpenWatch | OpenBackup) and self.format < STATE_FORMAT:
+        if isinstance(body, Query | OpenWatch | OpenBackup | Renew) and self.format < STATE_FORMAT:
             # Older nodes refuse unknown fields, even unused ones.
             data = frame(encode_at(request, needed_format(request)))
         else:

@@ -286,7 +286,7 @@ def _check_pins(shard: _Shard) -> None:
     makers: Counter[int] = Counter()
     for name, one in snapshots_of(shard.present):
         count += 1
-        makers[one.maker] += 1
+        makers[one.token or one.maker] += 1
         if one.until_cluster_ns:
             leased += 1
             leases.add(keys.lease(one.until_cluster_ns, name))

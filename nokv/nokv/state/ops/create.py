@@ -71,9 +71,11 @@ def need_free(ctx: Context, parent: Found, at: At, name: bytes) -> None:
 def first_attributes(ctx: Context, parent: Inode, mode: int) -> tuple[int, int, int, int, int]:
     """Return mode, uid, gid, atime and ctime of a new inode. Call it before `new_inode`."""
     new = ctx.new
-    if new is not None:
+    if new is not None and ctx.caller.grant is None:
         return mode, new.uid, new.gid, new.atime_ns, new.ctime_ns
     mode, gid = inherit(parent, ctx.caller, mode)
+    if new is not None:
+        return mode, ctx.caller.uid, gid, new.atime_ns, new.ctime_ns
     return mode, ctx.caller.uid, gid, ctx.wall_ns, ctx.wall_ns
 
 

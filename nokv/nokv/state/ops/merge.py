@@ -20,6 +20,7 @@ from nokv.state.ops.rollback import take_copy
 from nokv.state.ops.write_back import need_complete
 from nokv.state.store.records import Cloned, Snapshot
 from nokv.state.tree.access import R, W, X, need, owns
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.logs import add_record, check_text, load_record
 from nokv.state.tree.merge_sides import (
     find_clone,
@@ -135,6 +136,9 @@ def _restorable(ctx: Context, undone: LogRecord) -> Cloned | None:
     """
     cloned, (before, after) = load_cloned(ctx.txn, undone.clone), undone.bases
     is_kept = not before or find_base(ctx.txn, before, ctx.cluster_ns) is not None
+    cover = cover_of(ctx.txn, ctx.caller)
+    if cover is not None and not cover.has(undone.clone):
+        return None
     return cloned if cloned is not None and cloned.base == after and is_kept else None
 
 
@@ -162,8 +166,10 @@ def _forget_old_undos(ctx: Context, in_use: int) -> None:
     rows = snapshots.snapshots_of(txn, UNDO_PREFIX)
     for name, one in takewhile(lambda row: row[0].startswith(UNDO_PREFIX), rows):
         if one.until_cluster_ns:
-            makers[int(name.removeprefix(UNDO_PREFIX).removesuffix(BEFORE_SUFFIX))] = one.maker
-    own = {number for number, maker in makers.items() if maker == ctx.caller.uid}
+            number = int(name.removeprefix(UNDO_PREFIX).removesuffix(BEFORE_SUFFIX))
+            makers[number] = one.token or one.maker
+    caller = ctx.caller.token or ctx.caller.uid
+    own = {number for number, maker in makers.items() if maker == caller}
     ending = _oldest(own, UNDOS_PER_USER_MAX, in_use)
     for old in ending + _oldest(makers.keys() - ending, UNDOS_MAX, in_use):
         name, record = f"{UNDO_PREFIX}{old}", load_record(txn, old)

@@ -15,6 +15,7 @@ from nokv.state.context import Context, is_directory, is_regular, load_dentry, n
 from nokv.state.ops import copy, create, remove, rename, set_attr
 from nokv.state.ops.publish import place_of
 from nokv.state.ops.snapshot_clone import add_clone, need_reachable
+from nokv.state.scopes.running import check_command
 from nokv.state.store import keys
 from nokv.state.store.branches import own_at
 from nokv.state.store.families import Family
@@ -76,6 +77,7 @@ def run_steps(ctx: Context, source: Snapshot, steps: tuple[MergeStep, ...], firs
     for number, step in enumerate(steps):
         txn.version = first + number
         try:
+            check_command(ctx, step)
             handlers[type(step)](ctx, step)
         except NokvError as error:
             error.operation = number

@@ -32,8 +32,10 @@ from nokv.state.ops.replacing import put_away, take_over, take_quota
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told
+from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.access import X, may_create, need, need_owner
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, touch_directory
 from nokv.state.tree.reach import may_reach
@@ -245,14 +247,20 @@ def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], F
 
 
 def _need_own(ctx: Context, entry: Entry) -> None:
-    if not is_own(ctx.caller.uid, entry):
+    if not is_own(ctx.txn, ctx.caller, entry):
         message = f"entry {entry.view}-{entry.trash} of the trash is another user's"
         raise NotPermitted(message)
 
 
-def is_own(uid: int, entry: Entry) -> bool:
-    """Whether a user is root, moved the entry to the trash, or owns its inode."""
-    return uid in (0, entry.record.uid, entry.inode.uid)
+def is_own(source: Source, caller: Caller, entry: Entry) -> bool:
+    """Whether the caller is root, moved the entry to the trash, or owns its inode.
+
+    A token has only the entries in its scopes that its user has moved there.
+    """
+    cover = cover_of(source, caller)
+    if cover is not None:
+        return caller.uid == entry.record.uid and cover.reaches(caller, entry.view)
+    return caller.uid in (0, entry.record.uid, entry.inode.uid)
 
 
 def empty(ctx: Context, op: EmptyTrash) -> Reaped:

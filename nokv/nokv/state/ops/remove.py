@@ -22,6 +22,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.access import X, may_delete, need, need_owner
+from nokv.state.tree.cover import Above
 from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, destroy, drop_name, touch_directory
@@ -32,7 +33,7 @@ from nokv.types.commands import RemoveTree, Rmdir, Unlink
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.results import Done
-from nokv.types.views import Accept, Rollback
+from nokv.types.views import Accept, Rollback, WorkspaceConvert
 
 
 def removed(ctx: Context) -> Done:
@@ -40,13 +41,16 @@ def removed(ctx: Context) -> Done:
     return Done(ctx.wall_ns if ctx.counters.format > FIRST_STATE_FORMAT else 0)
 
 
-Named = Unlink | Rmdir | RemoveTree | Rollback | Accept
+Named = Unlink | Rmdir | RemoveTree | Rollback | Accept | WorkspaceConvert
 
 
 def find_entry(ctx: Context, op: Named) -> tuple[Found, int, int, Inode]:
     """Return the parent and the (view, inode, record) of an entry that the caller may look up."""
-    parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
-    need(parent.inode, ctx.caller, X)
+    try:
+        parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
+        need(parent.inode, ctx.caller, X)
+    except Above as above:  # `scopes/needs.py` has admitted the entry, which is a write scope
+        parent = Found(*above.place, need_inode(ctx.txn, *above.place), 0)
     return parent, *_entry_in(ctx, parent, op)
 
 

@@ -97,6 +97,8 @@ def take_over(ctx: Context, before: Before, view: int, ino: int, inode: Inode) -
         ctx.txn.put(Family.XATTR, prefix + name, value)
     move_tracks(ctx, (before.view, before.ino), (view, ino))
     move_log(ctx, (before.view, before.ino), (view, ino))
+    if before.ino == view_of(ctx.txn, before.view).root:
+        ctx.successors.append((before.view, view, ino))
     was = before.inode
     return replace(
         inode,

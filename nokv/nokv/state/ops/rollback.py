@@ -19,7 +19,7 @@ from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import set_limits
 from nokv.state.ops.write_back import need_complete
 from nokv.state.store.naming import told
-from nokv.state.store.records import Snapshot
+from nokv.state.store.records import Nested, Snapshot
 from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need_owner
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
@@ -30,6 +30,7 @@ from nokv.state.views import snapshots
 from nokv.state.views.bases import move_cloned
 from nokv.state.views.following import move_tracks
 from nokv.state.views.lifecycle import (
+    Copy,
     detach,
     identity_of,
     make_copy,
@@ -155,6 +156,9 @@ def _replace(
     move_log(ctx, (before.view, before.ino), (copy.number, snapshot.inode))
     if replaced is not None:
         move_cloned(ctx, replaced, copy.number)
+        ctx.successors.append((replaced, copy.number, snapshot.inode))
+    for old in subject.nested:
+        _note_successor(ctx, old, snapshot, copy, is_accepted=isinstance(op, Accept))
     was = ctx.usage(before.view, before.ino)
     replaces = None
     if newer:
@@ -183,6 +187,25 @@ def _replace(
         replaces=replaces,
     )
     return RolledBack(copy.number, snapshot.inode, kept.snapshot, name)
+
+
+def _note_successor(
+    ctx: Context, old: Nested, snapshot: Snapshot, copy: Copy, *, is_accepted: bool
+) -> None:
+    """Find the new view for a scope below a replaced directory.
+
+    After a rollback, the same name may lead to what was another token's workspace at the time.
+    """
+    was = view_of(ctx.txn, old.view)
+    for one, (number, _) in zip(snapshot.nested, copy.views[1:], strict=True) if was.scope else ():
+        then = view_of(ctx.txn, one.view)
+        if is_accepted:
+            is_same = (one.directory, one.name, then.root) == (old.directory, old.name, was.root)
+        else:
+            is_same = then.scope == was.scope or then.identity == was.identity
+        if is_same:
+            ctx.successors.append((old.view, number, then.root))
+            return
 
 
 CHECKS: dict[type, Callable[[Any], None]] = {Rollback: check_arguments, Accept: check_arguments}

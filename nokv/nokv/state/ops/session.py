@@ -12,6 +12,7 @@ from nokv.errors import (
     NotFound,
     NotPermitted,
     ResultTooLarge,
+    Stale,
     UnknownSession,
     UploadRefused,
     WindowFull,
@@ -24,9 +25,10 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Pin, Session, decode_pin, decode_session
 from nokv.state.store.txn import Txn
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.lock_tables import end_session_locks
 from nokv.state.views.lifecycle import detach_tree, nested_below
-from nokv.state.views.pins import too_many_pins
+from nokv.state.views.pins import share_of, too_many_pins
 from nokv.types.commands import (
     ExpireSession,
     LeaseUploads,
@@ -41,6 +43,8 @@ from nokv.types.limits import (
     PINS_PER_SESSION_MAX,
     SESSION_TTL_NS_MAX,
     SESSION_TTL_NS_MIN,
+    SESSIONS_PER_TOKEN_MAX,
+    TOKEN_SESSION_TTL_NS_MAX,
     UPLOAD_WINDOW,
 )
 from nokv.types.results import Done, Leased, Pinned, SessionOpened
@@ -81,11 +85,14 @@ def check_open(op: OpenSession) -> None:
 
 def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     """Open a session, or return the session that the same nonce opened before."""
-    row = ctx.txn.get(Family.SESSION, keys.nonce(op.nonce))
+    row, token = ctx.txn.get(Family.SESSION, keys.nonce(op.nonce)), ctx.caller.token
     if row is not None:
         session_id = int.from_bytes(row, "big")
         known = load_session(ctx.txn, session_id)
         assert known is not None, "a nonce without its session"
+        if token not in (0, known.token):
+            message = "another session has this nonce"
+            raise InvalidArgument(message)
         if not known.died:
             ctx.effects.append(SessionLive(session_id, known.ttl_ns))
         return SessionOpened(session_id, known.ttl_ns, known.opened)
@@ -94,12 +101,25 @@ def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     session_id = counters.owner_epoch << 32 | counters.next_session
     counters.next_session += 1
     counters.sessions += 1
-    session = Session(op.nonce, op.ttl_ns, ctx.version, floor=ctx.version)
+    ttl_ns = op.ttl_ns
+    if token:
+        ttl_ns = min(ttl_ns, TOKEN_SESSION_TTL_NS_MAX)
+        _list_by_token(ctx.txn, token, session_id)
+    session = Session(op.nonce, ttl_ns, ctx.version, floor=ctx.version, token=token)
     ctx.txn.set_row(Family.SESSION, keys.session(session_id), ctx.txn.encode(session))
     ctx.txn.set_row(Family.SESSION, keys.nonce(op.nonce), keys.pack(session_id))
     ctx.txn.set_row(Family.META, keys.live(session_id), b"")
-    ctx.effects.append(SessionLive(session_id, op.ttl_ns))
-    return SessionOpened(session_id, op.ttl_ns, ctx.version)
+    ctx.effects.append(SessionLive(session_id, ttl_ns))
+    return SessionOpened(session_id, ttl_ns, ctx.version)
+
+
+def _list_by_token(txn: Txn, token: int, session_id: int) -> None:
+    """Count a new session for its token. Raises ResultTooLarge."""
+    others = txn.scan(Family.META, keys.token_session(token, 0), keys.token_session(token + 1, 0))
+    if sum(1 for _ in others) >= SESSIONS_PER_TOKEN_MAX:
+        message = f"this token has {SESSIONS_PER_TOKEN_MAX} sessions"
+        raise ResultTooLarge(message, hint="close some of its clients, or use more tokens")
+    txn.set_row(Family.META, keys.token_session(token, session_id), b"")
 
 
 def expire_session(ctx: Context, op: ExpireSession) -> Done:
@@ -132,6 +152,8 @@ def expire_session(ctx: Context, op: ExpireSession) -> Done:
     )
     save_session(ctx, op.target, ended)
     ctx.txn.delete_row(Family.META, keys.live(op.target))
+    if session.token:
+        ctx.txn.delete_row(Family.META, keys.token_session(session.token, op.target))
     ctx.effects.append(SessionDead(op.target))
     return Done()
 
@@ -263,13 +285,13 @@ def _marked(ctx: Context, session: Session, frame: Marks) -> Session:
 
 def pin_view(ctx: Context, op: PinView) -> Pinned:
     """Pin the view at the version before this command, and the views below it if asked to."""
-    root = root_of(ctx.txn, op.view)
-    views = [op.view]
-    if op.below:
-        nested = nested_below(ctx, op.view, root, limit=PINS_PER_SESSION_MAX)
-        views += [one.view for one in nested]
+    views = dict.fromkeys(_tops_to_pin(ctx, op))
+    for top in list(views):
+        root = root_of(ctx.txn, top)
+        nested = nested_below(ctx, top, root, limit=PINS_PER_SESSION_MAX) if op.below else ()
+        views |= dict.fromkeys(one.view for one in nested)
     for view in views:
-        if ctx.txn.limited_pins(view) >= PINS_MAX:
+        if ctx.txn.limited_pins(view) >= share_of(ctx, PINS_MAX):
             raise too_many_pins(ctx, view, "let some of them go")
     session = need_session(ctx)
     if session.pins + len(views) > PINS_PER_SESSION_MAX:
@@ -282,22 +304,33 @@ def pin_view(ctx: Context, op: PinView) -> Pinned:
     return Pinned(op.view, version, ctx.version)
 
 
+def _tops_to_pin(ctx: Context, op: PinView) -> list[int]:
+    """Return the view; for a token above its scopes, these. Raises Stale for any other."""
+    cover = cover_of(ctx.txn, ctx.caller)
+    if cover is None or cover.has(op.view):
+        return [op.view]
+    if not op.below or all(view != op.view for view, _ in cover.ways):
+        message = f"no view {op.view}"
+        raise Stale(message)
+    return list(cover.views.values())
+
+
 def unpin_view(ctx: Context, op: UnpinView) -> Done:
     """Delete a pin of this session."""
     possible = all(0 <= number < 2**64 for number in (op.view, op.version, op.pin))
     key = keys.pin(op.view, op.version, op.pin) if possible else b""
     row = ctx.txn.get(Family.PIN, key) if key else None
+    own = _pins_of(ctx, ctx.session_id) if op.below else []
+    views = [view for view, *made in own if made == [op.version, op.pin]]
+    if ctx.caller.grant is not None and views:  # `op.view` may be above its scopes
+        row = ctx.txn.get(Family.PIN, keys.pin(views[0], op.version, op.pin))
     if row is None:
         message = f"no pin {op.pin} of view {op.view} at version {op.version}"
         raise NotFound(message)
     if decode_pin(row).session != ctx.session_id:
         message = f"pin {op.pin} is another session's"
         raise NotPermitted(message)
-    views = [op.view]
-    if op.below:
-        made = op.version, op.pin
-        pins = _pins_of(ctx, ctx.session_id)
-        views = [view for view, version, pin in pins if (version, pin) == made]
+    views = views or [op.view]
     for view in views:
         _remove_pin(ctx, view, op.version, op.pin)
     session = need_session(ctx)

@@ -24,6 +24,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, decode_session
 from nokv.state.tree.access import R, W, may, need
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.lock_tables import closes_circle, is_waiting, load_table, save_table
 from nokv.state.tree.locks import (
     LockTable,
@@ -210,14 +211,17 @@ def cancel_lock(ctx: Context, op: CancelLock) -> LockSet:
         wait for wait in before.waits if wait.ticket != op.ticket or wait.session != ctx.session_id
     )
     if len(left) == len(before.waits):
-        granted = _reachable(ctx.txn, ctx.session_id, op.view, op.inode)
+        granted = _reachable(ctx.txn, ctx.caller, ctx.session_id, op.view, op.inode)
         return LockSet(op.view, op.inode, granted=granted)
     save_table(ctx, place, before, settle(LockTable(before.holds, left)))
     return LockSet(op.view, op.inode, granted=False)
 
 
-def _reachable(source: Source, session_id: int, view: int, ino: int) -> bool:
+def _reachable(source: Source, caller: Caller, session_id: int, view: int, ino: int) -> bool:
     """Whether an inode can be reached. Locks in a removed tree end when the tree is reaped."""
+    cover = cover_of(source, caller)
+    if cover is not None and not cover.has(view):
+        return False
     try:
         resolve(source, Caller(), session_id, At(view, ino))
     except Stale:
@@ -254,7 +258,7 @@ def test_lock(source: Source, caller: Caller, request: TestLock) -> LockConflict
     )
 
 
-def wait_locks(source: Source, _caller: Caller, request: WaitLocks) -> LocksWaited:
+def wait_locks(source: Source, caller: Caller, request: WaitLocks) -> LocksWaited:
     """Answer `WaitLocks` from the current state. The node does the waiting.
 
     Raises UnknownSession, SessionExpired, ResultTooLarge or InvalidArgument.
@@ -276,7 +280,7 @@ def wait_locks(source: Source, _caller: Caller, request: WaitLocks) -> LocksWait
         if not all(0 <= number < _U64 for number in numbers):
             message = f"a wait with the numbers {numbers}"
             raise InvalidArgument(message)
-        if not _reachable(source, request.session, wait.view, wait.inode):
+        if not _reachable(source, caller, request.session, wait.view, wait.inode):
             over.append(LockOutcome(wait.ticket, granted=False))
         elif not is_waiting(source, (request.session, wait.owner), wait.ticket):
             over.append(LockOutcome(wait.ticket, granted=True))

@@ -35,6 +35,7 @@ from nokv.state.tree.access import (
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, check_text, newest_record
+from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.visiting import need_open
 from nokv.state.views import snapshots
@@ -60,7 +61,7 @@ from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
 from nokv.types.logs import RecordKind
 from nokv.types.merges import Region
 from nokv.types.results import Done, Reaped
-from nokv.types.values import At
+from nokv.types.values import At, Caller
 from nokv.types.views import (
     HELD,
     Clone,
@@ -213,6 +214,11 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
         shown, root = Shown(source.view, source.ino, created - 1, nested), source.inode
     is_moved = isinstance(op, CloneFirst)
     copy = add_clone(ctx, shown, root, parent, op.name, moved=is_moved)
+    if is_moved and snapshot is None and may_reach(txn, Caller(), shown.view, shown.ino):
+        sources = shown.view, *(one.view for one in shown.nested)
+        for old, (new, record) in zip(sources, copy.views, strict=True):
+            if record.root == view_of(txn, old).root:
+                ctx.successors.append((old, new, record.root))
     if ctx.counters.format >= MERGE_FORMAT and not is_moved:
         _record_origin(ctx, op, snapshot, shown, root, copy)
     return ViewMade(copy.number, shown.ino, created)

@@ -176,6 +176,14 @@ def last_end(source: Rows) -> int:
     return 0
 
 
+def next_end(source: Rows, cluster_ns: int) -> int:
+    """Return the first cluster time after this one at which a token ends, or 0."""
+    end = keys.after_prefix(keys.TOKEN_END_PREFIX)
+    for key, _ in source.scan(_META, keys.token_end(cluster_ns + 1, 0), end):
+        return int.from_bytes(key[-16:-8], "big")
+    return 0
+
+
 def get_tokens(txn: Txn, _caller: Caller, request: GetTokens) -> TokensReply:
     """Answer `GetTokens`."""
     if len(request.ids) > TOKENS_A_PAGE:

@@ -52,9 +52,15 @@ def check_return(op: ReturnWrites) -> None:
     check_at(op.root)
 
 
+def need_writer(caller: Caller) -> None:
+    """Raise NotPermitted unless the caller is root or has a token."""
+    if caller.grant is None:
+        need_root(caller, "write-back")
+
+
 def delegate_writes(ctx: Context, op: DelegateWrites) -> WritesDelegated:
     """Make the session the only writer of a view. The fence undoes this if another one is."""
-    need_root(ctx.caller, "write-back")
+    need_writer(ctx.caller)
     txn, first = ctx.txn, ctx.counters.next_inode
     found = resolve(txn, ctx.caller, 0, op.root)
     record = view_of(txn, found.view)
@@ -77,7 +83,7 @@ def delegate_writes(ctx: Context, op: DelegateWrites) -> WritesDelegated:
 
 def return_writes(ctx: Context, op: ReturnWrites) -> Done:
     """End the delegation if it has the token, and mark the view if changes were lost."""
-    need_root(ctx.caller, "write-back")
+    need_writer(ctx.caller)
     number, record = view_at(ctx, op.root)
     if record is not None:
         is_returned = record.writer is not None and record.writer.token == op.token

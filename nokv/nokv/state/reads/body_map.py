@@ -16,6 +16,7 @@ from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import access
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.resolve import resolve
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, SUM_BYTES, UINT63_MAX
 from nokv.types.reads import UNCOUNTED, BodyMap, BodyMapReply, ChunkAt
@@ -136,7 +137,8 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
         found = resolve(source, caller, request.session or READER, request.at)
     except Stale:
         lease = None if request.at.path else _lease(source, request, view, ino)
-        if lease is None:
+        cover = cover_of(source, caller)
+        if lease is None or (cover is not None and not cover.has(view)):
             raise
         return Attr(view, ino, REGULAR, 0, 0, 0, 0, 0, 0, 0, 0, 0), lease, 0, 0
     if is_directory(found.inode):

@@ -43,7 +43,7 @@ def read_events(txn: Txn, caller: Caller, request: ReadEvents | ReadEventsBelow)
     source, root = txn.present, None
     if isinstance(request, ReadEventsBelow):
         root = _open_root(source, caller, request.root)
-    else:
+    elif caller.grant is None:
         need(need_inode(source, 0, ROOT_INODE), caller, R)
     present, cursor = txn.counters.version, request.cursor
     if cursor < txn.counters.first_event:
@@ -150,6 +150,7 @@ class _Part:
             view,
             stored.other,
             stored.kept_bytes,
+            stored.by,
         )
 
     def _cut(self, view: int, chain: Chain) -> Chain:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 from typing import Any
 
-from nokv.errors import InvalidArgument, IsADirectory
+from nokv.errors import InvalidArgument, IsADirectory, NokvError
 from nokv.state.arguments import check_at
 from nokv.state.context import (
     is_directory,
@@ -34,11 +34,12 @@ from nokv.state.store.records import Inode, Pin, Snapshot, decode_events
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import R, X, may, need
 from nokv.state.tree.resolve import Found, resolve
+from nokv.state.tree.visiting import visit
 from nokv.state.views.snapshots import is_over, snapshots_of
 from nokv.types.diffs import History, HistoryReply, Holder, HolderKind, Showing
 from nokv.types.events import EventKind
 from nokv.types.limits import PAGE_MAX
-from nokv.types.values import Caller
+from nokv.types.values import At, Caller
 
 _CURSOR_BYTES = 16
 
@@ -165,11 +166,21 @@ class _File:
             inode = load_inode(source, view, ino)
             if inode is None or not is_regular(inode) or not inode.parent:
                 continue
-            if not may(inode, self._caller, R):
+            if not may(inode, self._caller, R) or not self._is_covered(view, ino, version):
                 continue
             holders = tuple(self._holders(source, view, version, ino, inode))
             if holders:
                 yield self._showing(view, ino, version, inode, holders)
+
+    def _is_covered(self, view: int, ino: int, version: int) -> bool:
+        """Whether the caller has no token, or one that may read an inode at a version."""
+        if self._caller.grant is not None:
+            try:
+                source = visit(self._shard, self._caller, view, version)
+                resolve(source, self._caller, 0, At(view, ino))
+            except NokvError:
+                return False
+        return True
 
     def _inodes(self, source: Source, view: int) -> list[int]:
         """Return the file's own inode, and the inode that had its name at that version."""

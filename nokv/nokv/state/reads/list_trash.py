@@ -29,7 +29,7 @@ def list_trash(source: Source, caller: Caller, request: ListTrash) -> TrashPage:
                 break
             examined += 1
             view, after = number, entry.trash
-            if is_own(caller.uid, entry):
+            if is_own(source, caller, entry):
                 rows.append(_row(source, entry, kept_ns))
         if more:
             break

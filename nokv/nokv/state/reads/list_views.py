@@ -17,6 +17,7 @@ from nokv.state.store.kept import alone
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Shard
 from nokv.state.store.records import Snapshot, View, decode_view
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import is_open, need_open
 from nokv.state.views.lifecycle import depth_of, identity_of, origin_at
@@ -75,6 +76,7 @@ def _snapshot_reply(
     source: Shard, caller: Caller, name: str, s: Snapshot, cluster_ns: int
 ) -> SnapshotReply:
     clones, backups = _clones(source, s), _backups(source, s)
+    named = backups[:HOLDERS_MAX] if caller.grant is None else []
     return SnapshotReply(
         s.snapshot,
         name,
@@ -92,7 +94,7 @@ def _snapshot_reply(
         len(backups),
         s.maker,
         tuple(_paths_of_views(source, caller, clones[:HOLDERS_MAX])),
-        tuple(given_name(number, need_backup(source, number)) for number in backups[:HOLDERS_MAX]),
+        tuple(given_name(number, need_backup(source, number)) for number in named),
         s.identity,
         s.message,
     )
@@ -121,7 +123,7 @@ def _paths_of_views(source: Shard, caller: Caller, numbers: list[int]) -> Iterat
         record = source.view(number)
         if record is None or record.holder is None or ended_at(source, number):
             yield b""
-        elif _shown(source, caller, *record.holder[:2]):
+        elif _shown(source, caller, number, record.holder):
             yield _path(source, number, record.root)
 
 
@@ -137,7 +139,9 @@ def list_views(source: Shard, caller: Caller, request: ListViews) -> ViewsReply:
     """
     limit = max(1, min(request.limit, PAGE_MAX))
     start = keys.pack(min(max(0, request.after), 2**63) + 1)
-    found = list(islice(source.scan(Family.VIEW, start, b"\xff" * 9), limit + 1))
+    every, cover = source.scan(Family.VIEW, start, b"\xff" * 9), cover_of(source, caller)
+    shown = (row for row in every if cover is None or cover.has(int.from_bytes(row[0], "big")))
+    found = list(islice(shown, limit + 1))
     rows = [
         _view_reply(source, caller, int.from_bytes(key, "big"), decode_view(value))
         for key, value in found[:limit]
@@ -148,7 +152,7 @@ def list_views(source: Shard, caller: Caller, request: ListViews) -> ViewsReply:
 def _view_reply(source: Shard, caller: Caller, number: int, v: View) -> ViewReply:
     usage = load_usage(source, number, v.root)
     ended = ended_at(source, number)
-    entered = v.holder is not None and not ended and _shown(source, caller, *v.holder[:2])
+    entered = v.holder is not None and not ended and _shown(source, caller, number, v.holder)
     parent_view, parent, name = v.holder if v.holder is not None and entered else (-1, 0, b"")
     return ViewReply(
         number,
@@ -176,8 +180,12 @@ def _origin(source: Shard, caller: Caller, view: int, directory: int) -> bytes:
     return _path(source, view, directory) if may_reach(source, caller, view, directory) else b""
 
 
-def _shown(source: Shard, caller: Caller, view: int, directory: int) -> bool:
-    return not caller.uid or may_reach(source, caller, view, directory)
+def _shown(source: Shard, caller: Caller, view: int, holder: tuple[int, int, bytes]) -> bool:
+    """Whether the caller may know the name of a view."""
+    cover = cover_of(source, caller)
+    if cover is not None and view in cover.views.values():
+        return True
+    return not caller.uid or may_reach(source, caller, *holder[:2])
 
 
 HANDLERS: dict[type, Callable[[Any, Caller, Any], Any]] = {

@@ -15,6 +15,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.records import decode_log_record
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import R, X, need
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.logs import load_log, load_record, versions_of
 from nokv.state.tree.resolve import resolve, resolve_parent
 from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
@@ -41,7 +42,7 @@ def read_log(txn: Txn, caller: Caller, request: ReadLog) -> LogReply:
     before = request.before if 0 < request.before < 2**63 else 2**63
     versions = list(islice(versions_of(source, log.number, before, reverse=True), limit + 1))
     records = filter(None, (load_record(source, version) for version in versions[:limit]))
-    shown = tuple(_for(caller, record) for record in records)
+    shown = tuple(_for(txn, caller, record) for record in records)
     return LogReply(shown, len(versions) > limit, max(0, log.records - LOG_RECORDS_MAX))
 
 
@@ -50,17 +51,21 @@ def find_merge(txn: Txn, caller: Caller, request: FindMerge) -> LogReply:
     check_at(request.at)
     inode = resolve(txn.present, caller, 0, request.at).inode
     need(inode, caller, R)
-    end = keys.after_prefix(keys.LOG_RECORD_PREFIX)
+    end, cover = keys.after_prefix(keys.LOG_RECORD_PREFIX), cover_of(txn.present, caller)
     for _, row in islice(txn.present.scan(Family.META, keys.log_record(inode.generation), end), 1):
         record = decode_log_record(row)
         in_place = record.kind == RecordKind.MERGE and not record.is_replaced
-        if in_place and record.first <= inode.generation:
-            return LogReply((_for(caller, record),))
+        is_shown = cover is None or cover.has_path(record.path)
+        if in_place and is_shown and record.first <= inode.generation:
+            return LogReply((_for(txn, caller, record),))
     return LogReply(())
 
 
-def _for(caller: Caller, record: LogRecord) -> LogRecord:
-    """Return a record without another user's command line, which may contain secrets."""
+def _for(txn: Txn, caller: Caller, record: LogRecord) -> LogRecord:
+    """Return a record without another user's command line, or a source outside the scopes."""
+    cover = cover_of(txn.present, caller)
+    if cover is not None and not cover.has_path(record.source):
+        return replace(record, source=b"", command=b"")
     return record if caller.uid in (0, record.command_uid) else replace(record, command=b"")
 
 

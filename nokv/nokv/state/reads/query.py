@@ -27,7 +27,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import set_acl, set_lock, tokens
+from nokv.state.ops import scope, set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota
@@ -46,7 +46,10 @@ from nokv.state.reads import (
     merging,
     route,
 )
+from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
+from nokv.state.scopes import needs
+from nokv.state.scopes.guard import Guard
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, page_at
 from nokv.state.store.families import Family
@@ -60,7 +63,8 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
-from nokv.state.tree.access import R, X, need, permissions
+from nokv.state.tree.access import R, X, as_owner, need, permissions
+from nokv.state.tree.cover import Above, cover_of
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.visiting import visit
@@ -96,6 +100,7 @@ from nokv.types.reads import (
     UsageReply,
     VolumeReply,
 )
+from nokv.types.tokens import FindScopes
 from nokv.types.values import At, Attr, Caller, FileType, Volume
 from nokv.types.write_back import GetWriteBack
 
@@ -110,6 +115,17 @@ def run(txn: Txn, caller: Caller, request: Read) -> ReadValue:
     Raises the errors of docs/namespace.md, and VersionNotPinned if no pin of the view holds the
     version.
     """
+    cover = None if caller.grant is None else cover_of(txn.present, caller)
+    if cover is None:
+        return _answer(txn, caller, request)
+    needs.check(Guard(txn.present, caller, 0, txn.counters.cluster_ns), request)
+    try:
+        return _answer(txn, as_owner(caller) if needs.is_by_handle(request) else caller, request)
+    except Above as above:
+        return Ancestor(txn.present, caller, cover, above).answer(request)
+
+
+def _answer(txn: Txn, caller: Caller, request: Read) -> ReadValue:
     kind = type(request)
     handler = _IN_TREE.get(kind)
     if handler is None:
@@ -153,7 +169,7 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     view = parent.view
     value = source.get(_DENTRY, keys.dentry(view, parent.ino, request.name))
     checked = request.path if value is None or request.map_bytes else None
-    moved = checked is not None and not _leads_to(source, checked, parent)
+    moved = checked is not None and not _leads_to(source, caller, checked, parent)
     if value is None:
         if moved:
             raise Stale("{} is no longer at the path where it was found", told_at(request.parent))
@@ -168,10 +184,10 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     return AttrReply(attr, access, chunks, moved, hole_bytes)
 
 
-def _leads_to(source: Source, at: At, directory: Found) -> bool:
-    """Whether an address leads to a directory. Permissions do not matter."""
+def _leads_to(source: Source, caller: Caller, at: At, directory: Found) -> bool:
+    """Whether an address leads to a directory. Permissions matter only for a token."""
     try:
-        found = resolve(source, Caller(), 0, at)
+        found = resolve(source, Caller() if caller.grant is None else as_owner(caller), 0, at)
     except NokvError:
         return False
     return (found.view, found.ino) == (directory.view, directory.ino)
@@ -384,6 +400,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **list_views.HANDLERS,
     **route.HANDLERS,
     **set_lock.READS_IN_SHARD,
+    FindScopes: scope.find_scopes,
     **tokens.READS,
 }
 """Reads of the shard as a whole."""

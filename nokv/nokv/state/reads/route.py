@@ -16,6 +16,7 @@ from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Shard
 from nokv.state.tree.border import Border
+from nokv.state.tree.cover import ANCESTOR, cover_of
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.ways import placed_of
@@ -70,12 +71,16 @@ def _border(source: Shard, caller: Caller, at: At) -> Routed | None:
 
 def list_placed(source: Shard, caller: Caller, _request: ListPlaced) -> PlacedReply:
     """Answer `ListPlaced`. Directories that the caller cannot reach have no path."""
-    placed = []
+    placed, cover = [], cover_of(source, caller)
     for number in placed_of(source):
         record = view_of(source, number)
         inode = need_inode(source, number, record.root)
         assert record.holder is not None, f"placed directory {number} has no name"
         shown = not caller.uid or may_reach(source, caller, *record.holder[:2])
+        if cover is not None and not shown:
+            if (number, ROOT_INODE) not in cover.ways:
+                continue
+            shown, inode = True, ANCESTOR
         path = path_of(source, number, record.root) if shown else b""
         mode = inode.mode & 0o7777
         placed.append(Placed(number, record.shard, path, mode, inode.uid, inode.gid))

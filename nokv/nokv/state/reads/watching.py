@@ -228,4 +228,5 @@ def _told(event: StoredEvent, at: _Spot, to: _Spot, wall_ns: int, name_in: NameI
         event.seq,
         event.names,
         wall_ns,
+        event.by,
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, Protocol, cast
 
 from nokv.errors import VersionNotPinned
@@ -66,6 +66,9 @@ class Source(Rows, Protocol):
 class Shard(Levels, Source, Protocol):
     """The current state of a shard, with access to single views and their pins."""
 
+    walks: dict[object, object]
+    """What walks have found, until a command may have changed it."""
+
     def pins(self, view: int) -> tuple[int, ...]:
         """Return the versions at which the view is pinned, ascending."""
         ...
@@ -96,6 +99,8 @@ class PinnedSource:
         self.at_version = version
         self.view = shard.view
         self.top: Top | None = None
+        self.tops: Callable[[int], Iterable[int]] = lambda _: ()
+        """For a token: yields the directories of a view below which it may read."""
         self._leased = leased
 
     @property

@@ -77,6 +77,7 @@ class Present:
         self.parents = txn.parents
         self.ancestors = txn.ancestors
         self.shown = txn.shown
+        self.walks = txn.walks
         self.view = txn.view
         self.pins = txn.pins
         self.pin_count = txn.pin_count
@@ -178,7 +179,8 @@ class Txn:
         self.trail: object = None
         """The `Trail` that path lookups of the running operation may use."""
         self.walks: dict[object, object] = {}
-        """The directories that addresses led to (`tree/directories.py`)."""
+        """The directories that addresses led to (`tree/directories.py`), and the scopes of
+        tokens (`tree/cover.py`)."""
         self.parents: dict[tuple[int, int], int] = {}
         """(view, directory) -> parent, as the running command sees it, because walks to the root
         are frequent. At most PARENTS_MAX after an entry."""

@@ -31,7 +31,7 @@ class Owner(Caller, frozen=True):
 
 def as_owner(caller: Caller) -> Owner:
     """Return the caller for a merge, which must also copy read-only files and directories."""
-    return Owner(caller.uid, caller.gid, caller.groups, caller.principal)
+    return Owner(caller.uid, caller.gid, caller.groups, caller.principal, caller.grant)
 
 
 def in_group(caller: Caller, gid: int) -> bool:

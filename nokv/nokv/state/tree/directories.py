@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from nokv.state.context import Context, need_inode
 from nokv.state.tree.access import W, X, may, need
+from nokv.state.tree.cover import WALKS_MAX
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.types.values import At
-
-WALKS_MAX = 1024
-"""Limit of addresses whose directories are remembered."""
 
 
 class Directory(Found, frozen=True):

@@ -8,15 +8,21 @@ from nokv.errors import NameTooLong
 from nokv.state.context import above, chain, ended_at, load_inode, need_inode, root_of
 from nokv.state.store.pinned import Source
 from nokv.state.tree.access import X, may
+from nokv.state.tree.cover import cover_of
 from nokv.types.values import Caller
 
 
 def may_reach(source: Source, caller: Caller, view: int, directory: int) -> bool:
-    """Whether a directory is in the live tree, and the caller may search it and all above it."""
+    """Whether a directory is in the live tree, and the caller may search it and all above it.
+
+    For a token it must lie in a scope, and the directories above that do not count.
+    """
     place: tuple[int, int] | None = (view, directory)
+    cover = cover_of(source, caller)
     while place is not None:
         view, directory = place
-        if source.view(view) is None or ended_at(source, view):
+        record = source.view(view)
+        if record is None or ended_at(source, view):
             return False
         if load_inode(source, view, directory) is None:
             return False
@@ -28,9 +34,11 @@ def may_reach(source: Source, caller: Caller, view: int, directory: int) -> bool
             return False
         if not all(may(need_inode(source, view, one), caller, X) for one in up):
             return False
+        if cover is not None and record.scope in cover.views:
+            return True
         holder = above(source, view)
         place = None if holder is None else holder[:2]
-    return not view
+    return not view and cover is None
 
 
 def is_below(source: Source, root: tuple[int, int], view: int, directory: int) -> bool:
@@ -49,6 +57,11 @@ def is_hidden(source: Source, caller: Caller, directories: Iterable[tuple[int, i
 
     The others were above it at the time. The first one that still exists decides.
     """
+    cover = cover_of(source, caller)
+    if cover is not None:
+        directories = [one for one in directories if cover.has(one[0])]
+        if not directories:
+            return True
     if caller.uid:
         for view, directory in directories:
             if may_reach(source, Caller(), view, directory):

@@ -8,6 +8,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, decode_count
 from nokv.state.store.txn import Txn
+from nokv.types.tokens import PRIVATE_PREFIX
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 
 NAME = b".nokv"
@@ -32,10 +33,13 @@ def would_be_for_private_copies(txn: Txn, parent: tuple[int, int], name: bytes, 
     """Whether a directory with this parent, name and owner is the user's `/.nokv/run-UID`.
 
     Shards other than 0 do not know the paths of their trees. There, the parent must have the owner
-    and mode of the reserved directory.
+    and mode of the reserved directory. A token's private workspace may lie in between.
     """
     if name != b"run-%d" % uid:
         return False
+    record = txn.view(parent[0])
+    if record is not None and record.scope and record.holder and parent[1] == record.root:
+        parent = record.holder[:2] if record.holder[2].startswith(PRIVATE_PREFIX) else parent
     if txn.number:
         inode = load_inode(txn, *parent)
         return inode is not None and (inode.uid, inode.mode) == (0, DIRECTORY | MODE)

@@ -42,7 +42,7 @@ from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told, told_at
 from nokv.state.store.paths import path_of
-from nokv.state.store.pinned import Source, Top, shard_of
+from nokv.state.store.pinned import PinnedSource, Source, Top, shard_of
 from nokv.state.store.records import (
     Inode,
     body_of,
@@ -53,6 +53,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.tree.access import X, may
 from nokv.state.tree.border import Border
+from nokv.state.tree.cover import Above, Cover, Place, cover_of, has_open_name
 from nokv.state.tree.parents import home
 from nokv.state.tree.trail import Trail
 from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
@@ -79,12 +80,15 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
     `session_id` gives access to the session's own staged trees, and READER to the caller's trash.
 
     Raises Stale, NotADirectory, PermissionDenied, NotFound, TooManyLinks, NameTooLong or
-    OutsideRoot.
+    OutsideRoot. A token finds only what lies in its scopes; at a directory above them, Above.
     """
     in_trash = session_id == READER and not at.inode and at.path and source.at_version == PRESENT
     if in_trash:
         at = _trashed(source, caller, at)
     view, ino = at.view, at.inode
+    cover = None if caller.grant is None else cover_of(source, caller)
+    if cover is not None and not _is_covered(source, caller, cover, (view, ino)):
+        return _from_above(source, caller, session_id, at, cover)
     source.enter(view)
     root = root_of(source, view, in_trash=bool(in_trash))
     value = source.get(_INODE, keys.pack2(view, ino)) if 0 < ino < 2**64 else None
@@ -95,8 +99,10 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
         return resolve(source, caller, session_id, _beside(source, at))
     if ino != root and not in_trash:
         _check_tree(source, session_id, view, ino, decode_inode(body_of(value)), root)
+    if cover is not None and not in_trash and source.at_version == PRESENT:
+        _check_way(source, caller, cover, (view, ino), decode_inode(body_of(value)))
     if at.path:
-        view, ino, value = _walk(source, caller, at, root, value)
+        view, ino, value = _walk(source, caller, at, root, value, cover)
     return Found(view, ino, local(source, view, ino, decode_inode(body_of(value))), born_of(value))
 
 
@@ -149,8 +155,12 @@ def _trashed(source: Source, caller: Caller, at: At) -> At:
         row = source.get(Family.XATTR, keys.xattr(at.view, trash, name))
         assert row is not None, f"entry {name!r} of the trash of view {at.view} came from nowhere"
         view, ino = enter(at.view, dentry)
-        owners = 0, decode_trash_entry(body_of(row)).uid, need_inode(source, view, ino).uid
-        if caller.uid in owners:
+        remover, cover = decode_trash_entry(body_of(row)).uid, cover_of(source, caller)
+        if cover is None:
+            is_own = caller.uid in (0, remover, need_inode(source, view, ino).uid)
+        else:
+            is_own = caller.uid == remover and cover.reaches(caller, at.view)
+        if is_own:
             return At(view, ino, at.path[1:], at.follow, 0)
     message = f"the trash of view {at.view} has no entry '{told(name)}' of uid {caller.uid}"
     raise Stale(message, hint="list the trash: nokv trash list")
@@ -172,24 +182,23 @@ def _check_tree(
 
 
 def _walk(
-    source: Source, caller: Caller, at: At, root: int, value: bytes
+    source: Source, caller: Caller, at: At, root: int, value: bytes, cover: Cover | None
 ) -> tuple[int, int, bytes]:
-    """Walk the path of `at` from its inode, and return the last view, inode and record."""
-    view, ino, names_left = at.view, at.inode, at.path
+    """Walk the path of `at` from its inode, and return the last view, inode and record.
+
+    `value` is the record of that inode; empty if it lies above the scopes of the token's `cover`.
+    """
+    view, ino, todo, hops = at.view, at.inode, list(reversed(at.path)), 0
     top: tuple[int, int] | None = None
     """The directory that the rest of the path cannot leave."""
-    trail: Trail | None = getattr(source, "trail", None)
-    if trail is not None and len(at.path) > 1:
-        places = trail.follow(source, caller, at)
-        names_left, (view, ino) = at.path[len(places) - 1 :], places[-1]
-        top = places[at.top] if 0 <= at.top < len(places) else None
+    if not value or (len(todo) > 1 and cover is None and getattr(source, "trail", None)):
+        (view, ino), top = _skip(source, caller, cover, at, todo)
         root, value = root_of(source, view, in_trash=True), _record(source, view, ino)
-    todo, hops = list(reversed(names_left)), 0
-    inode = decode_inode(body_of(value))
     entered: dict[int, tuple[int, int]] = {}
     """The directory of the graft through which the walk entered each view."""
     n_confined = len(at.path) - at.top if at.top >= 0 else 0
-    while True:
+    inode = decode_inode(body_of(value))
+    while todo:
         if len(todo) == n_confined and top is None:
             top = view, ino
         name = todo.pop()
@@ -199,6 +208,8 @@ def _walk(
         if name == b"..":
             _check_up(source, at, directory, top, todo)
             view, ino = _up(source, view, ino, inode, root, entered)
+            if cover is not None:
+                (view, ino), top = _descend(source, caller, cover, at, (view, ino), todo, top)
         elif name != b".":
             view, ino = _step(source, at, view, ino, name, todo)
         if (view, ino) != directory:
@@ -220,12 +231,28 @@ def _walk(
                 absolute = inode.target.startswith(b"/")
                 view, ino = _base(source, at, names, top, todo) if absolute else directory
                 todo += names
+                if cover is not None and absolute:
+                    (view, ino), top = _descend(source, caller, cover, at, (view, ino), todo, top)
                 source.enter(view)
                 root = root_of(source, view, in_trash=True)
                 value = _record(source, view, ino)
                 inode = decode_inode(body_of(value))
-        if not todo:
-            return view, ino, value
+    return view, ino, value
+
+
+def _skip(
+    source: Source, caller: Caller, cover: Cover | None, at: At, todo: list[bytes]
+) -> tuple[Place, Place | None]:
+    """Take from `todo` the names that lead into a token's scope, or along the trail.
+
+    Return where they lead, and the `top` of the walk if they have passed it.
+    """
+    if cover is not None:
+        return _descend(source, caller, cover, at, (at.view, at.inode), todo, None)
+    trail: Trail = source.trail  # type: ignore[attr-defined]
+    places = trail.follow(source, caller, at)
+    del todo[len(todo) - len(places) + 1 :]
+    return places[-1], places[at.top] if 0 <= at.top < len(places) else None
 
 
 def _record(source: Source, view: int, ino: int) -> bytes:
@@ -360,14 +387,18 @@ def _step(
         message = f"directory {told(name)} of shard 0 was removed, or is not made yet"
         raise CrossesShard(message)
     if value is None:
-        if at.path[-1:] == (name,):
-            raise NotFound("{}: no such file or directory", told_at(at))
-        message = "{}: no such file or directory ('{}' does not exist)"
-        raise NotFound(message, told_at(at), told(name))
+        raise _missing(at, name)
     dentry = decode_dentry(body_of(value))
     if dentry.view is not None:
         _need_here(source, at, dentry.view, todo)
     return enter(view, dentry)
+
+
+def _missing(at: At, name: bytes) -> NotFound:
+    if at.path[-1:] == (name,):
+        return NotFound("{}: no such file or directory", told_at(at))
+    message = "{}: no such file or directory ('{}' does not exist)"
+    return NotFound(message, told_at(at), told(name))
 
 
 def _components(target: bytes) -> list[bytes]:
@@ -377,3 +408,77 @@ def _components(target: bytes) -> list[bytes]:
         names.append(b".")
     names.reverse()
     return names
+
+
+# ---------------------------------------------------------------- tokens
+
+
+def _is_covered(source: Source, caller: Caller, cover: Cover, place: Place) -> bool:
+    """Whether an inode lies in a scope, or in what the token may read of a pinned version."""
+    view, ino = place
+    if not isinstance(source, PinnedSource):
+        return cover.has(view)
+    for top in source.tops(view) if 0 < ino < 2**64 else ():
+        inode = load_inode(source, view, ino)
+        if inode is not None and has_open_name(source, caller, place, inode, top):
+            return True
+    return False
+
+
+def _check_way(source: Source, caller: Caller, cover: Cover, place: Place, inode: Inode) -> None:
+    """Raise PermissionDenied for an inode in a closed directory: numbers can be guessed."""
+    root = root_of(source, place[0])
+    is_open = inode.stage or has_open_name(source, caller, place, inode, root)
+    if not (is_open and cover.reaches(caller, place[0])):
+        message = "permission denied: uid {} may not search a directory above inode {}:{}"
+        raise PermissionDenied(message, caller.uid, *place)
+
+
+def _from_above(source: Source, caller: Caller, session_id: int, at: At, cover: Cover) -> Found:
+    """Resolve an address that begins outside the scopes. Only their ancestors exist there."""
+    if (at.view, at.inode) not in cover.ways:
+        if isinstance(source, PinnedSource) and not any(source.tops(at.view)):
+            raise _not_pinned(source, at.view)
+        raise Stale("inode {}:{} does not exist", at.view, at.inode)
+    if view_of(source, at.view).shard:
+        return resolve(source, caller, session_id, _beside(source, at))
+    view, ino, value = _walk(source, caller, at, 0, b"", cover)
+    return Found(view, ino, local(source, view, ino, decode_inode(body_of(value))), born_of(value))
+
+
+def _descend(
+    source: Source,
+    caller: Caller,
+    cover: Cover,
+    at: At,
+    place: Place,
+    todo: list[bytes],
+    top: Place | None,
+) -> tuple[Place, Place | None]:
+    """Follow the names in `todo` through the present ancestors of the scopes, into a scope.
+
+    Return where that ends, and the new `top` of the walk. A covered place remains as it is.
+    """
+    while not _is_covered(source, caller, cover, place):
+        if place not in cover.ways or cover.has(place[0]):
+            raise _not_pinned(source, place[0])
+        if not todo:
+            raise Above(place, told_at(at))
+        if at.top >= 0 and len(todo) == len(at.path) - at.top and top is None:
+            top = place
+        name = todo.pop()
+        if name == b"..":
+            if source.at_version != PRESENT:
+                raise _outside(at)
+            _check_up(source, at, place, top, todo)
+            place = cover.parents.get(place, place)
+        elif name in cover.ways[place]:
+            place = cover.ways[place][name]
+            _need_here(source, at, place[0], todo)
+        elif name != b".":
+            raise _missing(at, name)
+    return place, top
+
+
+def _not_pinned(source: Source, view: int) -> VersionNotPinned:
+    return VersionNotPinned(f"view {view} is not pinned at version {source.at_version}")

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from nokv.errors import NokvError, PermissionDenied, VersionNotPinned
+from collections.abc import Iterator
+from functools import partial
+
+from nokv.errors import NokvError, NotFound, PermissionDenied, Remedy, VersionNotPinned
 from nokv.state.context import need_inode, view_of
-from nokv.state.store.backup_pins import is_inherited
+from nokv.state.store import keys
+from nokv.state.store.backup_pins import is_inherited, pins_at
+from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Shard, Top
-from nokv.state.store.records import Snapshot
+from nokv.state.store.records import Snapshot, decode_session
+from nokv.state.tree.cover import Cover, cover_of, is_open_below
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import Found, resolve
+from nokv.state.views.bases import load_cloned
 from nokv.state.views.following import place_of
 from nokv.state.views.lifecycle import first_number, identity_of
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller
@@ -18,11 +25,16 @@ def visit(shard: Shard, caller: Caller, view: int, version: int) -> PinnedSource
     """Return the state at a version that is pinned in a view, as far as the caller may read it.
 
     Raises VersionNotPinned, and PermissionDenied for a snapshot of a directory that is closed to
-    the caller.
+    the caller. For a token, `resolve` raises instead, at each address.
     """
-    source = PinnedSource(shard, version)
+    source, snapshot = PinnedSource(shard, version), shard.snapshot_at(version)
+    cover = cover_of(shard, caller)
+    if cover is not None:
+        if snapshot is not None and is_open(shard, caller, snapshot):
+            source.top = Top((snapshot.view, snapshot.inode), _names(snapshot.path))
+        source.tops = partial(_tops, source, caller, cover)
+        return source
     source.enter(view)
-    snapshot = shard.snapshot_at(version)
     if snapshot is None and is_inherited(shard, view, version):
         message = f"only a backup of the original volume kept version {version}"
         raise VersionNotPinned(message)
@@ -32,15 +44,71 @@ def visit(shard: Shard, caller: Caller, view: int, version: int) -> PinnedSource
     return source
 
 
+def _tops(source: PinnedSource, caller: Caller, cover: Cover, view: int) -> Iterator[int]:
+    """Yield the directories of a view below which a token may read a pinned version."""
+    shard = source.shard
+    if not shard.readable(view, source.at_version):
+        return
+    if source.top is not None:
+        snapshot = shard.snapshot_at(source.at_version)
+        assert snapshot is not None
+        yield from _top_in(source, caller, snapshot, view)
+    for _, pin in pins_at(shard, view, source.at_version):
+        if pin.session and cover.reaches(caller, view):
+            row = shard.get(Family.SESSION, keys.session(pin.session))
+            if row is not None and decode_session(row).token == caller.token:
+                yield view_of(shard, view).root
+        elif pin.clone and _knows_origin(shard, caller, cover, pin.clone):
+            yield view_of(shard, pin.clone).root
+
+
+def _top_in(source: PinnedSource, caller: Caller, snapshot: Snapshot, view: int) -> Iterator[int]:
+    """Yield a snapshot's top directory in one of its views, unless a closed one lies above."""
+    nested = {one.view: one for one in snapshot.nested}
+    tops = {number: view_of(source, number).root for number in nested}
+    tops[snapshot.view] = snapshot.inode
+    top = tops.get(view)
+    while (entry := nested.get(view)) is not None:
+        view = entry.in_view
+        if not is_open_below(source, caller, view, entry.directory, tops[view]):
+            return
+    if top is not None:
+        yield top
+
+
+def _knows_origin(shard: Shard, caller: Caller, cover: Cover, clone: int) -> bool:
+    """Whether a token may read what a clone in its scopes began with.
+
+    Somebody else may have removed secrets from the clone before giving it to the token.
+    """
+    if not cover.reaches(caller, clone):
+        return False
+    record, cloned = view_of(shard, clone), load_cloned(shard, clone)
+    assert record.origin is not None, f"view {clone} pins an origin that it does not have"
+    if record.token == caller.token or may_reach(shard, caller, record.origin, record.root):
+        return True
+    sources = (identity_of(shard, one, view_of(shard, one).root) for one in cover.views.values())
+    return cloned is not None and cloned.identity in sources
+
+
 def need_open(shard: Shard, caller: Caller, snapshot: Snapshot) -> None:
-    """Raise PermissionDenied unless the caller may read the snapshot."""
+    """Raise PermissionDenied unless the caller may read the snapshot; for a token, NotFound."""
     if not is_open(shard, caller, snapshot):
+        if caller.grant is not None:
+            message = "the snapshot does not exist in the token's scopes"
+            raise NotFound(message, hint=Remedy.LIST_SNAPSHOTS)
         message = "uid {} may not search the directory of this snapshot, or one above it"
         raise PermissionDenied(message, caller.uid)
 
 
 def is_open(shard: Shard, caller: Caller, snapshot: Snapshot) -> bool:
     """Whether the caller made the snapshot, is root, or can reach its directory now."""
+    cover = cover_of(shard, caller)
+    if cover is not None:
+        if snapshot.snapshot in cover.snapshots:
+            return True
+        if not cover.has(place_of(shard, snapshot)[0]):
+            return False
     if caller.uid in (0, snapshot.maker):
         return True
     place = place_of(shard, snapshot)

@@ -291,6 +291,7 @@ def plan_copy(
         moved=moved,
         restorer=restorer,
         incomplete=moved and shown.ino == source.root and is_incomplete(ctx.txn, source),
+        token=ctx.caller.token,
     )
     copies = {shown.view: number}
     views = [(number, outer)]
@@ -474,6 +475,8 @@ def end_view(ctx: Context, number: int) -> None:
     if any(True for family in families for _ in ctx.txn.own_scan(family, start, end)):
         return
     release_origin(ctx, number, record)
+    if record.scope and ctx.txn.get(Family.META, keys.scope(record.scope)) == keys.pack(number):
+        ctx.txn.delete_row(Family.META, keys.scope(record.scope))
     ctx.txn.delete_view(number)
 
 

@@ -9,9 +9,14 @@ from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import PINS_MAX
 
 
+def share_of(ctx: Context, limit: int) -> int:
+    """Return the part of a shared limit that the caller may use. Tokens leave room for others."""
+    return limit if ctx.caller.grant is None else limit * 3 // 4
+
+
 def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> None:
     """Pin a view at a version. Raises ResultTooLarge."""
-    if ctx.txn.limited_pins(view) >= PINS_MAX:
+    if ctx.txn.limited_pins(view) >= share_of(ctx, PINS_MAX):
         raise too_many_pins(ctx, view, "delete snapshots, or end readers, of it")
     ctx.txn.put_pin(view, version, pin_id, pin)
 
@@ -25,4 +30,6 @@ def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
         "delete some: see nokv snapshot list and nokv workspace list; "
         "a removed clone counts during the grace period, and while a backup has it"
     )
-    return ResultTooLarge("{} has {} snapshots, clones and readers", what, PINS_MAX, hint=hint)
+    return ResultTooLarge(
+        "{} has {} snapshots, clones and readers", what, share_of(ctx, PINS_MAX), hint=hint
+    )

@@ -28,7 +28,7 @@ from nokv.state.store.records import (
     decode_snapshot,
 )
 from nokv.state.views.following import join_track, leave_track
-from nokv.state.views.pins import add_pin
+from nokv.state.views.pins import add_pin, share_of
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import (
     PATH_BYTES_MAX,
@@ -38,6 +38,7 @@ from nokv.types.limits import (
     SNAPSHOT_TTL_NS_MIN,
     SNAPSHOTS_MAX,
     SNAPSHOTS_PER_MAKER_MAX,
+    SNAPSHOTS_PER_TOKEN_MAX,
 )
 from nokv.types.values import Caller
 from nokv.types.views import HELD, SnapshotMade
@@ -173,11 +174,14 @@ def hold(
         text = "snapshot {!r} already exists"
         hint = "choose another name, or delete the snapshot: nokv snapshot delete"
         raise AlreadyExists(text, name, hint=hint)
-    if ctx.counters.snapshots >= SNAPSHOTS_MAX:
-        text = f"the volume has {SNAPSHOTS_MAX} snapshots"
+    uid, token = ctx.caller.uid, ctx.caller.token
+    if ctx.counters.snapshots >= share_of(ctx, SNAPSHOTS_MAX):
+        text = f"the volume has {ctx.counters.snapshots} snapshots"
         raise ResultTooLarge(text, hint="delete some: nokv snapshot delete")
-    uid = ctx.caller.uid
-    if uid and made_by(ctx.txn, uid) >= SNAPSHOTS_PER_MAKER_MAX:
+    if token and made_by(ctx.txn, token) >= SNAPSHOTS_PER_TOKEN_MAX:
+        text = f"this token made {SNAPSHOTS_PER_TOKEN_MAX} snapshots that are still there"
+        raise ResultTooLarge(text, hint="delete some of them: nokv snapshot delete")
+    if uid and not token and made_by(ctx.txn, uid) >= SNAPSHOTS_PER_MAKER_MAX:
         text = f"uid {uid} made {SNAPSHOTS_PER_MAKER_MAX} snapshots that are still there"
         raise ResultTooLarge(text, hint="delete some of them: nokv snapshot delete")
     tracked = ctx.counters.format > FIRST_STATE_FORMAT
@@ -196,11 +200,12 @@ def hold(
         uid,
         join_track(ctx, subject.view, subject.ino) if tracked else 0,
         message,
+        token,
     )
     for view in _views(snapshot):
         pin = Pin(0, snapshot.snapshot, until_cluster_ns=snapshot.until_cluster_ns)
         add_pin(ctx, view, snapshot.version, snapshot.snapshot, pin)
-    _count_maker(ctx, uid, 1)
+    _count_maker(ctx, token or uid, 1)
     ctx.counters.snapshots += 1
     _note_lease(ctx, name, snapshot, 1)
     _save(ctx, name, snapshot)
@@ -239,7 +244,7 @@ def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
     ctx.txn.delete_row(Family.META, keys.snapshot(name))
     if snapshot.track:
         leave_track(ctx, snapshot.track)
-    _count_maker(ctx, snapshot.maker, -1)
+    _count_maker(ctx, snapshot.token or snapshot.maker, -1)
     ctx.counters.snapshots -= 1
     _note_lease(ctx, name, snapshot, -1)
     assert 0 <= ctx.counters.leased_snapshots <= ctx.counters.snapshots, "counts of snapshots"
@@ -247,7 +252,7 @@ def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
 
 
 def made_by(source: Source, uid: int) -> int:
-    """Return how many existing snapshots a uid made, including those whose lease has ended."""
+    """Return how many snapshots a uid or token made, including those whose lease has ended."""
     value = source.get(Family.META, keys.maker(uid))
     return 0 if value is None else decode_count(value)
 

@@ -1,0 +1,1 @@
+"""What each command and read needs of a token."""

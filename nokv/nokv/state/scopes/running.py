@@ -1,0 +1,31 @@
+"""Run the operations of a token."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from nokv.state.context import Context
+from nokv.state.scopes import needs
+from nokv.state.scopes.guard import Guard
+from nokv.state.tree.access import as_owner
+
+T = TypeVar("T")
+
+
+def check_command(ctx: Context, op: object) -> None:
+    """Raise a typed error if the caller has a token that lacks what an operation needs."""
+    if ctx.caller.grant is not None:
+        needs.check(Guard(ctx.txn, ctx.caller, ctx.session_id, ctx.cluster_ns), op)
+
+
+def run_checked(ctx: Context, op: object, handler: Callable[[Context, Any], T]) -> T:
+    """Check an operation of a token, and apply it."""
+    check_command(ctx, op)
+    caller = ctx.caller
+    if needs.is_by_handle(op):
+        ctx.caller = as_owner(caller)
+    try:
+        return handler(ctx, op)
+    finally:
+        ctx.caller = caller
