@@ -20,7 +20,7 @@ from nokv.agent.answers import Table
 from nokv.agent.citations import path_of
 from nokv.agent.context import Context
 from nokv.client import AsyncClient, Conflict, Difference
-from nokv.client.inner import ReadHandle, Run, components, decode_name, inside
+from nokv.client.inner import ReadHandle, Run, components, decode_name, inside, reserved
 from nokv.errors import (
     FileTooLarge,
     InvalidArgument,
@@ -39,9 +39,7 @@ ROWS_MAX: Final = 200
 ABOUT_COPIES: Final = (arguments.Start, arguments.Changes, arguments.Merge, arguments.Discard)
 """The verbs that need the original, and so keep the caller's own client."""
 
-_IN_COPY: Final = re.compile(
-    r"(/\.nokv/(?:shard-\d+/)?run-\d+/(agent-[0-9a-f]{8}))(/.*)?", re.DOTALL
-)
+_IN_COPY: Final = re.compile(rf"({reserved.ABOVE}/run-\d+/(agent-[0-9a-f]{{8}}))(/.*)?", re.DOTALL)
 """A path in a copy that `start` has made. The user's other copies remain out of reach."""
 
 

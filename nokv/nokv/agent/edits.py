@@ -168,7 +168,7 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
     restored = Record(Kind.WRITE, record.path, record.before, before=origin)
     old, place = records.new_name(), records.place(client)
     ops = (
-        RestoreTrash(0, number, place, old),
+        RestoreTrash(await reserved.view_of(client.core), number, place, old),
         *records.note(client, restored, _file(path)),
         Copy(records.place(client, old), parent, name, CopyMode.REPLACE, FILE_MODE),
         Unlink(place, old),
@@ -184,7 +184,7 @@ async def diff(context: Context, wanted: arguments.Diff) -> Difference:
     if record.kind == Kind.MOVE:
         return Difference(f"renamed from {decode_name(record.was)} to {path}\n")
     if record.kind == Kind.WRITE:
-        _, before = await _text(client, records.in_trash(0, number))
+        _, before = await _text(client, await records.stored(client, number))
     if record.kind == Kind.REMOVE:
         if file_type(await _trashed(client, record.view, number + 1)) != FileType.REGULAR:
             return Difference(f"removed {path}\n")

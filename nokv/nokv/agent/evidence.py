@@ -252,7 +252,12 @@ async def _appends(context: Context, cited: Citation, inode: int) -> tuple[int, 
         if not above:
             return 0, []
         above = above[:-1]
-        page = await context.client.read_events(cursor, 1, join(above))
+        try:
+            page = await context.client.read_events(cursor, 1, join(above))
+        except PermissionDenied:
+            if context.client.core.caller.token:  # the directory lies above its scopes
+                return 0, []
+            raise
         own = (one for one in page.events if one.kind == EventKind.PUBLISH and one.inode == inode)
         first = next((one for one in own if one.generation == cited.generation), None)
     grown, cursor, more = [first.generation], first.version, True

@@ -93,6 +93,11 @@ def in_trash(view: int, number: int) -> At:
     return At(view, 0, (b"%016x" % number,))
 
 
+async def stored(client: AsyncClient, number: int) -> At:
+    """Return the address of a record in the trash."""
+    return in_trash(await reserved.view_of(client.core), number)
+
+
 async def load(client: AsyncClient, number: int) -> Record:
     """Return the record of a change.
 
@@ -122,7 +127,8 @@ async def origin(client: AsyncClient, generation: int) -> int:
 async def find(client: AsyncClient, number: int) -> Record | None:
     """Return the record of a change anywhere in the namespace; None if there is no such record."""
     try:
-        value = await client.core.read(GetXattr(in_trash(0, number), _ATTRIBUTE), BytesReply)
+        there = await stored(client, number)
+        value = await client.core.read(GetXattr(there, _ATTRIBUTE), BytesReply)
         return _decode(value.data)
     except (Stale, NotFound, NoAttribute, msgspec.DecodeError):
         return None

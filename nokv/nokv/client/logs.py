@@ -33,7 +33,7 @@ from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import ListViews, SnapshotReply, ViewsReply
 
-_NOT_LOGGED: Final = re.compile(r"run-\d+-.*|base\+\d+")
+_NOT_LOGGED: Final = re.compile(rf"run-({reserved.OWNER})-.*|base\+\d+")
 """Snapshots that only serve a copy."""
 
 _NOT_THERE: Final = (NotADirectory, NotFound, OutsideRoot, PermissionDenied, TooManyLinks)

@@ -8,7 +8,7 @@ from typing import Final
 from nokv.client.cluster.calls import ask, change
 from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import Core
-from nokv.client.paths import decode_name, join
+from nokv.client.paths import Components, decode_name, join
 from nokv.errors import (
     AlreadyExists,
     NotADirectory,
@@ -19,37 +19,63 @@ from nokv.errors import (
 )
 from nokv.types.commands import Mkdir
 from nokv.types.reads import AttrReply, GetAttr
-from nokv.types.values import At
+from nokv.types.tokens import PRIVATE_PREFIX, label_of
+from nokv.types.values import ROOT_VIEW, At, Caller
 
 NAME: Final = b".nokv"
 
 RUN: Final = b"run"
 """The use of the directories that have private copies."""
 
+OWNER: Final = r"[0-9a-f]{12}|0|[1-9][0-9]{0,9}"
+"""The pattern of `owner_of`."""
 
-def own(
-    core: Core, use: bytes, *below: bytes, shard: int | None = None, uid: int | None = None
-) -> At:
+ABOVE: Final = r"/\.nokv(?:/shard-\d+)?(?:/token-[0-9a-f]{12})?"
+"""The pattern of the paths that contain the directories for the uses."""
+
+
+def owner_of(caller: Caller) -> str:
+    """Return whose private copies a caller has: the label of its token, or its uid."""
+    return label_of(caller.token) if caller.token else str(caller.uid)
+
+
+def own(core: Core, use: bytes, *below: bytes, shard: int | None = None) -> At:
     """Return the address of the caller's directory for a use, or of a name in it.
 
     It works for confined clients too, because it cannot lead anywhere else. `shard` is the one that
-    has the directory; None: that of `core`. `uid` selects another user's directory.
+    has the directory; None: that of `core`.
     """
-    shard = core.shard if shard is None else shard
-    above = (NAME, b"shard-%d" % shard) if shard else (NAME,)
-    path = (*above, use + b"-%d" % (core.caller.uid if uid is None else uid))
+    caller = core.caller
+    path = directory(owner_of(caller), caller.uid, use, core.shard if shard is None else shard)
     return At(path=(*path, *below), follow=False, top=len(path))
 
 
-def snapshot_of(uid: int, name: str) -> str:
-    """Return the name of the snapshot with what a user's private copy began with."""
-    return f"run-{uid}-{name}"
+def directory(owner: str, uid: int, use: bytes, shard: int) -> Components:
+    """Return the path of anybody's directory for a use. A token has it in its private workspace."""
+    above = (NAME, b"shard-%d" % shard) if shard else (NAME,)
+    private = () if owner == str(uid) else (PRIVATE_PREFIX + owner.encode(),)
+    return (*above, *private, b"%b-%d" % (use, uid))
 
 
-def copy_at(path: bytes) -> tuple[int, str] | None:
-    """Return the user and the name of the private copy with this path; None for any other path."""
-    found = re.fullmatch(rb"/\.nokv(?:/shard-\d+)?/run-(\d{1,10})/([\w.-]+)", path)
-    return None if found is None else (int(found[1]), found[2].decode())
+async def view_of(core: Core) -> int:
+    """Return the view of the caller's directories, whose trash gets what is removed there."""
+    if not core.caller.token:
+        return ROOT_VIEW
+    above = own(core, RUN).path[:-1]
+    there = GetAttr(At(path=above, top=len(above)))
+    return (await ask(core, core.options, there, AttrReply)).attr.view
+
+
+def snapshot_of(owner: str | int, name: str) -> str:
+    """Return the name of the snapshot with what a private copy began with."""
+    return f"run-{owner}-{name}"
+
+
+def copy_at(path: bytes) -> tuple[str, str] | None:
+    """Return the owner and the name of the private copy with this path; None for any other path."""
+    pattern = rb"/\.nokv(?:/shard-\d+)?(?:/token-([0-9a-f]{12}))?/run-(\d{1,10})/([\w.-]+)"
+    found = re.fullmatch(pattern, path)
+    return None if found is None else ((found[1] or found[2]).decode(), found[3].decode())
 
 
 async def prepare(core: Core, use: bytes, shard: int | None = None) -> At:

@@ -444,7 +444,7 @@ class Runs(Part):
 
     def _snapshot(self, name: str) -> str:
         """Return the name of the snapshot with what a copy began with."""
-        return reserved.snapshot_of(self._core.caller.uid, name)
+        return reserved.snapshot_of(reserved.owner_of(self._core.caller), name)
 
 
 def _address(run: Run) -> At:

@@ -57,6 +57,7 @@ from nokv.types.reads import (
 )
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
+from nokv.types.tokens import LABEL_CHARACTERS
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     HELD,
@@ -292,12 +293,13 @@ class Snapshots(Part):
 
     async def _copy_kept_by(self, name: str) -> str:
         """Return the path of the private copy that lives as long as a snapshot; or empty."""
-        parts = re.fullmatch(r"run-(0|[1-9][0-9]*)-([^./][^/]*)", name)
+        parts = re.fullmatch(rf"run-({reserved.OWNER})-([^./][^/]*)", name)
         if parts is None or not await self._core.speaks(CONFINED_FORMAT):
             return ""
-        shard = shard_of((await self.get(name)).version)
-        uid, last = int(parts[1]), parts[2].encode()
-        copy = reserved.own(self._core, reserved.RUN, last, shard=shard, uid=uid)
+        found, owner = await self.get(name), parts[1]
+        uid = found.maker if len(owner) == LABEL_CHARACTERS else int(owner)
+        above = reserved.directory(owner, uid, reserved.RUN, shard_of(found.version))
+        copy = At(path=(*above, parts[2].encode()), follow=False, top=len(above))
         try:
             await self._ask(GetAttr(copy), AttrReply)
         except (NotFound, NotADirectory, PermissionDenied):

@@ -77,7 +77,9 @@ from nokv.fsspec.transaction import NokvTransaction
 from nokv.fsspec.writer import Writer
 from nokv.objects.disk import find_cache
 from nokv.objects.read import READ_BYTES_MAX
+from nokv.types.tokens import hash_secret
 from nokv.types.values import Attr, FileType
+from nokv.wire.secret import token_from_environment
 
 T = TypeVar("T")
 
@@ -121,14 +123,15 @@ def etag_of(attr: Attr) -> str:
 
 
 class Surroundings:
-    """NOKV_CLUSTER and the thread: besides the options, they select an object of fsspec's cache.
+    """The environment and the thread: with the options, they select an object of fsspec's cache.
 
     If threads shared an object, a transaction in one would take in the writes of the others.
     """
 
-    def __get__(self, instance: object, owner: type) -> tuple[str | None, int]:
+    def __get__(self, instance: object, owner: type) -> tuple[str | None, bytes, int]:
         """Return the present values."""
-        return os.environ.get("NOKV_CLUSTER"), threading.get_ident()
+        token = hash_secret(token_from_environment())
+        return os.environ.get("NOKV_CLUSTER"), token, threading.get_ident()
 
 
 FOREIGN_OPTIONS: Final = {
@@ -157,6 +160,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         cluster_id: refuse nodes of any other cluster.
         tls: paths of the authority, the certificate and its key. None: those in NOKV_TLS_CA,
             NOKV_TLS_CERT and NOKV_TLS_KEY, if set.
+        token: one from `nokv token create`. Empty: that in NOKV_TOKEN or NOKV_TOKEN_FILE, if set.
+            A pickled filesystem contains the option, but not the token of the environment.
         deadline_s: how long to wait for each answer of the cluster.
         root: refuse paths outside this directory, and links that lead out of it.
         cache_dir, cache_size: the cache on the local disk, as for `nokv.connect`. None: those in
@@ -184,6 +189,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         at: str | None = None,
         cluster_id: str = "",
         tls: Sequence[str] | None = None,
+        token: str = "",
         deadline_s: float = 30.0,
         root: str = "/",
         cache_dir: str | os.PathLike[str] | None = None,
@@ -212,7 +218,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         addresses, cluster_id = find_cluster(cluster, cluster_id)
         config = ClientConfig(deadline_s=deadline_s)
         files = None if tls is None else TlsFiles(*tls)
-        cache = find_cache(cache_dir, cache_size)
+        cache, token = find_cache(cache_dir, cache_size), token or token_from_environment()
 
         async def connecting() -> Writer:
             client = await connect(
@@ -220,6 +226,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 config=config,
                 cluster_id=cluster_id,
                 tls=files,
+                token=token,
                 root=root,
                 cache_dir=cache.directory,
                 cache_size=cache.size_bytes,
@@ -228,7 +235,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
         self._connecting = connecting
         self._own = Connection(connecting)
-        self._way = addresses, cluster_id, files, deadline_s, root, cache, asynchronous
+        self._way = addresses, cluster_id, files, token, deadline_s, root, cache, asynchronous
 
     @functools.cached_property
     def _shared(self) -> Connection | None:

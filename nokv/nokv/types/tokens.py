@@ -21,6 +21,9 @@ PRIVATE_PREFIX: Final = b"token-"
 NEVER: Final = 0
 """As a token's time to live, or as its end: it lasts until it is revoked."""
 
+LABEL_CHARACTERS: Final = 12
+"""A uid has fewer digits."""
+
 _ID_BASE: Final = 1 << 48
 """Ids lie above all uids, so one number can stand for either."""
 
@@ -37,7 +40,7 @@ def id_of(digest: bytes) -> int:
 
 def label_of(token: int) -> str:
     """Return a token's id as it appears in the names of its private workspace and snapshots."""
-    return f"{token - _ID_BASE:012x}"
+    return f"{token - _ID_BASE:0{LABEL_CHARACTERS}x}"
 
 
 class Token(Strict, frozen=True):

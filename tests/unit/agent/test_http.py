@@ -25,6 +25,7 @@ from mcp.shared._httpx_utils import create_mcp_http_client
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.mcp import http
+from nokv.agent.mcp.bearers import Bearers
 
 
 @pytest.fixture(scope="module")
@@ -170,7 +171,9 @@ def test_a_connection_without_a_request_ends(cluster, tmp_path, monkeypatch):
         with socket.create_server(("127.0.0.1", 0)) as listening:
             async with nokv.connect(cluster) as client:
                 address, verbs = http.Address(listening, "127.0.0.1"), Verbs(client)
-                serving = asyncio.create_task(http.serve(verbs, address, tmp_path / "tokens"))
+                bearers = Bearers(lambda secret: nokv.connect(cluster, token=secret))
+                accepted = http.Tokens(tmp_path / "tokens", verbs, bearers)
+                serving = asyncio.create_task(http.serve(accepted, address))
                 async with asyncio.timeout(60):
                     port = listening.getsockname()[1]
                     await ends(port)

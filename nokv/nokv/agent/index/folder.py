@@ -31,7 +31,8 @@ def database(core: Core, root: Components) -> Path:
     """
     volume, who = core.volume, core.caller
     owner = volume.volume, volume.owner_epoch, who.uid, who.gid, sorted(who.groups)
-    name = hashlib.sha256(repr((*owner, core.root, root)).encode()).hexdigest()[:24]
+    token = (who.token,) if who.token else ()
+    name = hashlib.sha256(repr((*owner, *token, core.root, root)).encode()).hexdigest()[:24]
     return folder() / f"{name}.sqlite"
 
 

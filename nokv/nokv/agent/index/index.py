@@ -47,6 +47,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotSupported,
+    PermissionDenied,
 )
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
@@ -64,7 +65,8 @@ from nokv.types.reads import (
 )
 from nokv.types.reads import Read as Request
 from nokv.types.shards import Placed, shard_of
-from nokv.types.values import At, FileType
+from nokv.types.tokens import FindScopes, ScopesReply
+from nokv.types.values import At, FileType, ScopeKind
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -99,6 +101,8 @@ LOCK_S: Final = (0.001, 0.1)
 
 IDLE_MAX: Final = 4
 """Databases that a client keeps open between questions."""
+
+_SHOWN: Final = (ScopeKind.READ, ScopeKind.WRITE)
 
 _STEPS: Final = 10_000
 """Instructions of SQLite after which the deadline is checked."""
@@ -143,7 +147,8 @@ class Index:
         self.path = path
         self._rules = rules
         self._placed: list[Placed] = []
-        """The directories on other shards. Each has a tree of its own, with the events there."""
+        """The directories on other shards, and a token's scopes. Each has a tree of its own, with
+        the events there."""
         self._newest = 0
         """The newest version among everything that was read since the cursor."""
 
@@ -179,7 +184,8 @@ class Index:
         if isinstance(self._fs, SnapshotView):  # it shows one shard
             self._core = await shards.core(shard_of((await self._fs.info()).version))
             return
-        self._placed = await shards.below(encode_name(os.fspath(self._root)))
+        path = encode_name(os.fspath(self._root))
+        self._placed = [*await shards.below(path), *await _scopes_below(self._core, path)]
         if self._core.router.sharded and not self._placed:
             shard, _ = await shards.find(at(self._root))
             self._core = await shards.core(shard)
@@ -301,6 +307,15 @@ class Index:
                 cursor, _ = await self._query(GetAttr(root))
                 await in_thread(store.lose_events, tree, cursor)
                 continue
+            except PermissionDenied:
+                if not self._core.caller.token:
+                    raise
+                # The directories above a token's scopes have no events, and only a few names.
+                cursor, value = await self._query(Access(root, 5))
+                top = SeenInode(expect(value, AttrReply).attr, 5, 0)
+                await in_thread(store.set_root, tree, top)
+                await in_thread(store.lose_events, tree, cursor)
+                return cursor, False
             page = expect(value, EventsReply)
             is_complete = await in_thread(store.apply, tree, page, version)
             cursor, more = page.cursor, page.more
@@ -322,6 +337,8 @@ class Index:
 
     async def _page(self, directory: tuple[int, int, int], after: bytes) -> DirPage | None:
         _, view, inode = directory
+        if any(one.number == view for one in self._placed):
+            return None
         request = ScanDir(At(view, inode), after, at_version=self._options.at_version)
         try:
             page = expect((await self._query(request))[1], DirPage)
@@ -374,6 +391,20 @@ class Index:
             return b""
         self._newest = max(self._newest, expect(attributes, AttrReply).attr.version)
         return expect(value, BytesReply).data
+
+
+async def _scopes_below(core: Core, root: bytes) -> list[Placed]:
+    """Return the outermost scopes of a token below a directory, as far as they are on shard 0."""
+    scopes = () if core.caller.grant is None else core.caller.grant.scopes
+    own = tuple(one for one in scopes if one.kind in _SHOWN and not shard_of(one.number))
+    paths = set((await core.read(FindScopes(own), ScopesReply)).places) - {b""} if own else set()
+    found = []
+    for path in sorted(paths):
+        is_outermost = not any(path.startswith(other + b"/") for other in paths)
+        if is_outermost and path.startswith(root.rstrip(b"/") + b"/"):
+            view = (await core.read(GetAttr(at(path)), AttrReply)).attr.view
+            found.append(Placed(view, 0, path, 0, 0, 0))
+    return found
 
 
 def delete(path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -21,11 +22,14 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from nokv.agent.mcp.bearers import Bearers
 from nokv.agent.mcp.server import CALL_S, MESSAGE_BYTES_MAX, WRITE, batch_of, make_server
 from nokv.agent.mcp.tokens import find
 from nokv.agent.verbs import Verbs
 from nokv.client import AsyncClient
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, NokvError, TokenRefused
+from nokv.types.tokens import SECRET_PREFIX
+from nokv.types.values import ScopeKind
 
 REQUEST_S: Final = CALL_S + 10
 """Time limit of a request, including its transfer."""
@@ -39,6 +43,8 @@ BATCH_VERSION: Final = "2025-03-26"
 CONNECTIONS_MAX: Final = 256
 """Connections and requests at a time. More get status 503."""
 
+_OF_CLUSTER: Final = re.compile(rf"{SECRET_PREFIX}[\w-]{{1,128}}", re.ASCII)
+
 
 class Address(NamedTuple):
     """Where a server listens, and how clients name it."""
@@ -50,19 +56,72 @@ class Address(NamedTuple):
     key: Path | None = None
 
 
-async def serve(
-    verbs: Verbs[AsyncClient], address: Address, tokens: Path, *, write: bool = False
-) -> None:
+class Agent(SimpleUser):
+    """The sender of a request, and the verbs with its rights."""
+
+    def __init__(self, name: str, verbs: Verbs[AsyncClient]) -> None:
+        super().__init__(name)
+        self.verbs = verbs
+
+
+class Tokens(AuthenticationBackend):
+    """Accepts the tokens of the cluster, and those of a file.
+
+    Args:
+        path: the file.
+        verbs: for the tokens of the file, over the server's own client; None: it has no client.
+        bearers: the clients for the tokens of the cluster.
+        at: the snapshot that these read; None: the present.
+    """
+
+    def __init__(
+        self, path: Path, verbs: Verbs[AsyncClient] | None, bearers: Bearers, at: str | None = None
+    ) -> None:
+        self._path, self._verbs, self._bearers, self._at = path, verbs, bearers, at
+
+    async def authenticate(self, conn: HTTPConnection) -> tuple[AuthCredentials, SimpleUser]:
+        """Return who sent a request, and whether the token may write."""
+        scheme, _, secret = conn.headers.get("authorization", "").partition(" ")
+        secret = secret.strip() if scheme.lower() == "bearer" else ""
+        if _OF_CLUSTER.fullmatch(secret):
+            return await self._of_cluster(secret)
+        token = find(self._path, secret) if secret else None
+        if token is None or self._verbs is None:
+            message = "send a token: Authorization: Bearer ..., from nokv token create"
+            raise AuthenticationError(message + " or nokv mcp token create" * bool(self._verbs))
+        core = self._verbs.fs.core
+        may_write = token.write and bool(core.root or core.caller.token)
+        return AuthCredentials([WRITE] if may_write else []), Agent(token.name, self._verbs)
+
+    async def _of_cluster(self, secret: str) -> tuple[AuthCredentials, SimpleUser]:
+        try:
+            client = await self._bearers.client(secret)
+        except NokvError as error:
+            raise AuthenticationError(error.message) from error
+        grant = client.core.caller.grant
+        assert grant is not None, "a client with a token has a grant"
+        may_write = any(one.kind == ScopeKind.WRITE for one in grant.scopes)
+        agent = Agent(grant.name, Verbs(client, at=self._at))
+        return AuthCredentials([WRITE] if may_write else []), agent
+
+
+def _refuse(_: HTTPConnection, error: AuthenticationError) -> Response:
+    if error.__cause__ is not None and not isinstance(error.__cause__, TokenRefused):
+        return JSONResponse({"error": str(error)}, 503)
+    return JSONResponse({"error": str(error)}, 401, headers={"WWW-Authenticate": "Bearer"})
+
+
+async def serve(tokens: Tokens, address: Address, *, write: bool = False, root: str = "/") -> None:
     """Answer requests until the process gets SIGINT or SIGTERM.
 
     Args:
-        verbs: the verbs, over a client whose permissions all agents get.
+        tokens: who may send requests.
         address: where to listen.
-        tokens: the file with the tokens.
         write: let tokens for writing use the verbs that change something.
+        root: the directory to which all clients are confined.
     """
     config = uvicorn.Config(
-        make_app(verbs, address.name, tokens, write=write),
+        make_app(tokens, address.name, write=write, root=root),
         http=Connection,
         log_config=None,
         access_log=False,
@@ -82,7 +141,7 @@ async def serve(
     await uvicorn.Server(config).serve(sockets=[address.listen])
 
 
-def make_app(verbs: Verbs[AsyncClient], name: str, tokens: Path, *, write: bool) -> ASGIApp:
+def make_app(tokens: Tokens, name: str, *, write: bool, root: str) -> ASGIApp:
     """Return the ASGI application."""
     hosts = [name, f"{name}:*"]
     if name in {"127.0.0.1", "[::1]", "localhost"}:
@@ -91,13 +150,13 @@ def make_app(verbs: Verbs[AsyncClient], name: str, tokens: Path, *, write: bool)
         allowed_hosts=hosts,
         allowed_origins=[f"{scheme}://{host}" for scheme in ("http", "https") for host in hosts],
     )
-    app = make_server(verbs, write=write).streamable_http_app(
+    app = make_server(None, write=write, root=root).streamable_http_app(
         json_response=True,
         stateless_http=True,
         max_request_body_size=MESSAGE_BYTES_MAX,
         transport_security=security,
     )
-    return _Timed(AuthenticationMiddleware(_Batches(app), Tokens(tokens), _refuse))
+    return _Timed(AuthenticationMiddleware(_Batches(app), tokens, _refuse))
 
 
 class Connection(H11Protocol):
@@ -123,26 +182,6 @@ class Connection(H11Protocol):
     def _end(self) -> None:
         if self.cycle is None or self.cycle.response_complete:
             self.transport.abort()  # the client may not even read the last answer
-
-
-class Tokens(AuthenticationBackend):
-    """Accepts the tokens of a file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    async def authenticate(self, conn: HTTPConnection) -> tuple[AuthCredentials, SimpleUser]:
-        """Return who sent a request, and what the token stands for."""
-        scheme, _, secret = conn.headers.get("authorization", "").partition(" ")
-        token = find(self._path, secret.strip()) if scheme.lower() == "bearer" else None
-        if token is None:
-            message = "send a token: Authorization: Bearer ..., from nokv mcp token create"
-            raise AuthenticationError(message)
-        return AuthCredentials([WRITE] if token.write else []), SimpleUser(token.name)
-
-
-def _refuse(_: HTTPConnection, error: AuthenticationError) -> Response:
-    return JSONResponse({"error": str(error)}, 401, headers={"WWW-Authenticate": "Bearer"})
 
 
 class _Batches:

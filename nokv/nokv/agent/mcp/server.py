@@ -63,10 +63,13 @@ REMEDIES: Final[dict[Remedy | None, str]] = {
 """Words for remedies whose own texts name functions of the SDK, which an agent cannot call."""
 
 
-def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any]:
+def make_server(
+    verbs: Verbs[AsyncClient] | None, *, write: bool = False, root: str = "/"
+) -> Server[Any]:
     """Return a server whose tools are the verbs; with `write`, also those that change something.
 
-    Over HTTP, these need a token for writing.
+    Over HTTP, these need a token for writing, and each request brings its own verbs. `root` is then
+    the directory to which their clients are confined.
     """
 
     def offered(context: ServerRequestContext[Any, Any]) -> dict[str, Verb[Any, Any]]:
@@ -98,7 +101,8 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
                 message = f"{called.name} needs permission to write"
                 hint = "use a token made with --write" if write else "start nokv mcp with --write"
                 raise InvalidArgument(message, hint=hint)
-            text = await _answer(verbs, verb, given)
+            request: Any = context.request
+            text = await _answer(verbs or request.user.verbs, verb, given)
         except NokvError as error:
             log(f"failed: {error.message}")
             hint = REMEDIES.get(error.remedy, error.hint) or HINTS.get(type(error), "")
@@ -109,7 +113,8 @@ def make_server(verbs: Verbs[AsyncClient], *, write: bool = False) -> Server[Any
         log(text)
         return _result(text, failed=False)
 
-    root, copies = root_of(verbs.fs), ", or with a copy made by start" if write else ""
+    root = root if verbs is None else root_of(verbs.fs)
+    copies = ", or with a copy made by start" if write else ""
     return Server(
         "nokv",
         version=__version__,

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import socket
 import sys
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_at, add_flag, set_command
-from nokv.cli.connection import with_client
+from nokv.cli.connection import connect_to, with_client
 from nokv.cli.paths import new_path
-from nokv.errors import ConfigError, UsageError
+from nokv.errors import TokenRefused, UsageError
 
 if TYPE_CHECKING:
     from nokv.agent.verbs import Verbs
     from nokv.client.fs import AsyncClient
+
+BEARER_LIMITS: Final = {"cache_bytes": 4 << 20, "read_bytes": 32 << 20, "upload_bytes": 16 << 20}
+"""Memory of the client of each agent that brings a token of the cluster."""
 
 
 def add_mcp(parser: argparse.ArgumentParser) -> None:
@@ -29,7 +34,9 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
         help="refuse paths outside this directory, and links that lead out of it",
     )
     add_flag(
-        parser, "--write", "also offer the tools that change files and merge copies; needs --root"
+        parser,
+        "--write",
+        "also offer the tools that change files, in --root or a token's scopes",
     )
     parser.add_argument(
         "--listen",
@@ -46,7 +53,7 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--tls-key", type=Path, metavar="FILE", help="the key of the certificate")
     add_at(parser)
-    set_command(parser, with_client(_serve))
+    set_command(parser, _run)
     groups = parser.add_subparsers(title="for --listen", metavar="[token]")
     token = add_action(groups, "token", "create, list and delete tokens for --listen")
     actions = token.add_subparsers(title="actions", metavar="ACTION", required=True)
@@ -62,12 +69,25 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
     delete.set_defaults(run=_delete_token)
 
 
+def _run(options: argparse.Namespace) -> int:
+    from nokv.wire.secret import is_scoped, token_from_environment
+
+    is_limited = options.root != "/" or is_scoped(token_from_environment().encode())
+    if options.write and (options.at or not (is_limited or options.listen)):
+        message = "--write needs a token or the directory that agents may change, and no --at"
+        raise UsageError(message, hint="nokv mcp --write --root /agents/a1")
+    try:
+        return with_client(_serve)(options)
+    except TokenRefused:
+        if options.listen is None or token_from_environment():
+            raise
+    asyncio.run(_listen(None, options))  # the cluster requires tokens, and agents bring theirs
+    return 0
+
+
 async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.agent.verbs import Verbs
 
-    if options.write and (options.root == "/" or options.at):
-        message = "--write needs the directory that agents may change, and no --at"
-        raise UsageError(message, hint="nokv mcp --write --root /agents/a1")
     await (fs.at(options.at).info() if options.at else fs.stat(options.root))
     verbs = Verbs(fs, at=options.at or None)
     if options.listen is None:
@@ -79,7 +99,7 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
     return 0
 
 
-async def _listen(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> None:
+async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace) -> None:
     import logging
 
     from nokv.agent.mcp import tokens
@@ -93,10 +113,12 @@ async def _listen(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> Non
             f"{host} is not a loopback address, and tokens would cross the network unencrypted"
         )
         raise UsageError(message, hint="add --tls-cert and --tls-key, or listen on 127.0.0.1")
-    if not tokens.load(tokens.tokens_path()):
-        raise ConfigError("there are no tokens yet", hint="nokv mcp token create NAME")
+    tokens.load(tokens.tokens_path())  # report a damaged file now
     from nokv.agent.mcp import http  # it takes a second
+    from nokv.agent.mcp.bearers import Bearers
 
+    bearers = Bearers(partial(connect_to, options, options.timeout, limits=BEARER_LIMITS))
+    accepted = http.Tokens(tokens.tokens_path(), verbs, bearers, options.at or None)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family) as listening:
         name = options.name or format_address(host, 0).rpartition(":")[0]
@@ -105,7 +127,10 @@ async def _listen(verbs: Verbs[AsyncClient], options: argparse.Namespace) -> Non
         sys.stderr.write(f"serving {scheme}://{name}:{listening.getsockname()[1]}/mcp\n")
         sys.stderr.flush()
         address = http.Address(listening, name, options.tls_cert, options.tls_key)
-        await http.serve(verbs, address, tokens.tokens_path(), write=options.write)
+        try:
+            await http.serve(accepted, address, write=options.write, root=options.root)
+        finally:
+            await bearers.close()
 
 
 def _create_token(options: argparse.Namespace) -> int:

@@ -292,7 +292,7 @@ class _Attempt(Part):
         parent = await reserved.prepare(self._core, reserved.RUN, shard)
         made = await self._do(Clone(at, parent, name.encode(), snapshot))
         copy = Directory(reserved.own(self._core, reserved.RUN, name.encode(), shard=shard), path)
-        await self._pin(copy, reserved.snapshot_of(self._core.caller.uid, name))
+        await self._pin(copy, reserved.snapshot_of(reserved.owner_of(self._core.caller), name))
         self._stack.push_async_callback(
             self._clean_up, self._home, RemoveTree(parent, name.encode())
         )
