@@ -337,7 +337,8 @@ def _no_cluster_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> Generat
     """Hide the clusters that `nokv up` and the environment name, and the user's disk cache."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data-home")))
-        for name in ("NOKV_CLUSTER", "NOKV_CACHE_DIR", "NOKV_CACHE_SIZE"):
+        cache, token = ("NOKV_CACHE_DIR", "NOKV_CACHE_SIZE"), ("NOKV_TOKEN", "NOKV_TOKEN_FILE")
+        for name in ("NOKV_CLUSTER", *cache, *token):
             patch.delenv(name, raising=False)
         yield
 

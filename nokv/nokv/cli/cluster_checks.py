@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv.cli import output
 from nokv.cli.checks import Finding
 from nokv.cli.status import Seen, has_quorum, look, look_at_others
-from nokv.errors import ConfigError, NokvError, Unavailable
+from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
 from nokv.types.reads import (
     BackupRow,
     BackupsReply,
@@ -24,8 +24,11 @@ from nokv.types.reads import (
     VolumeReply,
 )
 from nokv.types.values import At
+from nokv.wire.secret import token_from_environment
 
 if TYPE_CHECKING:
+    from nokv.client.fs import AsyncClient
+    from nokv.client.tokens import TokenInfo
     from nokv.objects.port import ObjectStore
 
 Tell = Callable[[Finding], None]
@@ -43,7 +46,9 @@ REQUEST_S: Final = 5.0
 """How long one of them is retried, so that its failure names the cause."""
 
 
-def run(cluster: str, tell: Tell, *, cluster_id: str = "", backup_every_ms: int = 0) -> None:
+def run(
+    cluster: str, tell: Tell, *, cluster_id: str = "", backup_every_ms: int = 0, token: str = ""
+) -> None:
     """Check the nodes, then their object store and the backups.
 
     Args:
@@ -51,14 +56,16 @@ def run(cluster: str, tell: Tell, *, cluster_id: str = "", backup_every_ms: int 
         tell: receives each finding.
         cluster_id: treat nodes of any other cluster as unreachable; empty: accept any.
         backup_every_ms: interval of scheduled backups; 0: there is no schedule.
+        token: the cluster's token; empty: the one that the environment names, if any.
     """
-    asyncio.run(_run(cluster, tell, cluster_id, backup_every_ms))
+    asyncio.run(_run(cluster, tell, cluster_id, backup_every_ms, token))
 
 
-async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) -> None:
+async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int, token: str) -> None:
     try:
-        seen = await look(cluster, cluster_id)
-    except ConfigError as error:
+        token = token or token_from_environment()
+        seen = await look(cluster, cluster_id, token=token)
+    except (ConfigError, TokenRefused) as error:
         tell(Finding("failure", "cluster", error.message, error.hint))
         return
     answered = [one for one in seen if one.status is not None]
@@ -75,7 +82,7 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
         return
     tell(_quorum(seen))
     try:
-        for shard, found in (await look_at_others(seen, cluster_id)).items():
+        for shard, found in (await look_at_others(seen, cluster_id, token)).items():
             tell(_quorum(found, f"shard {shard}"))
             for one in found:
                 if one.status is None:
@@ -89,7 +96,7 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int) 
         tell(finding)
     tell(_clocks(answered))
     if has_quorum(seen):
-        await _round_trips(cluster, tell, backup_every_ms)
+        await _round_trips(cluster, tell, backup_every_ms, token)
 
 
 def _are_all_members(answered: list[Seen]) -> bool:
@@ -225,11 +232,14 @@ def _clocks(answered: list[Seen]) -> Finding:
 # ---------------------------------------------------------------- a read, and the object store
 
 
-async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int) -> None:
+async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int, token: str) -> None:
     from nokv.client.connect import connect
 
     try:
-        async with connect(cluster) as fs:
+        async with connect(cluster, token=token) as fs:
+            if (own := await fs.tokens.own()) is not None:
+                await _with_token(fs, own, tell)
+                return
             started_s = time.perf_counter()
             counts = await fs.core.read(
                 GetUsage(At()), UsageReply
@@ -253,6 +263,22 @@ async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int) -> None:
         tell(Finding("failure", "cluster", error.message, error.hint))
 
 
+async def _with_token(fs: AsyncClient, own: TokenInfo, tell: Tell) -> None:
+    """Check what a token may do. It has no keys of the object store, and sees no backups."""
+    end = "never ends" if own.left_s is None else f"ends in {output.duration(own.left_s)}"
+    tell(Finding("ok", "token", f"{own.name} has the rights of uid {own.uid}, and {end}"))
+    for scope in own.scopes:
+        if scope.place:
+            tell(Finding("ok", f"{scope.kind} scope", output.shown(scope.place)))
+        else:
+            advice = "if you need it, ask the cluster's operator for another token"
+            tell(Finding("warning", f"{scope.kind} scope", "it was removed", advice))
+    started_s = time.perf_counter()
+    await fs.session_id()
+    took_ms = (time.perf_counter() - started_s) * 1e3
+    tell(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
+
+
 def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Finding]:
     """Compare the age of the newest complete backup with the schedule."""
     made = [row.created_wall_ns for row in rows if row.complete and not row.ended_cluster_ns]
@@ -269,7 +295,7 @@ def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Fi
     return [Finding("ok", "backups", text)] if made else []
 
 
-async def check_store(cluster: str) -> Finding:
+async def check_store(cluster: str, token: str) -> Finding:
     """Check that this process can use a cluster's object store. The cluster may be new.
 
     Raises:
@@ -277,7 +303,7 @@ async def check_store(cluster: str) -> Finding:
     """
     from nokv.client.connect import connect
 
-    async with connect(cluster) as fs:
+    async with connect(cluster, token=token) as fs:
         return await _volume_store(fs.volume, NEW_S)
 
 

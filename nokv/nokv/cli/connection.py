@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from nokv.client.connect import Connecting
     from nokv.client.fs import AsyncClient
     from nokv.client.reads import ReadHandle
-    from nokv.server.config import TlsConfig
+    from nokv.server.config import NodeConfig, TlsConfig
     from nokv.types.values import Caller
 
 Work = Callable[["AsyncClient", argparse.Namespace], Awaitable[int]]
@@ -71,6 +71,7 @@ def find_cluster(options: argparse.Namespace) -> tuple[str, str]:
 
         config = load(settings)
         use_certificate(config.tls)
+        options.node_token = node_token(config)
         if not named:
             return config.rpc.address, ""
     if named:
@@ -86,6 +87,27 @@ def use_certificate(tls: TlsConfig) -> None:
 
     if tls.enabled and files_from_environment() is None:
         os.environ.update({CA_ENV: tls.ca, CERT_ENV: tls.cert, KEY_ENV: tls.key})
+
+
+def node_token(config: NodeConfig) -> str:
+    """Return the cluster's token, if a command that names a node needs it and can read it.
+
+    It needs it if the node requires a token, or if the environment has one with fewer rights.
+    """
+    from nokv.server.datadir import read_identity
+    from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV
+
+    if config.auth.required or TOKEN_ENV in os.environ or TOKEN_FILE_ENV in os.environ:
+        with contextlib.suppress(DataDirectoryError):
+            return read_identity(Path(config.data_dir)).cluster.worker_token
+    return ""
+
+
+def found_token(options: argparse.Namespace) -> str:
+    """Return the token of a command after `find_cluster`: its node's, or the environment's."""
+    from nokv.wire.secret import token_from_environment
+
+    return getattr(options, "node_token", "") or token_from_environment()
 
 
 def _refuse_stopped(addresses: str) -> None:
@@ -330,7 +352,7 @@ def connect_to(
         config=config,
         caller=caller,
         cluster_id=cluster_id,
-        token=token,
+        token=token or found_token(options),
         root=root,
         cache_dir=getattr(options, "cache_dir", None),
         cache_size=getattr(options, "cache_size", None),

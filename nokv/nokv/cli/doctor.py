@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
-from nokv.cli.connection import use_certificate
+from nokv.cli.connection import node_token, use_certificate
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import NokvError
 
@@ -80,7 +80,8 @@ def _doctor(options: argparse.Namespace) -> int:
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
         every_ms, own = (config.backup.every_ms, _cluster_id(config)) if config else (0, "")
-        cluster_checks.run(named, tell, cluster_id=own, backup_every_ms=every_ms)
+        token = node_token(config) if config else ""
+        cluster_checks.run(named, tell, cluster_id=own, backup_every_ms=every_ms, token=token)
     elif options.config is None:
         _check_default_cluster(tell)
     elif config is not None:
@@ -107,7 +108,8 @@ def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> No
         advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
         tell(Finding("ok", "cluster", "not checked: this node does not run", advice))
     else:
-        cluster_checks.run(config.rpc.address, tell, backup_every_ms=config.backup.every_ms)
+        every_ms, token = config.backup.every_ms, node_token(config)
+        cluster_checks.run(config.rpc.address, tell, backup_every_ms=every_ms, token=token)
 
 
 def _check_default_cluster(tell: Callable[[Finding], None]) -> None:

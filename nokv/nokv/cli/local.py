@@ -149,6 +149,10 @@ def add_up(parser: argparse.ArgumentParser) -> None:
         parser, "--ephemeral",
         "run in the foreground on free ports; delete everything when the parent process ends",
     )  # fmt: skip
+    add_flag(
+        parser, "--require-token",
+        "refuse clients without a token: set [auth] required in a new cluster (see nokv token)",
+    )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
     parser.set_defaults(run=_up)
 
@@ -312,7 +316,8 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
             raise ConfigError(message, hint=hint)
         ports = _ports(range(1, (options.nodes or NODES) + 1), free=options.free_ports)
         _check_ports(ports)
-        return create(path, ports, store=store._replace(region=find_region(store)))
+        store = store._replace(region=find_region(store))
+        return create(path, ports, store=store, settings=_settings(options))
     folder = ClusterFolder(path)
     folder.check_place()
     region = store.region or folder.store.region
@@ -321,6 +326,10 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
     if options.store and folder.store != store._replace(region=region):
         message = f"the cluster in {path} uses another object store: {_place(folder.store)}"
         raise ConfigError(message, hint="choose another directory with --dir")
+    if options.require_token and not _requires_token(folder):
+        message = f"the cluster in {path} accepts clients without a token"
+        hint = "add [auth] required = true to each node-*/node.toml, then: nokv down, nokv up"
+        raise ConfigError(message, hint=hint)
     nodes = len(folder.members)
     if options.nodes not in {None, nodes}:
         message = f"the cluster in {path} has {output.plural(nodes, 'node')}, not {options.nodes}"
@@ -337,12 +346,25 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
     return folder
 
 
+def _settings(options: argparse.Namespace) -> dict[str, bool]:
+    """Return the settings of a new cluster's nodes."""
+    return {"auth.required": True} if options.require_token else {}
+
+
+def _requires_token(folder: ClusterFolder) -> bool:
+    from nokv.server.config import load
+
+    with suppress(ConfigError):  # the node reports it
+        return load(folder.first_path / "node.toml", environ={}).auth.required
+    return False
+
+
 def _warn_of_store(folder: ClusterFolder) -> None:
     """Warn if the object store is unusable. Nodes run without it, but files cannot be written."""
     from nokv.cli.cluster_checks import check_store
 
     try:
-        finding = asyncio.run(check_store(folder.addresses))
+        finding = asyncio.run(check_store(folder.addresses, folder.token))
     except NokvError as error:
         output.warn(f"the object store was not checked: {output.shown(str(error))}")
         return
@@ -480,6 +502,9 @@ def _announce(folder: ClusterFolder, *, as_json: bool) -> None:
     nodes = output.plural(len(folder.present), "node runs", "nodes run")
     print(f"{nodes}; the files are in {folder.path}")
     print(f"export NOKV_CLUSTER={folder.addresses}")
+    if _requires_token(folder):
+        settings = quoted(str(folder.first_path / "node.toml"))
+        print(f"export NOKV_TOKEN=$(nokv token cluster --config {settings})")
     sys.stdout.flush()
 
 
@@ -511,7 +536,8 @@ def _ephemeral(options: argparse.Namespace) -> int:
     store = parse_store(options.store, options.endpoint, options.region)
     given = None if options.store == "" else store
     try:
-        with LocalCluster.start(options.nodes or NODES, store=given) as cluster:
+        nodes, settings = options.nodes or NODES, _settings(options)
+        with LocalCluster.start(nodes, store=given, settings=settings) as cluster:
             cluster.folder.claim_store()
             if options.shards > 1:
                 asyncio.run(_add_shards(cluster.folder, options.shards))

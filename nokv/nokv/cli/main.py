@@ -92,7 +92,7 @@ COMMANDS: Final = {
     ),
     "lineage": Command("nokv.cli.namespace.log", "show what made the present contents of a file"),
     "workspace": Command(
-        "nokv.cli.namespace.views", "create, list and delete workspaces and clones"
+        "nokv.cli.namespace.views", "create, convert, list and delete workspaces and clones"
     ),
     "trash": Command(
         "nokv.cli.namespace.trash", "list, restore and delete what was removed or replaced"
@@ -131,6 +131,7 @@ COMMANDS: Final = {
         "nokv.cli.admin.node", "check a node's configuration, print an example or systemd units"
     ),
     "certs": Command("nokv.cli.admin.certs", "create TLS certificates for nodes and clients"),
+    "token": Command("nokv.cli.admin.token", "create, list and revoke tokens for agents and teams"),
     "member": Command(
         "nokv.cli.admin.member", "list, add, promote and remove members of a cluster"
     ),

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nokv import default_cluster
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag
-from nokv.cli.connection import add_node, find_cluster
+from nokv.cli.connection import add_node, find_cluster, found_token
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.errors import ConfigError, NokvError, Unavailable, UsageError
+from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable, UsageError
 from nokv.types.shards import ListedShard, ListPlaced, PlacedReply
 from nokv.types.values import Caller
 
@@ -100,13 +100,14 @@ class Seen(NamedTuple):
         return found
 
 
-async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]:
+async def look(cluster: str, cluster_id: str = "", shard: int = 0, token: str = "") -> list[Seen]:
     """Ask the named nodes, and the other nodes that they know, for their status in a shard.
 
     With `cluster_id`, nodes of another cluster count as unreachable.
 
     Raises:
         ConfigError: an address is wrong or of a second cluster, or a TLS file is missing.
+        TokenRefused: a node does not accept `token`, or requires one.
     """
     from nokv.client.cluster.routing import parse_cluster
     from nokv.wire.tls import connect_context
@@ -116,7 +117,7 @@ async def look(cluster: str, cluster_id: str = "", shard: int = 0) -> list[Seen]
     waiting = set(parse_cluster(cluster))
     while waiting:
         for found in await asyncio.gather(
-            *(_ask(address, cluster_id, tls, shard) for address in sorted(waiting))
+            *(_ask(address, cluster_id, tls, shard, token) for address in sorted(waiting))
         ):
             seen[found.address] = found
         clusters = {one.hello.cluster: one.address for one in seen.values() if one.hello}
@@ -162,7 +163,9 @@ def _order(one: Seen) -> tuple[int, str]:
     return (one.status.node if one.status is not None else 1 << 16, one.address)
 
 
-async def look_at_others(seen: list[Seen], cluster_id: str = "") -> dict[int, list[Seen]]:
+async def look_at_others(
+    seen: list[Seen], cluster_id: str = "", token: str = ""
+) -> dict[int, list[Seen]]:
     """Ask the nodes of the volume's other shards for their status, if it has any.
 
     The answers of shard 0's nodes tell which there are; even one is enough.
@@ -174,7 +177,7 @@ async def look_at_others(seen: list[Seen], cluster_id: str = "") -> dict[int, li
     failed = ""
     for one in knowing:
         try:
-            shards = await _shards(one.address, cluster_id)
+            shards = await _shards(one.address, cluster_id, token)
         except NokvError as error:
             failed = failed or error.message
             continue
@@ -184,6 +187,7 @@ async def look_at_others(seen: list[Seen], cluster_id: str = "") -> dict[int, li
                 ",".join(addresses.get(member.node, member.rpc) for member in shard.members),
                 cluster_id,
                 shard.number,
+                token,
             )
             for shard in shards
         }
@@ -192,15 +196,14 @@ async def look_at_others(seen: list[Seen], cluster_id: str = "") -> dict[int, li
     return {}
 
 
-async def _shards(address: str, cluster_id: str) -> tuple[ListedShard, ...]:
+async def _shards(address: str, cluster_id: str, token: str) -> tuple[ListedShard, ...]:
     from nokv.wire.connection import RpcConnection
-    from nokv.wire.rpc import PROTOCOL, Consistency, Hello, Query, QueryReply
+    from nokv.wire.rpc import Consistency, Query, QueryReply
+    from nokv.wire.secret import hello_with
     from nokv.wire.tls import connect_context
 
-    connection = await RpcConnection.connect(
-        address, Hello(PROTOCOL, cluster_id, agent="nokv status"), timeout_s=PROBE_S,
-        tls=connect_context(),
-    )  # fmt: skip
+    hello, tls = hello_with(token.encode(), cluster_id, "nokv status"), connect_context()
+    connection = await RpcConnection.connect(address, hello, timeout_s=PROBE_S, tls=tls)
     try:
         query = Query(Caller(), ListPlaced(), Consistency.BOUNDED, max_stale_ms=STALE_MS_MAX)
         reply = await connection.call(query, timeout_s=PROBE_S)
@@ -211,15 +214,20 @@ async def _shards(address: str, cluster_id: str) -> tuple[ListedShard, ...]:
     return reply.value.shards
 
 
-async def _ask(address: str, cluster_id: str, tls: ssl.SSLContext | None, shard: int) -> Seen:
+async def _ask(
+    address: str, cluster_id: str, tls: ssl.SSLContext | None, shard: int, token: str
+) -> Seen:
     from nokv.wire.connection import RpcConnection
-    from nokv.wire.rpc import PROTOCOL, Hello, Status, StatusReply
+    from nokv.wire.rpc import Status, StatusReply
+    from nokv.wire.secret import hello_with
 
+    hello = hello_with(token.encode(), cluster_id, "nokv status")
     try:
         connection = await RpcConnection.connect(
-            address, Hello(PROTOCOL, cluster_id, agent="nokv status"), timeout_s=PROBE_S, tls=tls,
-            shard=shard,
-        )  # fmt: skip
+            address, hello, timeout_s=PROBE_S, tls=tls, shard=shard
+        )
+    except TokenRefused:
+        raise
     except NokvError as error:
         advice = error.hint if error.hint != Unavailable.default_hint else ""
         return Seen(address, None, None, error.message, advice=advice)
@@ -254,15 +262,17 @@ def _status(options: argparse.Namespace) -> int:
         raise UsageError("give --cluster or --dir, not both")
     else:
         cluster, cluster_id, _ = default_cluster.find_running(options.dir)
-    ok = asyncio.run(_look_and_print(cluster, cluster_id, as_json=options.json))
+    ok = asyncio.run(
+        _look_and_print(cluster, cluster_id, found_token(options), as_json=options.json)
+    )
     return 0 if ok else EXIT_FAILED
 
 
-async def _look_and_print(cluster: str, cluster_id: str, *, as_json: bool) -> bool:
+async def _look_and_print(cluster: str, cluster_id: str, token: str, *, as_json: bool) -> bool:
     """Print the status of all shards. Return whether each has a majority."""
-    seen = await look(cluster, cluster_id)
+    seen = await look(cluster, cluster_id, token=token)
     _print(seen, 0, as_json=as_json)
-    others = await look_at_others(seen, cluster_id)
+    others = await look_at_others(seen, cluster_id, token)
     for shard, found in others.items():
         if not as_json:
             print(f"\nshard {shard}:")

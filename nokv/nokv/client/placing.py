@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.calls import change, query
+from nokv.client.cluster.calls import ask, change, query
 from nokv.client.cluster.core import Core
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import Part
@@ -34,6 +34,7 @@ from nokv.errors import (
 from nokv.types.commands import Create, Rmdir, Unlink
 from nokv.types.reads import (
     AttrReply,
+    DirEntry,
     DirPage,
     GetAttr,
     GetUsage,
@@ -56,7 +57,8 @@ from nokv.types.shards import (
     ShardMember,
     node_of,
 )
-from nokv.types.values import At
+from nokv.types.tokens import PRIVATE_PREFIX
+from nokv.types.values import At, Caller
 from nokv.types.views import ViewMade
 from nokv.wire.codec import expect
 from nokv.wire.rpc import StatusReply, TransferLeadership
@@ -284,7 +286,10 @@ class ShardSet(Part):
             page = await self._ask(ReadDir(at(path), after), DirPage)
             for entry in page.entries:
                 try:
-                    await self._do(Rmdir(at(path), entry.name))
+                    if entry.name.startswith(PRIVATE_PREFIX):
+                        await self._remove_private(at(path), entry)
+                    else:
+                        await self._do(Rmdir(at(path), entry.name))
                 except (NotEmpty, NotADirectory, NotPermitted, PermissionDenied):
                     kept.append(decode_name(entry.name))
             after, more = page.after, page.more
@@ -292,6 +297,14 @@ class ShardSet(Part):
             message = f"shard {number} keeps copies of cite or run in {path}: {', '.join(kept[:5])}"
             hint = f"if nobody needs them, remove them as root: nokv rm -r {quoted(f'{path}/*')}"
             raise NotEmpty(message, hint=hint)
+
+    async def _remove_private(self, parent: At, entry: DirEntry) -> None:
+        """Remove a token's private workspace, if it has only empty directories."""
+        core, as_root = self._core, self._options._replace(caller=Caller())
+        inside = At(entry.view, entry.inode)
+        for one in (await ask(core, as_root, ReadDir(inside), DirPage)).entries:
+            await change(core, as_root, Rmdir(inside, one.name))
+        await change(core, as_root, Rmdir(parent, entry.name))
 
     # ------------------------------------------------------------ directories
 

@@ -87,6 +87,11 @@ class Change(NamedTuple):
     event: WatchEvent
     """The event as the node sent it."""
 
+    @property
+    def by(self) -> str:
+        """The name of the token that made the change; empty if it was made without one."""
+        return self.event.by
+
 
 def kinds_of(types: Iterable[str | int]) -> tuple[int, ...]:
     """Return the numbers of kinds of changes given by name.
@@ -141,7 +146,7 @@ class Watch:
 
     The watch continues if nodes fail. It raises CursorTooOld if events were deleted before they
     were delivered (`error.oldest` is the oldest cursor that works), Stale if the directory was
-    removed, and PermissionDenied. If no node answers in time it raises Unavailable; nothing is lost
+    removed, PermissionDenied and TokenRefused. If no node answers in time it raises Unavailable; nothing is lost
     if you then iterate again.
     """
 

@@ -120,6 +120,7 @@ class LocalCluster:
                 the end.
             store: where file bodies are stored. None creates a directory beside the nodes.
             settings: for every `node.toml`, for example `{"timing.commit_interval_ms": 100}`.
+                With `{"auth.required": True}`, clients need a token, or `folder.token`.
             tls: use TLS for all connections. Clients then need `folder.environment`.
             detached: keep the nodes running if this process ends without `close`.
             timeout_s: time limit for becoming ready.

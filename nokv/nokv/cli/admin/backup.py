@@ -20,6 +20,7 @@ from nokv.cli.connection import (
     add_gone,
     add_node,
     find_cluster,
+    found_token,
     own_cluster,
     set_for_operators,
     with_client,
@@ -315,7 +316,8 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
         cluster, _ = find_cluster(options)
     except ConfigError:
         raise UsageError(message, hint=f"{hint}; or a cluster: --cluster") from None
-    async with connect(cluster, config=ClientConfig(deadline_s=options.timeout)) as fs:
+    config = ClientConfig(deadline_s=options.timeout)
+    async with connect(cluster, config=config, token=found_token(options)) as fs:
         return open_store(fs.volume)
 
 

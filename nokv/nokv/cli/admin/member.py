@@ -136,6 +136,7 @@ async def _connected(work: Work, options: argparse.Namespace) -> int:
 
     token = cluster_token(options) if work is not _list else ""
     addresses, _ = find_cluster(options)
+    token = token or found_token(options)
     async with Admin(addresses, token, timeout_s=options.timeout, tls=connect_context()) as admin:
         return await work(admin, options)
 

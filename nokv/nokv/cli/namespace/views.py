@@ -131,6 +131,14 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(create, "--json", "print one JSON object")
     set_command(create, with_client(_create))
+    convert = add_action(actions, "convert", "make a directory a workspace, without copying data")
+    convert.epilog = (
+        "As after a rollback, files that are open below it become stale. A file that also has a"
+        " name outside becomes two files."
+    )
+    add_path(convert, "path", CHANGE.but(matches=False), "the directory")
+    add_flag(convert, "--json", "print one JSON object")
+    set_command(convert, with_client(explaining_links(_convert)))
     listing = add_action(actions, "list", "list workspaces, clones and rolled-back directories")
     add_flag(
         listing, "--own",
@@ -167,6 +175,11 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     if not options.json and (found := await look_up(fs, source)) and not found.view:
         text = "as a clone of an ordinary directory, it keeps data that is deleted elsewhere"
         output.note(text, "to avoid this, fill an empty workspace with nokv cp -a")
+    return 0
+
+
+async def _convert(fs: AsyncClient, options: argparse.Namespace) -> int:
+    _tell(options, await fs.workspaces.convert(options.path), options.path, "a workspace")
     return 0
 
 

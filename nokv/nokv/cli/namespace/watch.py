@@ -40,6 +40,10 @@ def add_watch(parser: argparse.ArgumentParser) -> None:
         " file), move_in (a directory is replaced or restored), setattr and others",
     )
     parser.add_argument(
+        "--by", action="append", default=[], metavar="NAME",
+        help="show only changes made with the token of this name; may be repeated",
+    )  # fmt: skip
+    parser.add_argument(
         "-n", "--count", type=count, default=0, metavar="N",
         help="exit after N changes (default, or 0: run until interrupted)",
     )  # fmt: skip
@@ -62,6 +66,7 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
                 await warn_of_placed(fs, options.path, "the watch", "watch")
             while True:
                 changes = await watch.take(min(left, 1024) if options.count else 1024, 1.0)
+                changes = [one for one in changes if not options.by or one.by in options.by]
                 for change in changes:
                     show(change)
                     told = change.cursor
@@ -98,6 +103,7 @@ def _show_json(change: Change) -> None:
         "time_ns": change.wall_ns,
         "session": event.session,
         "seq": event.seq,
+        "by": change.by or None,
     }
     output.line(fields)
 
@@ -110,4 +116,6 @@ def _show(change: Change) -> None:
         path += f" -> {output.shown(change.to_path)}"
     if change.names:
         path += f": {output.plural(len(change.names), 'file')}"
+    if change.by:
+        path += f"  by {change.by}"
     print(f"{when}.{rest_ns // 1_000_000:03d}  {change.cursor:>10}  {change.kind:<9}  {path}")

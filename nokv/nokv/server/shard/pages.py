@@ -179,6 +179,12 @@ class NodeView:
             "1 while growth is refused.",
             int(shard.space.low),
         )
+        tokens = shard.tokens
+        out.gauge("nokv_tokens_in_use", "Tokens that have connections.", tokens.in_use)
+        text = "Connections refused or ended because they had no valid token."
+        out.counter("nokv_tokens_refused_total", text, tokens.refused_total)
+        text = "Connections refused or ended because shard 0 did not confirm their token."
+        out.counter("nokv_tokens_unconfirmed_total", text, tokens.unconfirmed_total)
         gauges = (
             "sessions_live",
             "checkpoint",

@@ -1,61 +1,117 @@
-"""Removes private copies (`nokv run`) a week after their last use, when their snapshots expire."""
+"""Removes what has expired in `/.nokv`: private copies, and the private workspaces of tokens.
+
+A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
+workspace expires a week after its token.
+"""
 
 from __future__ import annotations
 
 import logging
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager
-from typing import Final
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Final, NamedTuple
 
 from nokv.client import AsyncClient
+from nokv.client.cluster.calls import ask, change
+from nokv.client.paths import at, decode_name
 from nokv.client.reserved import snapshot_of
-from nokv.errors import NotFound
+from nokv.client.tokens import all_tokens
+from nokv.errors import NotADirectory, NotFound, Stale
+from nokv.types.commands import RemoveTree
+from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.reads import DirEntry, DirPage, ReadDir
+from nokv.types.tokens import PRIVATE_PREFIX, id_of, label_of
+from nokv.types.values import At, FileType
 
 log = logging.getLogger("nokv.worker")
 
 RESERVED: Final = "/.nokv"
-SHARD: Final = re.compile(r"shard-\d+")
-USER: Final = re.compile(r"run-(\d+)")
+SHARD: Final = re.compile(rb"shard-\d+")
+USER: Final = re.compile(rb"run-(\d+)")
+TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
+
+_GONE: Final = (NotFound, NotADirectory, Stale)
+"""Errors if a user has just removed a directory, or the state format has no `/.nokv`."""
+
+
+class _Found(NamedTuple):
+    """An entry to remove."""
+
+    path: str
+    parent: At
+    """By inode below `/.nokv`, where a user could put a symbolic link on the path."""
+    name: bytes
 
 
 class PrivateCopies:
     """Finds and removes them.
 
     Args:
-        connect: returns a client whose caller is root.
+        connect: returns a client with the cluster's token whose caller is root.
     """
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[AsyncClient]]) -> None:
         self._connect: Final = connect
-        self._ended: set[str] = set()
-        """Copies that had no snapshot in the last round. A new copy gets its own after a moment."""
+        self._ended: set[_Found] = set()
+        """Those without a snapshot or token in the last round. New ones get it after a moment."""
 
     async def remove(self) -> None:
-        """Remove the copies that had no snapshot in this round and in the last one."""
+        """Remove what had no snapshot or token in this round and in the last one."""
         async with self._connect() as fs:
-            try:
-                ended = {path async for path in _without_snapshot(fs, RESERVED)}
-            except NotFound:  # the state format is older, or a user has just removed a directory
-                return
+            core, labels = fs.core, None
+            if await core.speaks(TOKEN_FORMAT):
+                labels = {label_of(id_of(one.digest)) async for one in all_tokens(core)}
+            ended = {one async for one in _ended(fs, RESERVED, labels)}
             due, self._ended = ended & self._ended, ended
-            for path in sorted(due):
-                await fs.remove_tree(path, missing_ok=True)
-                log.info("removed the expired private copy %s", path)
+            for one in sorted(due, key=lambda one: one.path):
+                with suppress(*_GONE):
+                    await change(core, core.options, RemoveTree(one.parent, one.name))
+                    log.info("removed %r, which has expired", one.path)
 
 
-async def _without_snapshot(fs: AsyncClient, directory: str) -> AsyncIterator[str]:
-    async for entry in fs.scandir(directory):
-        if SHARD.fullmatch(entry.name):
-            async for path in _without_snapshot(fs, entry.path):
-                yield path
-        user = USER.fullmatch(entry.name)
-        if user is None or entry.attr is None or not entry.is_dir():
-            continue
-        async for copy in fs.scandir(entry.path):
-            if copy.attr is None or copy.attr.view == entry.attr.view:
-                continue  # no copy, but something that the user put there
-            try:
-                await fs.snapshots.get(snapshot_of(int(user[1]), copy.name))
-            except NotFound:
-                yield copy.path
+async def _ended(fs: AsyncClient, path: str, labels: set[str] | None) -> AsyncIterator[_Found]:
+    """Yield what has expired in a reserved directory. `labels` are those of the known tokens."""
+    async for entry in _directories(fs, at(path)):
+        below = f"{path}/{decode_name(entry.name)}"
+        if path == RESERVED and SHARD.fullmatch(entry.name):
+            async for one in _ended(fs, below, labels):
+                yield one
+        elif user := USER.fullmatch(entry.name):
+            async for one in _copies(fs, below, entry, snapshot_of(int(user[1]), "")):
+                yield one
+        elif labels is not None and entry.view and (token := TOKEN.fullmatch(entry.name)):
+            if (label := token[1].decode()) not in labels:
+                yield _Found(below, at(path), entry.name)
+                continue
+            async for runs in _directories(fs, At(entry.view, entry.inode)):
+                if USER.fullmatch(runs.name):
+                    inside = f"{below}/{decode_name(runs.name)}"
+                    async for one in _copies(fs, inside, runs, f"run-{label}-"):
+                        yield one
+
+
+async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> AsyncIterator[_Found]:
+    """Yield the copies in a directory that have no snapshot, whose name begins with `prefix`."""
+    parent = At(runs.view, runs.inode)
+    async for copy in _directories(fs, parent):
+        name = decode_name(copy.name)
+        if copy.view == runs.view or not re.fullmatch(r"[\w.:-]{1,100}", prefix + name, re.ASCII):
+            continue  # no copy, but something that the user put there
+        try:
+            await fs.snapshots.get(prefix + name)
+        except NotFound:
+            yield _Found(f"{path}/{name}", parent, copy.name)
+
+
+async def _directories(fs: AsyncClient, directory: At) -> AsyncIterator[DirEntry]:
+    after, more = b"", True
+    while more:
+        try:
+            page = await ask(fs.core, fs.core.options, ReadDir(directory, after), DirPage)
+        except _GONE:
+            return
+        for entry in page.entries:
+            if entry.file_type == FileType.DIRECTORY:
+                yield entry
+        after, more = page.after, page.more

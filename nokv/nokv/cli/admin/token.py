@@ -1,0 +1,186 @@
+"""`nokv token`: create, list, show and revoke tokens."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any, Final
+
+from nokv.cli import output
+from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
+from nokv.cli.connection import add_config, cluster_token, set_for_operators, with_client
+from nokv.cli.paths import READ
+from nokv.errors import NotFound, UsageError, quoted
+from nokv.types.tokens import SECRET_PREFIX
+
+if TYPE_CHECKING:
+    from nokv.client.fs import AsyncClient
+    from nokv.client.tokens import ScopeInfo, TokenInfo
+
+SCOPE: Final = READ.but(follows=True, matches=False)
+
+
+def add_token(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv token`."""
+    parser.epilog = (
+        "A client with a token has one user's rights in a few workspaces, and needs no keys of the"
+        " bucket. Give it the secret in NOKV_TOKEN, or in a file that NOKV_TOKEN_FILE names."
+    )
+    actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+
+    create = add_action(actions, "create", "create a token and print its secret, this one time")
+    create.add_argument("name", type=_name, metavar="NAME", help="events and listings show it")
+    for flag, text in (
+        ("--write", "a workspace, clone or placed directory that it may read and change"),
+        ("--read", "one that it may only read"),
+    ):
+        create.add_argument(
+            flag, type=SCOPE, action="append", default=[], metavar="PATH",
+            help=f"{text}; may be repeated",
+        )  # fmt: skip
+    create.add_argument(
+        "--snapshot", action="append", default=[], metavar="SNAPSHOT",
+        help="a snapshot that it may read; may be repeated",
+    )  # fmt: skip
+    create.add_argument(
+        "--user", required=True, metavar="USER[:GROUP]",
+        help="the user whose rights it has, by number or by name on this machine; not root",
+    )  # fmt: skip
+    create.add_argument(
+        "--group", action="append", default=[], metavar="GROUP",
+        help="a supplementary group; may be repeated",
+    )  # fmt: skip
+    create.add_argument(
+        "--expires", type=_expires_s, default="24h", metavar="DURATION",
+        help="how long it lasts, such as 8h or 30d, or never (default: 24h)",
+    )  # fmt: skip
+    add_flag(create, "--json", "print one JSON object, with the secret")
+    set_for_operators(create, _create)
+
+    listed = add_action(actions, "list", "list the tokens with their users, scopes and ends")
+    add_flag(listed, "-a --all", "include those that ended in the last week")
+    add_flag(listed, "--json", "print one JSON object per line")
+    set_for_operators(listed, _list)
+
+    revoke = add_action(actions, "revoke", "end a token, and its connections within two seconds")
+    revoke.add_argument("name", type=_name, metavar="NAME", help="as nokv token list shows it")
+    set_for_operators(revoke, _revoke)
+
+    show = add_action(actions, "show", "show the token in NOKV_TOKEN or NOKV_TOKEN_FILE")
+    add_flag(show, "--json", "print one JSON object")
+    set_command(show, with_client(_show, only_reads=True))
+
+    own = add_action(actions, "cluster", "print the cluster's own token, which has all rights")
+    own.epilog = "With it in NOKV_TOKEN, all commands work where [auth] required is set."
+    add_config(own)
+    own.set_defaults(run=_print_clusters)
+
+
+def _name(text: str) -> str:
+    """Argument type: refuse a secret, which errors and events would repeat."""
+    if text.startswith(SECRET_PREFIX):
+        raise argparse.ArgumentTypeError("give the token's name, not its secret")
+    return text
+
+
+def _expires_s(text: str) -> float | None:
+    return None if text.lower() == "never" else duration_ns(text) / 1e9
+
+
+async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
+    if not (options.write or options.read or options.snapshot):
+        raise UsageError("a token needs a scope", hint="add --write, --read or --snapshot")
+    is_enforced = (await fs.core.router.find_leader(options.timeout)).hello.requires_auth
+    made = await fs.tokens.create(
+        options.name,
+        write=options.write,
+        read=options.read,
+        snapshots=options.snapshot,
+        user=options.user,
+        groups=options.group,
+        expires_s=options.expires,
+    )
+    if options.json:
+        output.line(_fields(made.info) | {"secret": made.secret})
+    else:
+        print(made.secret, flush=True)
+    if not is_enforced:
+        text = "a program on this machine can connect without its token, and then has all rights"
+        output.warn(text, "set [auth] required = true in each node.toml, or use TLS")
+    for path in options.write:
+        await _warn_if_closed(fs, path, made.info)
+    return 0
+
+
+async def _warn_if_closed(fs: AsyncClient, path: str, info: TokenInfo) -> None:
+    """Warn if the mode of a write scope keeps the token's user from creating files in it."""
+    attr = await fs.stat(path)
+    shift = 6 if attr.uid == info.uid else 3 if attr.gid in (info.gid, *info.groups) else 0
+    if not attr.acls and attr.mode >> shift & 0o3 != 0o3:
+        text = f"uid {info.uid} may not create files in {output.shown(path)}"
+        output.warn(text, f"give it to that user: nokv chown -R {info.uid} {quoted(path)}")
+
+
+async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.cli.status import table
+
+    found = await fs.tokens.list(ended=options.all)
+    if options.json:
+        for one in found:
+            output.line(_fields(one))
+    elif found:
+        rows: list[tuple[str, ...]] = [
+            (one.name, _user(one), _end(one), ", ".join(map(_scope, _given(one)))) for one in found
+        ]
+        print(table(("name", "user", "ends", "scopes"), rows))
+    else:
+        output.note("there are no tokens", "create one: nokv token create")
+    return 0
+
+
+async def _revoke(fs: AsyncClient, options: argparse.Namespace) -> int:
+    await fs.tokens.revoke(options.name)
+    print(f"token {options.name} is revoked; its connections end within two seconds")
+    return 0
+
+
+async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
+    info = await fs.tokens.own()
+    if info is None:
+        message = "this client has no token of nokv token create"
+        raise NotFound(message, hint="set NOKV_TOKEN or NOKV_TOKEN_FILE")
+    if options.json:
+        output.line(_fields(info))
+        return 0
+    print(f"token {info.name}\nuser {_user(info)}\nends {_end(info)}")
+    for scope in info.scopes:
+        print(_scope(scope))
+    return 0
+
+
+def _print_clusters(options: argparse.Namespace) -> int:
+    print(cluster_token(options))
+    return 0
+
+
+def _given(info: TokenInfo) -> list[ScopeInfo]:
+    return [scope for scope in info.scopes if scope.kind != "private"]
+
+
+def _scope(scope: ScopeInfo) -> str:
+    return f"{scope.kind} {output.shown(scope.place) or '(removed)'}"
+
+
+def _user(info: TokenInfo) -> str:
+    return f"{info.uid}:" + ",".join(map(str, (info.gid, *info.groups)))
+
+
+def _end(info: TokenInfo) -> str:
+    if info.left_s is None:
+        return "never"
+    length = output.duration(abs(info.left_s))
+    return f"in {length}" if info.state == "active" else f"{info.state} {length} ago"
+
+
+def _fields(info: TokenInfo) -> dict[str, Any]:
+    scopes = [{"kind": one.kind} | output.named("place", one.place) for one in info.scopes]
+    return info._asdict() | {"groups": list(info.groups), "scopes": scopes}
