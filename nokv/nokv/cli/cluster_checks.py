@@ -295,7 +295,7 @@ def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Fi
     return [Finding("ok", "backups", text)] if made else []
 
 
-async def check_store(cluster: str, token: str) -> Finding:
+async def check_store(cluster: str, token: str = "") -> Finding:
     """Check that this process can use a cluster's object store. The cluster may be new.
 
     Raises:

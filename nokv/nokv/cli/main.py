@@ -322,7 +322,8 @@ def parser_of(*commands: str, is_alone: bool = False) -> Parser:
         description="Manage a replicated filesystem namespace over object storage.",
         epilog="NOKV_CLUSTER=host:port,... names the cluster. Without it, commands use the cluster "
         "that `nokv up` started on this machine. If the cluster uses TLS, set NOKV_TLS_CA, "
-        "NOKV_TLS_CERT and NOKV_TLS_KEY to the client's files (see `nokv certs client --help`).",
+        "NOKV_TLS_CERT and NOKV_TLS_KEY to the client's files (see `nokv certs client --help`). "
+        "A client with a token in NOKV_TOKEN or NOKV_TOKEN_FILE needs only NOKV_TLS_CA.",
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
     add_cluster(parser, default=None)

@@ -15,10 +15,11 @@ from nokv.client.cluster.calls import change, find_snapshot
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import AnyPath, at, decode_name
-from nokv.client.placing import reserved_at
+from nokv.client.placing import RESERVED_MODE, reserved_at
 from nokv.client.reads import Part, shown_path
-from nokv.errors import InvalidArgument, NokvError, NotFound, NotSupported, quoted
-from nokv.types.commands import RemoveTree, SetAttr
+from nokv.client.reserved import NAME as RESERVED
+from nokv.errors import AlreadyExists, InvalidArgument, NokvError, NotFound, NotSupported, quoted
+from nokv.types.commands import Mkdir, RemoveTree, SetAttr
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SCOPES_MAX, TOKEN_TTL_NS_MAX, TOKEN_TTL_NS_MIN
 from nokv.types.shards import shard_of
@@ -117,6 +118,7 @@ class Tokens(Part):
                 scope lies in a write scope.
             NotSupported: some nodes run an older version.
         """
+        _check_name(name)
         uid, gid = _user(user)
         gids = tuple(dict.fromkeys(find_group(str(one)) for one in groups))
         ttl_ns = NEVER if expires_s is None else int(expires_s * 1e9)
@@ -139,11 +141,13 @@ class Tokens(Part):
         digest = hash_secret(secret)
         own = PRIVATE_PREFIX + label_of(id_of(digest)).encode()
         shards = sorted({0, *(shard_of(one.number) for one in scopes)})
-        places = [reserved_at(shard) if shard else b"/.nokv" for shard in shards]
+        places = [reserved_at(shard) if shard else b"/" + RESERVED for shard in shards]
+        with suppress(AlreadyExists):  # only a new leader creates it otherwise
+            await change(core, options, Mkdir(At(), RESERVED, RESERVED_MODE))
         try:
             scopes += [await _private(core, options, one, own, uid, gid) for one in places]
             await self._do_in(0, CreateToken(name, digest, uid, gid, gids, tuple(scopes), ttl_ns))
-        except (InvalidArgument, FileExistsError):  # after other errors, a worker removes them
+        except (InvalidArgument, AlreadyExists):  # after other errors, a worker removes them
             for place in places:
                 with suppress(NokvError):
                     await change(core, options, RemoveTree(at(place), own))
@@ -155,7 +159,7 @@ class Tokens(Part):
         """Return the tokens by name. With `ended`, include those that ended in the last week."""
         if not await self._core.speaks(TOKEN_FORMAT):
             return ()
-        tokens = [one async for one in all_tokens(self._core)]
+        tokens = [one async for page in token_pages(self._core) for one in page.rows]
         now_ns = await self._cluster_ns()
         tokens = [one for one in tokens if ended or not one.has_ended(now_ns)]
         places = await self._places(scope for one in tokens for scope in one.scopes)
@@ -171,6 +175,7 @@ class Tokens(Part):
         Raises:
             NotFound: it does not exist, or has ended already.
         """
+        _check_name(name)
         await self._check_format()
         await self._do_in(0, RevokeToken(name))
 
@@ -202,15 +207,14 @@ class Tokens(Part):
         return places
 
 
-async def all_tokens(core: Core) -> AsyncIterator[Token]:
-    """Yield the tokens, including those that ended in the last week."""
+async def token_pages(core: Core) -> AsyncIterator[TokensReply]:
+    """Yield the tokens in pages, including those that ended in the last week."""
     after, more = 0, True
     while more:
         page = await core.read(ListTokens(after), TokensReply)
-        for token in page.rows:
-            after = id_of(token.digest)
-            yield token
+        yield page
         more = page.more
+        after = id_of(page.rows[-1].digest) if more else after
 
 
 def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) -> TokenInfo:
@@ -225,6 +229,13 @@ def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) ->
 
 def _listed(paths: Places) -> Sequence[AnyPath]:
     return [paths] if isinstance(paths, (str, bytes, os.PathLike)) else paths
+
+
+def _check_name(name: str) -> None:
+    """Refuse a secret, which the log and errors would repeat."""
+    if SECRET_PREFIX in name:
+        message = f"the name of a token must not contain {SECRET_PREFIX}, as its secret does"
+        raise InvalidArgument(message, hint="list the names: nokv token list")
 
 
 def _user(user: Account) -> tuple[int, int]:

@@ -146,8 +146,8 @@ class Watch:
 
     The watch continues if nodes fail. It raises CursorTooOld if events were deleted before they
     were delivered (`error.oldest` is the oldest cursor that works), Stale if the directory was
-    removed, PermissionDenied and TokenRefused. If no node answers in time it raises Unavailable; nothing is lost
-    if you then iterate again.
+    removed, PermissionDenied and TokenRefused. If no node answers in time it raises Unavailable;
+    nothing is lost if you then iterate again.
     """
 
     def __init__(

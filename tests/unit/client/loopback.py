@@ -336,6 +336,7 @@ class Cluster:
         self.renewed.set()
         if self.lose_renewals:
             return
+        marks = self.machine.allowed_marks(call.connection.caller or ROOT, marks)
         session = self.machine.marks_of(marks.session)
         if session is None:
             call.fail(UnknownSession("no such session"))
@@ -348,7 +349,7 @@ class Cluster:
         self.internal(SessionMarks((marks,)))
 
     def poll(self, call: Call, body: PollRecalls) -> None:
-        self.recalls.poll(call, body)
+        self.recalls.poll(call, body, call.connection.caller)
         if self._ticks is None:
             self._tick()
 

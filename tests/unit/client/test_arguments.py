@@ -172,6 +172,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(Snapshots, "renew", {"name": "of-w"})
     yield Call(Snapshots, "delete", {"name": "of-w"})
     yield Call(Workspaces, "create", {"path": free})
+    yield Call(Workspaces, "convert", {"path": "/w"})
     yield Call(Workspaces, "list", {})
     yield Call(Workspaces, "own_bytes", {"view": 0})
     yield Call(Workspaces, "is_incomplete", {"path": "/f"})
@@ -379,7 +380,7 @@ def test_the_arguments_of_the_sweep_are_good(
                     for name, method in inspect.getmembers(owner, inspect.isfunction)
                     if not name.startswith("_") and parameters(method) and name not in PLAIN
                 }
-                assert not {(owner, name) for name in public - {"convert"}} - swept
+                assert not {(owner, name) for name in public} - swept
             await close(made)
 
     asyncio.run(test())

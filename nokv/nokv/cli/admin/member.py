@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_cluster, add_flag
-from nokv.cli.connection import add_config, cluster_token, config_path, find_cluster, show_waiting
+from nokv.cli.connection import (
+    add_config,
+    cluster_token,
+    config_path,
+    find_cluster,
+    found_token,
+    show_waiting,
+)
 from nokv.errors import ChangeRefused, UsageError, quoted
 
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
 from nokv.cli.connection import add_config, cluster_token, set_for_operators, with_client
 from nokv.cli.paths import READ
 from nokv.errors import NotFound, UsageError, quoted
-from nokv.types.tokens import SECRET_PREFIX
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -28,7 +27,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
 
     create = add_action(actions, "create", "create a token and print its secret, this one time")
-    create.add_argument("name", type=_name, metavar="NAME", help="events and listings show it")
+    create.add_argument("name", metavar="NAME", help="events and listings show it")
     for flag, text in (
         ("--write", "a workspace, clone or placed directory that it may read and change"),
         ("--read", "one that it may only read"),
@@ -62,7 +61,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     set_for_operators(listed, _list)
 
     revoke = add_action(actions, "revoke", "end a token, and its connections within two seconds")
-    revoke.add_argument("name", type=_name, metavar="NAME", help="as nokv token list shows it")
+    revoke.add_argument("name", metavar="NAME", help="as nokv token list shows it")
     set_for_operators(revoke, _revoke)
 
     show = add_action(actions, "show", "show the token in NOKV_TOKEN or NOKV_TOKEN_FILE")
@@ -73,13 +72,6 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     own.epilog = "With it in NOKV_TOKEN, all commands work where [auth] required is set."
     add_config(own)
     own.set_defaults(run=_print_clusters)
-
-
-def _name(text: str) -> str:
-    """Argument type: refuse a secret, which errors and events would repeat."""
-    if text.startswith(SECRET_PREFIX):
-        raise argparse.ArgumentTypeError("give the token's name, not its secret")
-    return text
 
 
 def _expires_s(text: str) -> float | None:

@@ -165,6 +165,9 @@ class LeaderDuties:
         self.start_volume()
         self._expire(now_ns)
         self._end_silence(now_ns)
+        if 0 < self._machine.next_token_end() <= now_ns:
+            # Any entry shows the time to all nodes, and this one harms nothing.
+            self._propose("tokens", ExpireSnapshots(self._config.reap_limit), self._leases_ended)
         if now_ns >= self._marks_due_ns:
             self._marks_due_ns = now_ns + self._config.marks_interval_ms * MS
             self._log_marks()

@@ -10,17 +10,18 @@ ends when it returns the delegation, or when its session ends.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from nokv.errors import Delegated, NotLeader, NotReady, Overloaded
+from nokv.errors import Delegated, Forbidden, NotLeader, NotReady, Overloaded
 from nokv.server.shard.lock_waits import Caller
 from nokv.state.machine import StateMachine
 from nokv.state.store.delegations import Recall
 from nokv.types.commands import Op
 from nokv.types.delegations import DELEGATIONS_MAX, LEASE_S, QUIET_S, Delegate, EndRecalls, Place
+from nokv.types.values import Caller as User
 from nokv.wire.rpc import PollRecalls, RecallsReply
 
 GRANTED_S: Final = LEASE_S * 1.01
@@ -31,6 +32,11 @@ PARKED_S: Final = 0.5
 
 HOLDERS_MAX: Final = 65_536
 """Holders with a lease."""
+
+HOLDERS_PER_TOKEN_MAX: Final = 128
+"""Those of one token."""
+
+_ROOT: Final = User()
 
 TOLD_MAX: Final = 4096
 """Directories in one answer. A holder that has missed more drops all its memory."""
@@ -46,6 +52,8 @@ class _Lease:
     cursor: int
     until_s: float
     parked: Caller | None = None
+    user: User = _ROOT
+    """The caller of the holder's token, or root."""
 
 
 class Recalls:
@@ -69,6 +77,8 @@ class Recalls:
         self._blind_until_s: float | None = None
         """When all leases of earlier leaders are over. None: this node does not lead."""
         self._leases: dict[int, _Lease] = {}
+        self._of_token: Counter[int] = Counter()
+        """Token -> its leases at the last tick, and the new ones since."""
         self._open: dict[int, tuple[float, set[int]]] = {}
         """Version of a recall -> when it ends at the latest, and the holders that it waits for."""
         self._held: dict[Callable[[], None], frozenset[int]] = {}
@@ -171,12 +181,20 @@ class Recalls:
 
     # ------------------------------------------------------------ polls
 
-    def poll(self, call: Caller, poll: PollRecalls) -> None:
-        """Renew or end a lease. Call it after a ReadIndex that began after the poll arrived."""
+    def poll(self, call: Caller, poll: PollRecalls, user: User | None = None) -> None:
+        """Renew or end a lease. Call it after a ReadIndex that began after the poll arrived.
+
+        `user` is the caller of the connection's token.
+        """
         self.polls_total += 1
-        old = self._leases.get(poll.holder)
+        old, user = self._leases.get(poll.holder), user or _ROOT
+        token = user.token
         if not self.leads:
             call.fail(NotLeader("this node does not lead"))
+        elif old is not None and old.user.token != token:
+            call.fail(Forbidden("another client has this number as a holder of delegations"))
+        elif old is None and token and self._of_token[token] >= HOLDERS_PER_TOKEN_MAX:
+            call.fail(Overloaded(f"{HOLDERS_PER_TOKEN_MAX} clients of this token hold delegations"))
         elif old is not None and poll.number < old.number:
             call.fail(NotReady("a later poll of this holder arrived first"))
         elif old is None and len(self._leases) >= HOLDERS_MAX:
@@ -184,7 +202,9 @@ class Recalls:
         else:
             if old is not None:
                 self._answer(poll.holder, old)
-            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, call)
+            elif token:
+                self._of_token[token] += 1
+            lease = _Lease(poll.number, poll.cursor, self._now_s() + GRANTED_S, call, user)
             self._leases[poll.holder] = lease
             if not poll.waits or self._news(poll.holder, lease) != ():
                 self._answer(poll.holder, lease)
@@ -197,7 +217,12 @@ class Recalls:
         if lease.cursor > self._machine.version:
             return None
         places = self._machine.delegations.recalled_after(lease.cursor, holder)
-        return None if places is None or len(places) > TOLD_MAX else tuple(places)
+        if places is None or len(places) > TOLD_MAX:
+            return None
+        # A token must not learn of others, but may have cached one that has left its scopes since.
+        if lease.user.token and not all(self._machine.covers(lease.user, v) for v, _ in places):
+            return None
+        return tuple(places)
 
     def _answer(self, holder: int, lease: _Lease) -> None:
         call, lease.parked = lease.parked, None
@@ -254,6 +279,9 @@ class Recalls:
                 self._answer(holder, lease)
             if now_s >= lease.until_s:
                 del self._leases[holder]
+        if self._of_token:
+            tokens = (lease.user.token for lease in self._leases.values())
+            self._of_token = Counter(filter(None, tokens))
         quiet = self._quiet
         while quiet and (len(quiet) > DELEGATIONS_MAX or next(iter(quiet.values())) <= now_s):
             quiet.popitem(last=False)

@@ -53,7 +53,7 @@ from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.shards import node_of, shard_of
-from nokv.types.values import Marks
+from nokv.types.values import Caller, Marks
 from nokv.wire.rpc import (
     PROTOCOL,
     CloseBackup,
@@ -443,7 +443,7 @@ class Service:
             elif isinstance(request, OpenWatch):
                 self._open_watch(call, request)
             elif isinstance(request, PollRecalls):
-                self.recalls.poll(call, request)
+                self.recalls.poll(call, request, call.connection.caller)
             else:
                 self._renewed(call, request.marks)
 
@@ -497,6 +497,11 @@ class Service:
         """Answer a renewal after leadership was confirmed and everything committed was applied."""
         if not self._duties.active:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
+            return
+        try:
+            marks = self._machine.allowed_marks(call.connection.caller or Caller(), marks)
+        except NokvError as error:
+            call.fail(error)
             return
         session = marks.session
         ttl_ns = self._ages.ttl_ns(session)

@@ -233,7 +233,7 @@ class Shard:
         self._first = FirstShard(
             config.rpc.listen, self.identity, lambda: self.tls and self.tls.client
         )
-        ask = self._first.read if shard else partial(read_here, self.group, self.port.machine)
+        ask = self._first.read if shard else partial(read_here, self.group, self.port)
         self.tokens = Tokens(ask, self.now_s)
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.requires_auth = config.auth.required

@@ -117,9 +117,18 @@ class Roots:
             return self.root(caller, at)
         except Stale:
             moved = None if at.path else self.now((at.view, at.inode))
-            if moved is None:
+            if moved is None or not self.is_open(caller, moved):
                 raise
             return self.root(caller, At(*moved))
+
+    def is_open(self, caller: Caller, place: Place) -> bool:
+        """Whether the caller may learn of a place that it did not name. A token must reach it."""
+        if caller.grant is not None:
+            try:
+                self.root(caller, At(*place))
+            except NokvError:
+                return False
+        return True
 
     def way(self, at: At) -> frozenset[Place]:
         """Return the directories and symbolic links that a path passes, without its last inode."""
@@ -297,6 +306,9 @@ class Roots:
         directory = found.attr.mode >> 12 == FileType.DIRECTORY
         machine.read(caller, Access(at, _READ | _SEARCH if directory else _READ))
         place = found.attr.view, found.attr.inode
+        if not machine.covers(caller, place[0]):
+            message = "permission denied: a watch needs a directory in one of the token's scopes"
+            raise PermissionDenied(message, hint="list them: nokv token show")
         record = machine.view(place[0]) if place[0] else None
         if record is not None and not machine.may_reach(Caller(), (place[0], record.root)):
             raise Stale(f"view {place[0]} lies in the trash")

@@ -45,6 +45,7 @@ from nokv.types.watch import (
     WATCH_KINDS_MAX,
     WATCH_WINDOW_BYTES_MAX,
     WATCH_WINDOW_BYTES_MIN,
+    WatchEvent,
 )
 from nokv.wire.rpc import OpenWatch, WatchFrame, WatchOpened
 
@@ -52,6 +53,12 @@ log = logging.getLogger("nokv.watch")
 
 WATCHES_MAX: Final = 4096
 """Maximum number of open watches on a node."""
+
+WATCHES_PER_TOKEN_MAX: Final = 64
+"""Those of one token."""
+
+TOKEN_BOOKMARK_S: Final = 1.0
+"""Longest time between two bookmarks of a token's watch, so that it ends soon after its scope."""
 
 PUSH_S: Final = 20e-6
 """Approximate time to send a frame, including the write to its socket."""
@@ -80,6 +87,7 @@ SEARCH_ENTRIES: Final = 4096
 REPLACED_MAX: Final = 1024
 """Maximum number of replacements of a watched directory since a client's cursor."""
 
+_REPLACING: Final = (EventKind.ROLLBACK, EventKind.MOVE_IN)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -134,6 +142,8 @@ class Watch:
         self.opened = hub.version
         """The version at which its path was resolved. It lags at least until then."""
         self.bookmark_s = body.bookmark_ms / 1000
+        if body.caller.token:
+            self.bookmark_s = min(self.bookmark_s, TOKEN_BOOKMARK_S)
         self.due_s = now_s + self.bookmark_s
         """When to send the next bookmark and check the caller's permission again."""
 
@@ -262,11 +272,15 @@ class Watches:
         if len(self._all) >= self._limit:
             message = f"{self._limit} watches are open at this node"
             raise Overloaded(message, hint="close some, or watch one directory above them")
+        token = body.caller.token
+        if token and sum(one.caller.token == token for one in self._all) >= WATCHES_PER_TOKEN_MAX:
+            message = f"this token has {WATCHES_PER_TOKEN_MAX} open watches at this node"
+            raise Overloaded(message, hint="close some, or watch one directory above them")
         try:
             attr = self._roots.find(body.caller, body.root)
         except Stale:
             place = self._continued_since(body)
-            if place is None:
+            if place is None or not self._roots.is_open(body.caller, place):
                 raise
             attr = self._roots.find(body.caller, At(*place))
         counters = self._machine.counters
@@ -500,6 +514,20 @@ class Watches:
             hidden = self._hidden[key] = self._machine.is_hidden(caller, view, chain)
         return hidden
 
+    def _tell(self, record: EventRecord, scope: Scope, after: int, look: Look) -> list[WatchEvent]:
+        """Return what `tell` returns. A token gets no event of a former place outside its scopes.
+
+        A rollback above, or new contents, concern its scope even though they begin outside.
+        """
+        events, caller = tell(record, scope, after, look), scope.caller
+        if caller.grant is None:
+            return events
+        return [
+            one
+            for one in events
+            if one.chain or one.kind in _REPLACING or self._machine.covers(caller, one.inode_view)
+        ]
+
     def _rows(self, after: int) -> Iterator[tuple[int, int, EventRecord]]:
         """Yield (key, stored bytes, record). New records are decoded once and cached."""
         decoded = self._decoded
@@ -532,7 +560,7 @@ class Watches:
             for group in self._let_lag(record, start):
                 frames.pop(group, None)
             for group in self._touched(record):
-                events = tell(record, group.scope, start, look)
+                events = self._tell(record, group.scope, start, look)
                 if events:
                     self.events_total += len(events)
                     frames.setdefault(group, Frames()).add(events, counters)
@@ -580,8 +608,12 @@ class Watches:
         for key, size_bytes, record in self._rows(watch.cursor) if watch.cursor < head else ():
             if key > head:
                 break
+            root = watch.root
             self._follow(watch, record)
-            events = tell(record, watch.scope, watch.cursor, look)
+            if watch.root != root and not self._machine.covers(watch.caller, watch.root[0]):
+                self.end(watch, Stale("the watched inode has left the token's scopes"))
+                return seen_bytes
+            events = self._tell(record, watch.scope, watch.cursor, look)
             self.events_total += len(events)
             built.add(events, counters)
             seen_bytes += size_bytes

@@ -1,7 +1,7 @@
 """Removes what has expired in `/.nokv`: private copies, and the private workspaces of tokens.
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
-workspace expires a week after its token.
+workspace expires a week after its token; or with it, if it has only empty directories.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from nokv.client import AsyncClient
 from nokv.client.cluster.calls import ask, change
 from nokv.client.paths import at, decode_name
 from nokv.client.reserved import snapshot_of
-from nokv.client.tokens import all_tokens
+from nokv.client.tokens import token_pages
 from nokv.errors import NotADirectory, NotFound, Stale
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
-from nokv.types.reads import DirEntry, DirPage, ReadDir
+from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
 from nokv.types.tokens import PRIVATE_PREFIX, id_of, label_of
 from nokv.types.values import At, FileType
 
@@ -61,7 +61,11 @@ class PrivateCopies:
         async with self._connect() as fs:
             core, labels = fs.core, None
             if await core.speaks(TOKEN_FORMAT):
-                labels = {label_of(id_of(one.digest)) async for one in all_tokens(core)}
+                labels = {
+                    label_of(id_of(one.digest)): one.has_ended(page.cluster_ns)
+                    async for page in token_pages(core)
+                    for one in page.rows
+                }
             ended = {one async for one in _ended(fs, RESERVED, labels)}
             due, self._ended = ended & self._ended, ended
             for one in sorted(due, key=lambda one: one.path):
@@ -70,8 +74,13 @@ class PrivateCopies:
                     log.info("removed %r, which has expired", one.path)
 
 
-async def _ended(fs: AsyncClient, path: str, labels: set[str] | None) -> AsyncIterator[_Found]:
-    """Yield what has expired in a reserved directory. `labels` are those of the known tokens."""
+async def _ended(
+    fs: AsyncClient, path: str, labels: dict[str, bool] | None
+) -> AsyncIterator[_Found]:
+    """Yield what has expired in a reserved directory.
+
+    `labels` maps those of the listed tokens to whether they have ended; None before their format.
+    """
     async for entry in _directories(fs, at(path)):
         below = f"{path}/{decode_name(entry.name)}"
         if path == RESERVED and SHARD.fullmatch(entry.name):
@@ -81,14 +90,23 @@ async def _ended(fs: AsyncClient, path: str, labels: set[str] | None) -> AsyncIt
             async for one in _copies(fs, below, entry, snapshot_of(int(user[1]), "")):
                 yield one
         elif labels is not None and entry.view and (token := TOKEN.fullmatch(entry.name)):
-            if (label := token[1].decode()) not in labels:
+            label, root = token[1].decode(), At(entry.view, entry.inode)
+            if label not in labels or (labels[label] and await _is_unused(fs, root)):
                 yield _Found(below, at(path), entry.name)
                 continue
-            async for runs in _directories(fs, At(entry.view, entry.inode)):
+            async for runs in _directories(fs, root):
                 if USER.fullmatch(runs.name):
                     inside = f"{below}/{decode_name(runs.name)}"
                     async for one in _copies(fs, inside, runs, f"run-{label}-"):
                         yield one
+
+
+async def _is_unused(fs: AsyncClient, root: At) -> bool:
+    """Return whether a directory has nothing but empty directories."""
+    count = len([one async for one in _directories(fs, root)])
+    with suppress(*_GONE):
+        return (await ask(fs.core, fs.core.options, GetUsage(root), UsageReply)).entries <= count
+    return False
 
 
 async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> AsyncIterator[_Found]:

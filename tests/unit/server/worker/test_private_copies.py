@@ -13,7 +13,7 @@ from nokv.types.views import SnapshotDelete
 def test_only_expired_copies_go() -> None:
     async def main() -> None:
         async with client() as (cluster, fs):
-            copies = PrivateCopies(cluster.connect)
+            copies = PrivateCopies(cluster.operator)
             await copies.remove()
             await fs.mkdir("/.nokv/undo-0", parents=True)
             await fs.mkdir("/a/b", parents=True)

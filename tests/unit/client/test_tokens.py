@@ -1,0 +1,195 @@
+"""`fs.tokens`, and watches with a token."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.unit.server.net.test_tokens import confirming_often, in_loop, with_token
+
+from nokv.client import Watch
+from nokv.errors import (
+    AlreadyExists,
+    Forbidden,
+    InvalidArgument,
+    NokvError,
+    NotFound,
+    Overloaded,
+    PermissionDenied,
+    Stale,
+)
+from nokv.server.shard import watches
+from nokv.server.worker.private_copies import PrivateCopies
+from nokv.types.limits import TOKEN_KEEP_NS
+from nokv.types.values import At
+from nokv.types.views import ExpireSnapshots
+from nokv.wire.rpc import OpenWatch
+
+__all__ = ["confirming_often"]
+
+
+@in_loop
+async def test_tokens_are_listed_with_the_present_places_of_their_scopes() -> None:
+    async with with_token() as (running, operator, _):
+        await operator.mkdir("/data")
+        await operator.workspaces.convert("/data")
+        await operator.snapshots.create("/a/hidden", "then")
+        made = await operator.tokens.create(
+            "b", read=["/data", b"/data"], snapshots="then", user=4242, expires_s=None
+        )
+        assert made.secret not in repr(made)
+        private = ("private", f"/.nokv/token-{made.info.label}")
+        assert made.info.scopes == (("read", "/data"), ("snapshot", "then"), private)
+        attr = await operator.stat(private[1])
+        assert (attr.uid, attr.gid, attr.mode & 0o7777) == (4242, 4242, 0o700)
+        await operator.rename("/data", "/a/data")
+        await operator.snapshots.delete("then")
+        await operator.tokens.revoke("agent")
+        (listed,) = await operator.tokens.list()
+        assert listed == made.info._replace(scopes=(("read", "/a/data"), ("snapshot", ""), private))
+        assert [one.state for one in await operator.tokens.list(ended=True)] == [
+            "revoked",
+            "active",
+        ]
+        assert await operator.tokens.own() is None
+        async with running.connect(token=made.secret) as fs, running.connect() as plain:
+            assert await fs.tokens.own() == listed
+            create = fs.tokens.create("c", read="/a/data", user=1)
+            for call in (plain.tokens.list(), fs.tokens.list(), fs.tokens.revoke("b"), create):
+                with pytest.raises(Forbidden):
+                    await call
+
+
+@in_loop
+async def test_a_refused_token_leaves_nothing_behind() -> None:
+    async with with_token() as (_, operator, _):
+        await operator.workspaces.create("/a/w/inner")
+        await operator.snapshots.create("/", "all")
+        before = await operator.listdir("/.nokv")
+        wrong: list[tuple[type[NokvError], dict[str, object]]] = [
+            (AlreadyExists, {"name": "agent"}),
+            (NotFound, {"read": "/missing"}),
+            (NotFound, {"snapshots": ["missing"]}),
+        ]
+        invalid = {
+            "name": ["a b", "", "nokvt_secret", 5],
+            "write": [(), "/", "/a", "a", [None], ["/a/w"] * 17],
+            "read": ["/a/w", "/a/w/inner"],
+            "snapshots": ["all", [5]],
+            "user": [0, "root", "", "no-such-user", "1:", "1\0", 2**40, None, True],
+            "groups": [["no-such-group"], "7", list(range(1, 2000))],
+            "expires_s": [0, 0.5, 4e9, -1],
+        }
+        wrong += [(InvalidArgument, {key: one}) for key, some in invalid.items() for one in some]
+        for error, given in wrong:
+            with pytest.raises(error):
+                await operator.tokens.create(**{"name": "b", "write": "/a/w", "user": 1} | given)
+        assert await operator.listdir("/.nokv") == before
+        assert len(await operator.tokens.list()) == 1
+
+
+@in_loop
+async def test_private_workspaces_and_their_copies_expire() -> None:
+    async with with_token() as (running, operator, _):
+
+        async def remove() -> list[str]:
+            before = await operator.listdir("/.nokv")
+            await copies.remove()
+            assert await operator.listdir("/.nokv") == before
+            await copies.remove()
+            return await operator.listdir("/.nokv")
+
+        copies = PrivateCopies(running.operator)
+        label = (await operator.tokens.list())[0].label
+        unused = (await operator.tokens.create("unused", read="/a/w", user=1)).info.label
+        runs = f"/.nokv/token-{label}/run-1000"
+        for path in (runs, f"/.nokv/token-{unused}/run-1"):
+            await operator.mkdir(path)
+        for name in ("kept", "expired", "no snapshot's name"):
+            await operator.clone("/a/w", f"{runs}/{name}")
+        await operator.snapshots.create("/a/w", f"run-{label}-kept", hold=True)
+        assert len(await remove()) == 2
+        assert await operator.listdir(runs) == ["kept", "no snapshot's name"]
+        for name in ("agent", "unused"):
+            await operator.tokens.revoke(name)
+        assert await remove() == [f"token-{label}"]
+        running.cluster_ns += TOKEN_KEEP_NS
+        running.internal(ExpireSnapshots(1))
+        assert await remove() == []
+
+
+# ---------------------------------------------------------------- watches
+
+
+async def until(watch: Watch, last: str) -> list[tuple[str, str | None, str]]:
+    """Return kind, path and token of the changes up to that of a path."""
+    found: list[tuple[str, str | None, str]] = []
+    while not found or found[-1][1] != last:
+        for one in await watch.take(1):
+            assert "hidden" not in repr(one)
+            found.append((one.kind, one.path, one.by))
+    return found
+
+
+@pytest.mark.parametrize("how", ["own", "above", "publish"])
+@in_loop
+async def test_a_watch_follows_its_scope_and_shows_nothing_outside(how: str) -> None:
+    async with with_token() as (running, operator, secret), running.connect(token=secret) as fs:
+        await operator.snapshots.create("/a/w" if how == "own" else "/a", "then")
+        root, since = await fs.stat("/a/w"), running.machine.version
+        async with fs.watch("/a/w") as live, operator.watch("/a/w") as same_directory:
+            await fs.mkdir("/a/w/first")
+            await operator.mkdir("/a/hidden/x")
+            await operator.rename("/a/w", "/a/hidden/hidden")
+            await operator.rename("/a/hidden/hidden", "/a/w")
+            if how == "publish":
+                await operator.publish("/a/w", {"new": b""}, mode="replace")
+            else:
+                await operator.rollback("/a/w" if how == "own" else "/a", "then")
+            await operator.mkdir("/a/hidden/y")
+            await operator.mkdir("/a/w/last")
+            seen = await until(live, "/a/w/last")
+            assert (await same_directory.take(1))[0].by == "agent"
+        assert seen[0] == ("create", "/a/w/first", "agent")
+        assert seen[-1] == ("create", "/a/w/last", "")
+        assert {kind for kind, _, _ in seen[-3:]} & {"rollback", "move_in"}
+        if how == "above":
+            return  # no caller can resume in a nested view from before that
+        async with fs.watch("/a/w", since=since) as resumed:
+            again = await until(resumed, "/a/w/last")
+            assert [one[::2] for one in again if one[0] == "create"] == [
+                seen[0][::2],
+                seen[-1][::2],
+            ]
+        by_number = Watch(fs.core, fs.core.options, At(root.view, root.inode), since=since)
+        async with by_number:
+            assert (await until(by_number, "/last"))[0][::2] == seen[0][::2]
+
+
+@in_loop
+async def test_a_watch_needs_a_scope_and_ends_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "WATCHES_PER_TOKEN_MAX", 1)
+    async with with_token() as (running, operator, secret), running.connect(token=secret) as fs:
+        connection = await fs.core.router.find_leader(20)
+
+        async def error_at(at: At) -> NokvError:
+            with pytest.raises(NokvError) as caught:
+                await connection.call(OpenWatch(operator.core.caller, at, 1 << 20, since=1))
+            return caught.value
+
+        hidden = await operator.stat("/a/hidden")
+        unknown = await error_at(At(0, hidden.inode))
+        assert isinstance(unknown, Stale)
+        await operator.snapshots.create("/a/hidden", "then")
+        await operator.rollback("/a/hidden", "then")
+        assert (await error_at(At(0, hidden.inode))).message == unknown.message
+        assert isinstance(await error_at(At(path=(b"a", b"hidden"))), NotFound)
+        for above in (At(), At(path=(b"a",))):
+            assert isinstance(await error_at(above), PermissionDenied)
+        async with fs.watch("/a/w") as watch, operator.watch("/a/w"):
+            assert isinstance(await error_at(At(path=(b"a", b"w"))), Overloaded)
+            await operator.remove_tree("/a/w")
+            await operator.stat("/")
+            running.nodes[0].watches.tick(asyncio.get_running_loop().time() + 1)
+            with pytest.raises(Stale):
+                await until(watch, "")
