@@ -24,7 +24,6 @@ from nokv.types.reads import (
     VolumeReply,
 )
 from nokv.types.values import At
-from nokv.wire.secret import token_from_environment
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -62,6 +61,8 @@ def run(
 
 
 async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int, token: str) -> None:
+    from nokv.wire.secret import token_from_environment
+
     try:
         token = token or token_from_environment()
         seen = await look(cluster, cluster_id, token=token)

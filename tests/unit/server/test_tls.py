@@ -26,9 +26,10 @@ from nokv.errors import ConfigError, Forbidden, NotReady, Unavailable, WrongClus
 from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
 from nokv.server.net import acceptor
-from nokv.server.net.rpc import Call, RpcServer
+from nokv.server.net.rpc import STRANGER_BYTES_MAX, Call, RpcServer
 from nokv.server.tls import CurrentTls, NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
+from nokv.wire.framing import frame
 from nokv.wire.identity import Identity, identity_of
 from nokv.wire.rpc import PROTOCOL, Hello, HelloReply, Propose, RequestBody, ResultsReply, Role
 from nokv.wire.tls import (
@@ -37,6 +38,7 @@ from nokv.wire.tls import (
     connect_context,
     files_from_environment,
     server_context,
+    shake_hands,
 )
 
 CLUSTER = "abcdef"
@@ -337,6 +339,34 @@ def test_clients_and_nodes_are_served(folder: Path, uv: bool) -> None:
         assert server.hostile_total == 0
 
     run(folder, test, uv=uv)
+
+
+def test_only_the_peer_port_demands_a_certificate(folder: Path) -> None:
+    tls = node_tls(folder)
+    bare = client_context(files(folder, "client-somebody")._replace(cert="", key=""))
+    shake_hands(tls.rpc, bare)
+    with pytest.raises(ssl.SSLError):
+        shake_hands(tls.server, bare)
+
+
+def test_clients_without_certificate_and_hello_are_bounded(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.server.net.rpc.STRANGERS_MAX", 1)
+    bare = client_context(files(folder, "client-somebody")._replace(cert="", key=""))
+
+    async def test(server: RpcServer, address: str) -> None:
+        host, _, port = address.rpartition(":")
+        first, second = [await asyncio.open_connection(host, port, ssl=bare) for _ in range(2)]
+        assert await first[0].read()
+        second[1].write(frame(bytes(2 * STRANGER_BYTES_MAX))[:-1])
+        with contextlib.suppress(OSError):
+            await second[0].read()
+        assert not server.strangers
+        for _, writer in (first, second):
+            writer.transport.abort()
+
+    run(folder, test, hello_ms=600_000)
 
 
 def test_a_client_is_no_worker(folder: Path) -> None:
