@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.cluster.conftest import WITHOUT_WORKER, Done, Nokv, client
-from tests.cluster.test_backup import RestoredNode
+from tests.cluster.test_backup import RestoredNode, make
 
 from nokv.cli.main import main
 from nokv.client import ClientConfig, TlsFiles, connect
@@ -203,7 +203,6 @@ def nokv(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> 
                 patch.setenv("NOKV_TOKEN", token)
             done = Done(main([os.fspath(one) for one in arguments]), *capfd.readouterr())
         assert done.code == code, done
-        log.info("%s\n%s%s", arguments, done.out, done.err)
         return done
 
     return run
@@ -212,7 +211,7 @@ def nokv(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> 
 def test_the_commands_where_a_token_is_required(
     nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, restored = tmp_path / "cluster", RestoredNode(tmp_path)
+    home = tmp_path / "cluster"
     nokv("up", "--dir", home, "--nodes", "1", "--free-ports", "--require-token")
     try:
         folder = ClusterFolder(home)
@@ -246,9 +245,8 @@ def test_the_commands_where_a_token_is_required(
         for words in (["doctor"], ["volume", "show"], ["backup", "list"], ["gc", "status"]):
             nokv(*words, *node, token=secret)
 
-        nokv("backup", "create", "--to", f"file:{tmp_path / 'b'}", *node, token=secret)
         assert secret not in nokv("token", "revoke", secret, *node, code=1).err
-        nokv("token", "revoke", "agent-7", *node)
+        nokv("token", "revoke", "agent-7", token=root)
         assert "revoked" in nokv("ls", "/", token=secret, code=1).err
         assert "agent-7" in nokv("token", "list", "--all", *node).out
         metrics = probe(folder.members[0].http_address, "/metrics")[1].decode()
@@ -257,13 +255,35 @@ def test_the_commands_where_a_token_is_required(
     finally:
         nokv("down", "--dir", home)
 
-    # The backup does not know of the revocation.
+
+def test_a_restore_revokes_all_tokens(
+    nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def back_up(cluster: LocalCluster) -> str:
+        brief = ClientConfig(session_ttl_s=5.0)  # the restored cluster is silent for so long
+        async with connect(cluster.addresses, token=cluster.folder.token, config=brief) as fs:
+            await fs.workspaces.create("/w")
+            made = await fs.tokens.create("agent", read="/w", user=1000)
+            await make(fs, "b", tmp_path / "b")
+            return made.secret
+
+    async def knock(secret: str) -> None:
+        with pytest.raises(TokenRefused):  # also during the silence, no hello succeeds
+            await connect(
+                restored.address, token=secret, config=ClientConfig(deadline_s=PATIENCE_S)
+            )
+
+    restored = RestoredNode(tmp_path)
     there = "--config", restored.config
-    nokv("backup", "restore", f"file:{tmp_path / 'b'}", *there, "--silence", "1s")
-    monkeypatch.setenv("NOKV_CLUSTER", restored.address)
-    try:
-        restored.start()
-        assert "revoked" in nokv("ls", "/", "--timeout", "120", token=secret, code=1).err
-        assert nokv(*create[:-2], *there).err  # this node requires no token
-    finally:
-        restored.stop()
+    with LocalCluster.start(1) as cluster:
+        secret = asyncio.run(back_up(cluster))
+        nokv("backup", "restore", f"file:{tmp_path / 'b'}", *there, "--silence", "1s")
+        monkeypatch.setenv("NOKV_CLUSTER", restored.address)
+        try:
+            restored.start()
+            asyncio.run(knock(secret))
+            again = nokv("token", "create", "agent", "--read", "/w", "--user", "1000", *there)
+            assert "[auth]" in again.err
+            nokv("ls", "/w", token=again.out.strip())
+        finally:
+            restored.stop()

@@ -189,11 +189,18 @@ def _note_own_config() -> None:
 def cluster_token(options: argparse.Namespace) -> str:
     """Return the cluster's token, from the data directory of a node.
 
-    If that is the node of ./node.toml, it becomes the one of --config, so the command goes there.
+    Without --config, the environment may have it instead. If the node is that of ./node.toml, it
+    becomes the one of --config, so the command goes there.
 
     Raises:
         ConfigError, DataDirectoryError: the settings or the data directory cannot be read.
     """
+    from nokv.wire.secret import is_scoped, token_from_environment
+
+    with contextlib.suppress(ConfigError):
+        given = "" if options.config else token_from_environment()
+        if given and not is_scoped(given.encode()):
+            return given
     from nokv.server.config import load
     from nokv.server.datadir import read_identity
 

@@ -318,7 +318,8 @@ def rule_of(annotation: str) -> Rule | None:
 
 
 def _refuse(where: str, name: str, rule: Rule, value: object) -> NoReturn:
-    message = f"{where}: invalid {name}: {reprlib.repr(value)}"
+    shown = f"a {type(value).__name__}" if name == "token" else reprlib.repr(value)
+    message = f"{where}: invalid {name}: {shown}"
     raise InvalidArgument(message, hint=rule.remedy or f"give {rule.wanted}")
 
 

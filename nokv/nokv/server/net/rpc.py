@@ -78,6 +78,9 @@ STREAM_ERROR_ID: Final = 0
 REFUSALS_MAX: Final = 64
 """Connections beyond the limit that may wait for their refusal. Further ones are closed at once."""
 
+TOKEN_SHARE: Final = 4
+"""One token may have a quarter of the open requests, and of their bytes."""
+
 STRANGERS_MAX: Final = 64
 """TLS connections without a certificate that have sent no hello yet. Beyond it, the oldest ends."""
 
@@ -316,6 +319,13 @@ class RpcServer:
             for connection in list(self.connections):
                 connection.sweep(now_s)
 
+    def has_its_share(self, use: Use) -> bool:
+        """Return whether new requests of a token must be refused, to leave room for others."""
+        return (
+            use.requests * TOKEN_SHARE >= self.config.requests_max
+            or use.request_bytes * TOKEN_SHARE >= self.config.request_bytes_max
+        )
+
     def full(self) -> bool:
         """Return whether new requests must be refused."""
         config = self.config
@@ -439,8 +449,7 @@ class Connection(asyncio.Protocol):
             server.tokens.leave(self, self._use)
         for call in self._calls:
             call.open = False
-            server.requests -= 1
-            server.request_bytes -= call.size_bytes
+            self._count(-1, call)
         self._calls.clear()
         streams, self._streams = self._streams, {}
         for stream in streams.values():
@@ -553,16 +562,28 @@ class Connection(asyncio.Protocol):
         if server.full() or server.stopping or request.shard != server.shard or left_ms < 0:
             self._send(request.id, error_reply(self._refusal(request)))
             return
+        if self._use is not None and server.has_its_share(self._use):
+            server.overloaded_total += 1
+            self._send(request.id, error_reply(Overloaded("the token has too many open requests")))
+            return
         call = Call(self, request.id, now_s, now_s + left_ms / 1000, len(data))
         self._calls.add(call)
         if not server.requests:
             server.sweep_soon()
-        server.requests += 1
-        server.request_bytes += len(data)
+        self._count(1, call)
         try:
             server.handler.handle(call, body)
         except NokvError as error:
             call.fail(error)
+
+    def _count(self, sign: int, call: Call) -> None:
+        """Add an open request to the server's and the token's, or subtract it."""
+        server, use, n_bytes = self._server, self._use, sign * call.size_bytes
+        server.requests += sign
+        server.request_bytes += n_bytes
+        if use is not None:
+            use.requests += sign
+            use.request_bytes += n_bytes
 
     def _steer(self, body: GrantWatch | CloseWatch) -> None:
         """Pass a message to its stream.
@@ -712,8 +733,7 @@ class Connection(asyncio.Protocol):
         server = self._server
         call.open = False
         self._calls.discard(call)
-        server.requests -= 1
-        server.request_bytes -= call.size_bytes
+        self._count(-1, call)
         server.seconds.observe(server.now_s() - call.arrived_s)
         self._send(call.id, body)
         if self._backlog:

@@ -54,6 +54,9 @@ class Use:
     until_s: float
     """When its last confirmation ends."""
     holders: set[Holder] = field(default_factory=set)
+    requests: int = 0
+    request_bytes: int = 0
+    """Number and size of their unanswered requests."""
 
 
 def unconfirmed() -> NotReady:

@@ -217,12 +217,10 @@ class Recalls:
         if lease.cursor > self._machine.version:
             return None
         places = self._machine.delegations.recalled_after(lease.cursor, holder)
-        if places is None or len(places) > TOLD_MAX:
-            return None
-        # A token must not learn of others, but may have cached one that has left its scopes since.
-        if lease.user.token and not all(self._machine.covers(lease.user, v) for v, _ in places):
-            return None
-        return tuple(places)
+        covers, user = self._machine.covers, lease.user
+        if user.token and places and not all(covers(user, view) for view, _ in places):
+            return None  # it must not learn of such a one, but may have cached it while it could
+        return None if places is None or len(places) > TOLD_MAX else tuple(places)
 
     def _answer(self, holder: int, lease: _Lease) -> None:
         call, lease.parked = lease.parked, None

@@ -18,6 +18,7 @@ from nokv.client import AsyncClient
 from nokv.errors import (
     ConfigError,
     Forbidden,
+    InvalidArgument,
     NokvError,
     NotReady,
     OutcomeUnknown,
@@ -185,6 +186,9 @@ async def test_wrong_secrets_are_refused_and_not_repeated() -> None:
             with pytest.raises(TokenRefused) as caught:
                 await running.connect(token=wrong)
             assert secret[:20] not in f"{caught.value!r} {hello_with(wrong.encode(), '', '')}"
+        with pytest.raises(InvalidArgument) as invalid:
+            running.connect(token=secret.encode())
+        assert SECRET_PREFIX not in str(invalid.value)
         assert (running.nodes[0].tokens.refused_total, running.nodes[0].tokens.in_use) == (3, 0)
 
 
@@ -205,6 +209,23 @@ async def test_a_token_has_a_limited_number_of_connections(monkeypatch: pytest.M
     async with with_token() as (running, _, secret), running.connect(token=secret):
         with pytest.raises(Overloaded):
             await running.connect(token=secret)
+
+
+@in_loop
+async def test_a_token_leaves_requests_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with with_token() as (running, operator, secret):
+        node, connection = running.nodes[0], await greeted(running, secret)
+        monkeypatch.setattr("nokv.server.net.rpc.TOKEN_SHARE", node.server.config.requests_max // 2)
+        for _ in range(3):
+            await connection.call(rpc.Status())
+        node.silent = True
+        unanswered = [connection.send(rpc.Status(), timeout_s=60) for _ in range(2)]
+        with pytest.raises(Overloaded):
+            await connection.call(rpc.Status())
+        node.silent = False
+        await operator.stat("/")
+        await connection.close()
+        await asyncio.gather(*unanswered, return_exceptions=True)
 
 
 @in_loop
