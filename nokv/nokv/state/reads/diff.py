@@ -7,23 +7,18 @@ compared on its own: names, path and attributes. So a page does not depend on th
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import groupby
 from typing import Any
 
-from nokv.errors import InvalidArgument, NokvError, ResultTooLarge, VersionNotPinned
+from nokv.errors import InvalidArgument, ResultTooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import is_directory, is_regular, view_of
-from nokv.state.reads.diff_side import Look, Side, Slot, lineage
+from nokv.state.reads.diff_side import Look, Side, Slot
 from nokv.state.store import keys
-from nokv.state.store.branches import PRESENT
-from nokv.state.store.families import Family
-from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Dentry, Inode, born_of
+from nokv.state.store.records import Dentry, Inode
 from nokv.state.store.txn import Txn
-from nokv.state.views.touched import pins_since, touched
+from nokv.state.views.spans import Span, changed_inodes, related
 from nokv.types.diffs import Changed, Diff, DiffKind, DiffReply, DiffRow, Seen
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.values import Caller, FileType
@@ -35,9 +30,6 @@ _INODE = b"\x01"
 _CURSOR_BYTES = 1 + 8
 SKIPS = 16
 """Skipping this many inodes costs as much as comparing one."""
-
-_Found = tuple[int, bool]
-"""(inode, whether it may differ). Inodes that cannot differ are included to limit the work."""
 
 _LAST = 2**64 - 1
 _DIRECTORY = FileType.DIRECTORY
@@ -94,84 +86,6 @@ def _read_cursor(after: bytes) -> tuple[Slot | None, int]:
         return None, ino
     message = "a cursor that no page answered"
     raise InvalidArgument(message)
-
-
-# ---------------------------------------------------------------- finding candidates
-
-
-class Span:
-    """The views, and ranges of versions, in which two states can differ.
-
-    Each state depends on a view and its origins. A flattened view has no origin any more. Two
-    states without a common view are compared completely. An inode number means the same in both,
-    because their roots are the same directory.
-    """
-
-    def __init__(self, shard: Shard, left: tuple[int, int], right: tuple[int, int]) -> None:
-        a, b = lineage(shard, *left), lineage(shard, *right)
-        below = [view for view, _ in b]
-        common = next((i for i, (view, _) in enumerate(a) if view in below), None)
-        if common is None:
-            self.view = self.low = self.high = 0
-            self.diverged = a + b
-            return
-        view, version = a[common]
-        at = below.index(view)
-        other = b[at][1]
-        self.view = view
-        self.low, self.high = min(version, other), max(version, other)
-        """Changes of the common view in (low, high] can be differences."""
-        self.diverged = a[:common] + b[:at]
-        """(view, version) of the views that only one state uses. Their own records can be
-        differences."""
-        if self.low < self.high and self.low not in shard.pins(view):
-            message = f"view {view} is not pinned at version {self.low}"
-            raise VersionNotPinned(message)
-
-
-def related(shard: Shard, left: tuple[int, int], right: tuple[int, int]) -> bool:
-    """Whether two views, each at a version, can be compared. Their common view must be pinned."""
-    try:
-        Span(shard, left, right)
-    except NokvError:
-        return False
-    return True
-
-
-def changed_inodes(shard: Shard, span: Span, after: int) -> Iterator[_Found]:
-    """Yield each inode above `after` that may differ or is skipped, once and ascending."""
-    pins = pins_since(shard, span.view, span.low, span.high)
-    streams = [_changed(touched(shard, span.view, pin, after)) for pin in pins]
-    for view, version in span.diverged:
-        streams.append(_own(shard, view, version, after))
-        if version != PRESENT:
-            streams.append(_past(shard, view, version, after))
-    merged = heapq.merge(*streams, key=_inode_of)
-    for ino, found in groupby(merged, key=_inode_of):
-        yield ino, any(may_differ for _, may_differ in found)
-
-
-def _inode_of(found: _Found) -> int:
-    return found[0]
-
-
-def _changed(inodes: Iterator[int]) -> Iterator[_Found]:
-    for ino in inodes:
-        yield ino, True
-
-
-def _own(shard: Shard, view: int, version: int, after: int) -> Iterator[_Found]:
-    end = keys.after_prefix(keys.pack(view))
-    for key, value in shard.own_scan(Family.INODE, keys.pack2(view, after + 1), end):
-        yield int.from_bytes(key[keys.VIEW_BYTES :], "big"), born_of(value) <= version
-
-
-def _past(shard: Shard, view: int, version: int, after: int) -> Iterator[_Found]:
-    prefix = keys.pack(view) + bytes([Family.INODE])
-    start = prefix + keys.pack(after + 1)
-    for row, value in shard.own_scan(Family.HISTORY, start, keys.after_prefix(prefix)):
-        _, key, death = keys.history_parts(row)
-        yield int.from_bytes(key[keys.VIEW_BYTES :], "big"), born_of(value) <= version < death
 
 
 # ---------------------------------------------------------------- comparing

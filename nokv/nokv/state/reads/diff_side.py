@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from nokv.errors import NameTooLong, ResultTooLarge, Stale, VersionNotPinned
+from nokv.errors import NameTooLong, ResultTooLarge, VersionNotPinned
 from nokv.state.context import is_directory, load_dentry, load_usage, names_inside
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
@@ -237,24 +237,6 @@ class Side:
 def join(path: bytes, name: bytes) -> bytes:
     """Return the path of a name below a directory's path."""
     return path + b"/" + name if path else name
-
-
-def lineage(shard: Shard, view: int, version: int) -> list[tuple[int, int]]:
-    """Return (view, version) of a view and of all its origins, starting with the view.
-
-    Raises Stale if one of them no longer exists.
-    """
-    found = [(view, version)]
-    while view:
-        record = shard.view(view)
-        if record is None:
-            message = f"no view {view}"
-            raise Stale(message)
-        if record.origin is None:
-            break
-        view, version = record.origin, record.origin_version
-        found.append((view, version))
-    return found
 
 
 def _grafts(shard: Shard, view: int, version: int) -> list[tuple[int, bytes, int]]:

@@ -17,7 +17,7 @@ from nokv.errors import (
 )
 from nokv.state.arguments import check_at
 from nokv.state.context import is_directory, load_usage, view_of
-from nokv.state.reads.diff import SKIPS, Span, changed_inodes
+from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
 from nokv.state.store import keys
 from nokv.state.store.branches import page_at
@@ -36,6 +36,7 @@ from nokv.state.tree.merge_sides import (
 )
 from nokv.state.views.bases import find_base
 from nokv.state.views.snapshots import stored
+from nokv.state.views.spans import Span, changed_inodes
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (
     UNDO_PREFIX,

@@ -56,13 +56,13 @@ def need_same_trees(ctx: Context, version: int, tops: dict[int, list[int]]) -> N
         for pin in pins_since(ctx.txn, view, version):
             for ino in touched(ctx.txn, view, pin):
                 left -= 1
-                is_inside = _is_inside(ctx.txn, view, ino, here)
-                if is_inside or not left or _is_inside(then, view, ino, there):
+                is_here = is_inside(ctx.txn, view, ino, here)
+                if is_here or not left or is_inside(then, view, ino, there):
                     message = "the directory may have changed since the snapshot"
                     raise PredicateFailed(message)
 
 
-def _is_inside(source: Source, view: int, ino: int, below: dict[int, bool]) -> bool:
+def is_inside(source: Source, view: int, ino: int, below: dict[int, bool]) -> bool:
     """Whether an inode is the directory that `below` is about, or has a name at any depth in it."""
     if ino in below:
         return below[ino]
