@@ -67,7 +67,7 @@ class Who(Struct, frozen=True, gc=False):
     pid: int
     """Its thread, as the mount's process sees it; 0: it runs outside the mount's PID namespace."""
     is_squashed: bool = False
-    """Whether it counts as nobody, without the groups of the process."""
+    """Whether it counts as nobody or as a token's user, without the groups of the process."""
 
 
 SERVICE: Final = Who(0, 0, 0)

@@ -244,7 +244,9 @@ def check_absent_names(release: str) -> None:
         raise ConfigError(message, hint="mount without it")
 
 
-def mount(source: str, directory: str, flags: int = 0, *, kernel_checks: bool = True) -> int:
+def mount(
+    source: str, directory: str, flags: int = 0, *, kernel_checks: bool = True, shared: bool = True
+) -> int:
     """Mount a directory, and return the connection to the kernel that its requests arrive on.
 
     Args:
@@ -252,6 +254,7 @@ def mount(source: str, directory: str, flags: int = 0, *, kernel_checks: bool = 
         directory: an absolute path.
         flags: MS_RDONLY, MS_NOEXEC or both.
         kernel_checks: let the kernel check permissions.
+        shared: let other users in, if this machine allows it.
 
     Raises:
         ConfigError: this machine or user cannot mount the directory.
@@ -259,7 +262,7 @@ def mount(source: str, directory: str, flags: int = 0, *, kernel_checks: bool = 
     check()
     mount_it = _mount_by_helper if os.geteuid() else mount_directly
     options = ["default_permissions"] if kernel_checks else []
-    if is_shared():
+    if shared and is_shared():
         options.append("allow_other")
     return mount_it(source, directory, options, flags)
 

@@ -107,10 +107,13 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         flags: int = 0,
         *,
         kernel_checks: bool = True,
+        shared: bool = True,
     ) -> None:
         """Mount `directory`. The arguments are those of `Device`."""
         super().__init__()
-        self.consequences = [LACKING] if mounts.is_shared() else [LACKING, mounts.NOT_SHARED]
+        self.consequences = (
+            [LACKING] if mounts.is_shared() or not shared else [LACKING, mounts.NOT_SHARED]
+        )
         self.enable_acl = kernel_checks
         self._operations: Operations
         self._metrics: Metrics
@@ -129,7 +132,9 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         """The nodes of opened directories. `Frozen` uses the node as the handle of each open."""
         self._abandoned: set[asyncio.Task[None]] = set()
         """What killed programs asked for."""
-        self._fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks)
+        self._fd = mounts.mount(
+            source, directory, flags, kernel_checks=kernel_checks, shared=shared
+        )
         pyfuse3.asyncio.enable()
         pyfuse3.init(self, f"/dev/fd/{self._fd}", set())
         self._notifier = Notifier[int](

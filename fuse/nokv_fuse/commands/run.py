@@ -524,7 +524,7 @@ async def _serve(
     from nokv_fuse.cluster import Requests
     from nokv_fuse.fs.top import Cover, find_top
     from nokv_fuse.kernel.device import Device
-    from nokv_fuse.process.serve import Settings, answer
+    from nokv_fuse.process.serve import Settings, answer, with_token
 
     requests = Requests(mount.core, Options(WAIT_S))
     cover, copy = None, components(run.copy)
@@ -540,11 +540,12 @@ async def _serve(
     if Path(place.cwd).is_relative_to(there):
         there = place.cwd
     uid = os.geteuid()
+    how = Settings(WAIT_S, cache_metadata=options.cache_metadata, write_back=options.write_back)
     device = Device("", place.directory, kernel_checks=not uid, made=program.mount)
     answering = asyncio.create_task(
         answer(
             *(mount, device, top, lambda: program.start(there)),
-            Settings(WAIT_S, cache_metadata=options.cache_metadata, write_back=options.write_back),
+            with_token(how, mount.core.caller),
             cover=cover,
             owner=(uid, os.getegid()) if uid else None,
         )

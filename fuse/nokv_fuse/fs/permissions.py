@@ -34,6 +34,9 @@ class Permissions:
 
     def caller(self, who: Who, *nodes: Node, gid: int | None = None) -> Caller:
         """Return the caller of a request about inodes. `gid`: a group that the request names."""
+        own = self.requests.core.caller
+        if own.grant is not None:
+            return own
         return self._callers.get(who, self._groups(nodes, gid) if who.uid else ())
 
     def _groups(self, nodes: Sequence[Node], gid: int | None) -> Iterator[int]:
@@ -58,6 +61,8 @@ class Permissions:
         if file is not None and file.contents.fresh:
             await file.publish()  # owner and mode may not be published yet
             known = None
+        if mask & os.W_OK and self.requests.core.caller.token:
+            known = None  # the mode does not show a read scope
         if known is not None and not mask & ~known:
             return
         caller = self.caller(who, node)

@@ -69,8 +69,16 @@ def groups_in(acl: bytes) -> tuple[int, ...]:
     return tuple(gid for tag, _, gid in struct.iter_unpack("<HHI", acl[4:]) if tag == ACL_GROUP)
 
 
+def as_token(caller: Caller) -> str:
+    """Return the `squash` with which all processes count as a token's user; empty without one."""
+    return f"{caller.uid}:{caller.gid}" if caller.token else ""
+
+
 def squashed(who: Who, squash: str) -> Who:
-    """Return the process as it counts in a mount with the option `--squash`."""
+    """Return the process as it counts in a mount with `--squash`, or with `as_token`."""
+    if ":" in squash:
+        uid, gid = map(int, squash.split(":"))
+        return Who(uid, gid, who.pid, is_squashed=True)
     if squash == "all" or (squash == "root" and who.uid == 0):
         return Who(NOBODY, NOBODY, who.pid, is_squashed=True)
     return who

@@ -102,6 +102,7 @@ class Device:
         flags: int = 0,
         *,
         kernel_checks: bool = True,
+        shared: bool = True,
         made: mounts.Made | None = None,
         is_frozen: bool = False,
         agreed: Agreed | None = None,
@@ -111,7 +112,7 @@ class Device:
         Args:
             source: what df(1) shows as the filesystem.
             directory: an absolute path.
-            flags, kernel_checks: as for `mounts.mount`.
+            flags, kernel_checks, shared: as for `mounts.mount`.
             made: a mount of another namespace, to use instead.
             is_frozen: nothing ever changes, and the kernel alone checks the permissions.
             agreed: an earlier process has served `made`, with this result of INIT.
@@ -124,7 +125,7 @@ class Device:
         """What does not work with this kernel or machine."""
         self._buffer = memoryview(bytearray(WRITE_BYTES + 2 * protocol.BLOCK_BYTES))
         if made is None:
-            fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks)
+            fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks, shared=shared)
             made = mounts.Made(fd, mounts.device_of(directory))
         self.made: Final = made
         self._fd = made.connection
@@ -155,7 +156,7 @@ class Device:
             self.forget_names,
         )
         self._copying = ThreadPoolExecutor(2, "reply")
-        if not mounts.is_shared():
+        if shared and not mounts.is_shared():
             self.consequences.append(mounts.NOT_SHARED)
 
     def _negotiate(self) -> Agreed:

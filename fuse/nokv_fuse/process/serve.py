@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from nokv._signals import heeded
 from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.client.inner import AnyPath, Connecting, Core, Options, components, expect, join
-from nokv.errors import ConfigError, Unavailable
+from nokv.errors import ConfigError, Unavailable, UsageError
 from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, Made, device_of, find_mount, unmount
 from nokv.types.values import At, Caller
@@ -35,6 +35,7 @@ from nokv_fuse.fs.operations import MEMORY_BYTES, VALID_S, Operations
 from nokv_fuse.fs.snapshots import SnapshotDirectory
 from nokv_fuse.fs.top import Cover, Top, find_in_snapshot, find_top
 from nokv_fuse.handover.ledger import Ledger, Tables, new_file
+from nokv_fuse.kernel.callers import as_token
 from nokv_fuse.kernel.device import Agreed, Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
 from nokv_fuse.metadata.nodes import UNRECORDED
@@ -84,6 +85,8 @@ class Settings(NamedTuple):
     snapshot: str = ""
     """Show the state in this snapshot, and renew its lease."""
     squash: str = ""
+    is_private: bool = False
+    """Only this user may enter, and only the cluster checks permissions."""
     """Treat `root` or `all` users as nobody."""
     valid_s: float = VALID_S
     """How long the kernel may cache names and attributes."""
@@ -141,6 +144,7 @@ async def run(
     with aborted_if_killed(directory) if link is None else nullcontext():
         async with connecting as fs:
             _keep_visible(fs.core, directory)
+            how = with_token(how, fs.core.caller)
             read_only = how.read_only or bool(how.snapshot)
             if not read_only:
                 await _need_format(fs.core)
@@ -172,6 +176,19 @@ async def run(
                     fs, device, top, mounted, how, pages=pages, is_frozen=frozen, own=own
                 )
                 return ended.journal is not None and ended.journal.failure is not None
+
+
+def with_token(how: Settings, caller: Caller) -> Settings:
+    """Return the settings with which all processes act as the caller's token, if it has one.
+
+    Only root's mount lets others in, as far as the modes allow. Any other one is private.
+    """
+    if not caller.token:
+        return how
+    if how.squash:
+        message = "--squash has no effect with a token: all programs act as the token's user"
+        raise UsageError(message, hint="leave it out")
+    return how._replace(squash=as_token(caller), is_private=bool(os.geteuid()))
 
 
 def _to_json(core: Core, device: Device, how: Settings, *, is_frozen: bool) -> str:
@@ -296,6 +313,8 @@ async def answer(
     for a mount with a keeper. The other arguments are those of `run` and `Operations`.
     """
     watching = None
+    if how.is_private and os.geteuid() != fs.core.caller.uid:
+        owner = os.geteuid(), os.getegid()  # git and others refuse what is not the user's own
     try:
         operations = Operations(
             fs,
@@ -351,12 +370,14 @@ async def answer(
 def _mount(
     source: str, directory: str, flags: int, how: Settings, *, is_frozen: bool
 ) -> Device | Pyfuse:
-    checks = how.squash != "all"
+    checks, shared = how.squash != "all" and not how.is_private, not how.is_private
     if how.binding == DIRECT:
-        return Device(source, directory, flags, kernel_checks=checks, is_frozen=is_frozen)
+        return Device(
+            source, directory, flags, kernel_checks=checks, shared=shared, is_frozen=is_frozen
+        )
     from nokv_fuse.bindings.pyfuse import Pyfuse
 
-    return Pyfuse(source, directory, flags, kernel_checks=checks)
+    return Pyfuse(source, directory, flags, kernel_checks=checks, shared=shared)
 
 
 async def _serve(device: Device, binding: Binding, ending: Callable[[], None]) -> None:
