@@ -37,10 +37,12 @@ from nokv.types.commands import (
     Unlink,
     XattrFlag,
 )
+from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import (
     BULK_NAMES_MAX,
     FILE_BYTES_MAX,
     GROUPS_MAX,
+    MANY_GROUPS_MAX,
     NAME_BYTES_MAX,
     PATH_BYTES_MAX,
     PRINCIPAL_BYTES_MAX,
@@ -72,13 +74,13 @@ def _refuse(message: str, hint: str = "") -> NoReturn:
 # ---------------------------------------------------------------- values
 
 
-def check_caller(caller: Caller) -> None:
+def check_caller(caller: Caller, state_format: int) -> None:
     """Raise InvalidArgument if an id, the groups or the principal exceed their limits."""
     if not 0 <= caller.uid <= ID_MAX or not 0 <= caller.gid <= ID_MAX:
         _refuse(f"caller {caller.uid}:{caller.gid}")
-    groups = caller.groups
-    if groups and (len(groups) > GROUPS_MAX or min(groups) < 0 or max(groups) > ID_MAX):
-        _refuse(f"{len(groups)} supplementary groups; at most {GROUPS_MAX}, each up to {ID_MAX}")
+    groups, limit = caller.groups, GROUPS_MAX if state_format < TOKEN_FORMAT else MANY_GROUPS_MAX
+    if groups and (len(groups) > limit or min(groups) < 0 or max(groups) > ID_MAX):
+        _refuse(f"{len(groups)} supplementary groups; at most {limit}, each up to {ID_MAX}")
     if caller.principal and len(caller.principal.encode()) > PRINCIPAL_BYTES_MAX:
         _refuse(f"a principal of more than {PRINCIPAL_BYTES_MAX} bytes")
     if caller.grant is not None and not (caller.uid and ID_MAX < caller.grant.token <= UINT63_MAX):

@@ -59,7 +59,7 @@ def run(ctx: Context, commands: Iterable[Command], results: list[bytes]) -> None
     sessions: dict[int, Session] = {}
     n_unlinks = 0
     ctx.counted = set()
-    dispatch.check_caller(ctx.caller)
+    dispatch.check_caller(ctx.caller, state_format)
     for command in commands:
         if not fits(command):
             break
@@ -70,7 +70,7 @@ def run(ctx: Context, commands: Iterable[Command], results: list[bytes]) -> None
         except NokvError:
             break
         if command.caller != ctx.caller or command.session != ctx.session_id:
-            dispatch.check_caller(command.caller)
+            dispatch.check_caller(command.caller, state_format)
             ctx.caller, ctx.session_id, ctx.newest_range = command.caller, command.session, None
         ctx.seq, ctx.session, op = command.seq, session, command.op
         txn.begin()

@@ -27,7 +27,10 @@ DEPTH_MAX = 1024
 """Directories between an inode and the root of its view."""
 
 GROUPS_MAX = 64
-"""Supplementary groups of a caller."""
+"""Supplementary groups that a mount sends for a process, and that released nodes accept."""
+
+MANY_GROUPS_MAX = 1024
+"""Supplementary groups of a caller or a token."""
 
 PRINCIPAL_BYTES_MAX = 255
 """The `principal` of a caller."""
@@ -190,6 +193,10 @@ TOKEN_KEEP_NS = 7 * 86_400 * 1_000_000_000
 
 SCOPES_MAX = 16
 """Scopes of one token, without its private workspaces."""
+
+FOREIGN_SEARCH_MAX = 65_536
+"""Work to find other users' files when a token removes or replaces a tree: entries of directories
+that have subdirectories, or inodes that changed since the snapshot."""
 
 SESSIONS_PER_TOKEN_MAX = 128
 """Live sessions of one token in one shard."""

@@ -98,7 +98,7 @@ class Caller(Strict, frozen=True):
     uid: int = 0
     gid: int = 0
     groups: tuple[int, ...] = ()
-    """Supplementary groups, at most GROUPS_MAX."""
+    """Supplementary groups, at most MANY_GROUPS_MAX."""
     principal: str = ""
     """Unused."""
     grant: Annotated[Grant | None, since(TOKEN_FORMAT)] = None

@@ -13,6 +13,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, fields
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from nokv.client.arguments import check
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import Settled
@@ -36,7 +38,8 @@ from nokv.objects.read import Reader
 from nokv.objects.retry import RetryingStore
 from nokv.objects.upload import Uploader
 from nokv.types.commands import Op, Predicate
-from nokv.types.limits import GROUPS_MAX, SESSION_TTL_NS_DEFAULT
+from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.limits import GROUPS_MAX, MANY_GROUPS_MAX, SESSION_TTL_NS_DEFAULT
 from nokv.types.locks import Unlock
 from nokv.types.reads import Read, VolumeReply
 from nokv.types.results import Result
@@ -119,7 +122,7 @@ class ClientConfig:
 def own_caller() -> Caller:
     """Return the user, group and supplementary groups of this process."""
     groups = tuple(group for group in os.getgroups() if group != os.getgid())
-    return Caller(os.geteuid(), os.getegid(), groups[:GROUPS_MAX])
+    return Caller(os.geteuid(), os.getegid(), groups[:MANY_GROUPS_MAX])
 
 
 REFUSED_WRITES_MAX: Final = 32
@@ -199,6 +202,8 @@ class Core:
         """Connect to the cluster."""
         await self.router.start(self.config.deadline_s)
         self.caller = self.router.caller or self.caller
+        if self.router.format < TOKEN_FORMAT:
+            self.caller = replace(self.caller, groups=self.caller.groups[:GROUPS_MAX])
 
     async def close(self) -> None:
         """Close everything, also if the caller is cancelled. Background work gets five seconds."""

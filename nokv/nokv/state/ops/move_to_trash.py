@@ -34,9 +34,10 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, Usage
-from nokv.state.tree.access import X, may_create, need, need_owner
+from nokv.state.tree.access import X, may_create, need
 from nokv.state.tree.cover import cover_of
 from nokv.state.tree.flags import need_no_flags_below
+from nokv.state.tree.foreign import need_removable
 from nokv.state.tree.inodes import announce, touch_directory
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import Found, resolve_parent
@@ -126,7 +127,7 @@ def trash(ctx: Context, op: Trash) -> Trashed:
     parent, view, ino, inode = deletable(ctx, RemoveTree(op.parent, op.name))
     _need_reachable(ctx, parent)
     if is_directory(inode) and inode.children:
-        need_owner(for_removal(ctx, parent, view, inode), ctx.caller)
+        need_removable(ctx, (view, ino), for_removal(ctx, parent, view, inode))
         need_no_flags_below(ctx, view, ino)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     assert dentry is not None, "an entry that may be deleted"

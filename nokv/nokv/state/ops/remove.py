@@ -21,10 +21,11 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told_at
 from nokv.state.store.records import Inode, Usage
-from nokv.state.tree.access import X, may_delete, need, need_owner
+from nokv.state.tree.access import X, may_delete, need
 from nokv.state.tree.cover import Above
 from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.flags import need_no_flags_below
+from nokv.state.tree.foreign import need_removable
 from nokv.state.tree.inodes import announce, destroy, drop_name, touch_directory
 from nokv.state.tree.reserved import is_for_private_copies
 from nokv.state.tree.resolve import Found, resolve_parent
@@ -114,7 +115,7 @@ def remove_tree(ctx: Context, op: RemoveTree) -> Done:
     """Detach a directory and everything below it. `Reap` deletes them in the background."""
     parent, view, ino, inode = deletable(ctx, op)
     need_directory(inode, op)
-    need_owner(for_removal(ctx, parent, view, inode), ctx.caller)
+    need_removable(ctx, (view, ino), for_removal(ctx, parent, view, inode))
     if view == parent.view or not is_for_private_copies(ctx.txn, parent.view, parent.inode):
         need_no_flags_below(ctx, view, ino)
     freed = take_tree(ctx, parent, op.name, view, ino, inode)

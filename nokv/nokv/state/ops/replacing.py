@@ -17,8 +17,9 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Dentry, Inode, Replacement, Usage
-from nokv.state.tree.access import may_delete, need_owner
+from nokv.state.tree.access import may_delete
 from nokv.state.tree.flags import need_no_flags_below
+from nokv.state.tree.foreign import need_removable
 from nokv.state.tree.inodes import drop_name, touch_directory, xattrs_of
 from nokv.state.tree.logs import move_log
 from nokv.state.tree.resolve import Found
@@ -65,7 +66,7 @@ def put_away(
     usage, identity, since = Usage(0, 0), (0, 0), 0
     xattrs: tuple[tuple[bytes, bytes], ...] = ()
     if is_directory(inode):
-        need_owner(inode, ctx.caller)
+        need_removable(ctx, (view, ino), inode)
         need_no_flags_below(ctx, view, ino)
         usage, xattrs = ctx.usage(view, ino), xattrs_of(ctx.txn, view, ino)
         identity, since = identity_of(ctx.txn, view, ino), replaced_at(ctx.txn, view, ino, inode)

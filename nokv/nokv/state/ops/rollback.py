@@ -22,6 +22,7 @@ from nokv.state.store.naming import told
 from nokv.state.store.records import Nested, Snapshot
 from nokv.state.tree.access import may_create, may_delete, need_not_frozen, need_owner
 from nokv.state.tree.flags import need_no_flags_below
+from nokv.state.tree.foreign import need_revertible
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, move_log
 from nokv.state.tree.merge_sides import cloned_of, open_snapshot, source_fields
@@ -138,6 +139,7 @@ def _replace(
     ctx: Context, op: Rollback | Accept, parent: Found, before: Found, snapshot: Snapshot, name: str
 ) -> RolledBack:
     """Let the name lead to a new view over a snapshot, with the identity and quota of before."""
+    need_revertible(ctx, (before.view, before.ino), snapshot)
     identity = identity_of(ctx.txn, before.view, before.ino)
     subject = subject_of(ctx, before.view, before.ino, before.inode)
     kept = snapshots.hold(ctx, name, op.path, subject, op.keep_ns, automatic=True)

@@ -98,7 +98,8 @@ def _with_flags(caller: Caller, inode: Inode, flags: int) -> Inode:
 def _with_owner(caller: Caller, inode: Inode, op: SetAttr) -> Inode:
     if caller.uid:
         need_owner(inode, caller)
-        foreign = op.gid is not None and not in_group(caller, op.gid)
+        is_kept = op.gid == inode.gid and caller.grant is not None
+        foreign = op.gid is not None and not (is_kept or in_group(caller, op.gid))
         if op.uid not in (None, inode.uid) or foreign:
             message = f"uid {caller.uid} can't give the inode to {op.uid}:{op.gid}"
             raise NotPermitted(message)

@@ -15,7 +15,8 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.records import Usage
+from nokv.state.store.records import Inode, Usage
+from nokv.state.tree.access import R, X, need
 from nokv.state.tree.resolve import resolve, resolve_parent
 from nokv.types.copies import NO_LIMIT, GetQuota, QuotaReply, SetQuota
 from nokv.types.limits import UINT63_MAX
@@ -88,9 +89,16 @@ def _usages_above(
         place = None if holder is None else holder[:2]
 
 
+def need_countable(directory: Inode, caller: Caller) -> None:
+    """Raise PermissionDenied if a token asks for the usage of a directory that is closed to it."""
+    if caller.grant is not None:
+        need(directory, caller, R | X)
+
+
 def get_quota(source: Source, caller: Caller, request: GetQuota) -> QuotaReply:
     """Answer `GetQuota`."""
     found = resolve_parent(source, caller, 0, request.at)
+    need_countable(found.inode, caller)
     usage = load_usage(source, found.view, found.ino)
     return QuotaReply(usage.entries, usage.size_bytes, usage.entries_max, usage.size_bytes_max)
 

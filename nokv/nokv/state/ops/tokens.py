@@ -17,6 +17,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
 from nokv.state.store.records import decode_token
 from nokv.state.store.txn import Txn
+from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import (
     SCOPES_MAX,
     TOKEN_KEEP_NS,
@@ -58,7 +59,7 @@ def check_name(op: CreateToken | RevokeToken) -> None:
 def check_create(op: CreateToken) -> None:
     """Raise InvalidArgument for an invalid name, hash, user, time to live or scope."""
     check_name(op)
-    check_caller(Caller(op.uid, op.gid, op.groups))
+    check_caller(Caller(op.uid, op.gid, op.groups), TOKEN_FORMAT)
     if not op.uid:
         message = "a token cannot be uid 0"
         raise InvalidArgument(message, hint="choose another user")

@@ -30,7 +30,7 @@ from nokv.state.context import (
 from nokv.state.ops import scope, set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
-from nokv.state.ops.set_quota import get_quota
+from nokv.state.ops.set_quota import get_quota, need_countable
 from nokv.state.ops.write_back import get_write_back
 from nokv.state.reads import (
     admin,
@@ -48,8 +48,8 @@ from nokv.state.reads import (
 )
 from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
-from nokv.state.scopes import needs
-from nokv.state.scopes.guard import Guard
+from nokv.state.scopes import needs, replies
+from nokv.state.scopes.guard import Guard, outside
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, page_at
 from nokv.state.store.families import Family
@@ -63,7 +63,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
-from nokv.state.tree.access import R, X, as_owner, need, permissions
+from nokv.state.tree.access import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.cover import Above, cover_of
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
@@ -120,9 +120,10 @@ def run(txn: Txn, caller: Caller, request: Read) -> ReadValue:
         return _answer(txn, caller, request)
     needs.check(Guard(txn.present, caller, 0, txn.counters.cluster_ns), request)
     try:
-        return _answer(txn, as_owner(caller) if needs.is_by_handle(request) else caller, request)
+        value = _answer(txn, as_owner(caller) if needs.is_by_handle(request) else caller, request)
     except Above as above:
-        return Ancestor(txn.present, caller, cover, above).answer(request)
+        value = Ancestor(txn.present, caller, cover, above).answer(request)
+    return replies.shown(caller, cover, value)
 
 
 def _answer(txn: Txn, caller: Caller, request: Read) -> ReadValue:
@@ -208,6 +209,9 @@ def _access(source: Source, caller: Caller, request: Access) -> AttrReply:
         raise InvalidArgument(message)
     found = resolve(source, caller, READER, request.at)
     need(found.inode, caller, request.mask)
+    cover = cover_of(source, caller) if request.mask & W else None
+    if cover is not None and not cover.may_write(found.view):
+        raise outside(request.at)
     return _attr(found)
 
 
@@ -221,6 +225,7 @@ def _read_link(source: Source, caller: Caller, request: ReadLink) -> BytesReply:
 
 def _get_usage(source: Source, caller: Caller, request: GetUsage) -> UsageReply:
     found = resolve_parent(source, caller, READER, request.at)
+    need_countable(found.inode, caller)
     usage = load_usage(source, found.view, found.ino)
     hidden = reserved_in(source, found.view, found.ino)
     if hidden is None:
@@ -245,7 +250,8 @@ def _read_dir(source: Source, caller: Caller, request: ReadDir) -> DirPage:
     version = source.at_version
     rows, cut = page_at(shard_of(source), _DENTRY, prefix, request.after, request.limit, version)
     hidden = NAME if reserved_in(source, found.view, found.ino) is not None else b""
-    holes = Holes(source) if request.plus else None
+    is_closed = caller.grant is not None and not may(found.inode, caller, X)
+    holes = Holes(source) if request.plus and not is_closed else None
     entries = tuple(
         _entry(source, found.view, key[16:], value, holes)
         for key, value in rows
@@ -278,6 +284,8 @@ def _entry(source: Source, view: int, name: bytes, value: bytes, holes: Holes | 
 
 
 def _with_access(source: Source, caller: Caller, entry: DirEntry) -> DirEntry:
+    if entry.attr is None:
+        return entry
     inode = need_inode(source, entry.view, entry.inode)
     access = permissions(inode, caller)
     return msgspec.structs.replace(entry, access=access, xattr_bytes=inode.xattr_bytes)

@@ -53,7 +53,7 @@ class Guard:
         except Above as above:
             if name in self._cover.ways[above.place]:
                 raise AlreadyExists("{}: file exists", told_at(parent, name)) from None
-            raise _outside(parent, name) from None
+            raise outside(parent, name) from None
 
     def remove(self, parent: At, name: bytes) -> None:
         """Need a write scope at the directory of an existing name."""
@@ -113,7 +113,7 @@ class Guard:
 
     def _need_writable(self, view: int, at: At, name: bytes = b"") -> None:
         if not self._cover.may_write(view):
-            raise _outside(at, name)
+            raise outside(at, name)
 
     # ------------------------------------------------------------------ snapshots
 
@@ -147,7 +147,7 @@ class Guard:
         """Need a write scope at the directory of a snapshot."""
         found = self.snapshot(name)
         if not self._cover.may_write(found.view):
-            raise _outside(At(path=tuple(found.path.split(b"/")[1:])), b"")
+            raise outside(At(path=tuple(found.path.split(b"/")[1:])), b"")
 
     # ------------------------------------------------------------------ sessions
 
@@ -169,6 +169,7 @@ def _fixed(at: At, name: bytes) -> PermissionDenied:
     return PermissionDenied(message, told_at(at, name), hint=_HINT)
 
 
-def _outside(at: At, name: bytes) -> PermissionDenied:
+def outside(at: At, name: bytes = b"") -> PermissionDenied:
+    """Return the error for a change outside the write scopes."""
     message = "{}: permission denied: the token may not write there"
     return PermissionDenied(message, told_at(at, name), hint=_HINT)

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from nokv.state.context import Context
 from nokv.state.scopes import needs
 from nokv.state.scopes.guard import Guard
+from nokv.state.scopes.replies import shown_result
 from nokv.state.tree.access import as_owner
 
 T = TypeVar("T")
@@ -26,6 +27,7 @@ def run_checked(ctx: Context, op: object, handler: Callable[[Context, Any], T]) 
     if needs.is_by_handle(op):
         ctx.caller = as_owner(caller)
     try:
-        return handler(ctx, op)
+        value = handler(ctx, op)
     finally:
         ctx.caller = caller
+    return shown_result(caller, value)

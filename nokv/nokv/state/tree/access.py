@@ -93,12 +93,17 @@ def need_root(caller: Caller, what: str) -> None:
         raise NotPermitted(message, what)
 
 
+def to_change(caller: Caller) -> int:
+    """Return the permissions to change a directory. A token needs both in one entry of a list."""
+    return W if caller.grant is None else W | X
+
+
 def may_create(parent: Inode, caller: Caller) -> None:
     """Raise unless the caller may create an unused name in `parent`.
 
     Check the search permission (x) first. Raises PermissionDenied (no w) or Immutable.
     """
-    need(parent, caller, W, "the parent directory")
+    need(parent, caller, to_change(caller), "the parent directory")
     if parent.flags & _IMMUTABLE:
         message = "the directory is immutable"
         raise Immutable(message)
@@ -110,7 +115,7 @@ def may_delete(parent: Inode, entry: Inode, caller: Caller) -> None:
     Check the search permission (x) first. Raises PermissionDenied (no w), NotPermitted (sticky) or
     Immutable.
     """
-    need(parent, caller, W, "the parent directory")
+    need(parent, caller, to_change(caller), "the parent directory")
     if parent.mode & STICKY and not (owns(parent, caller) or owns(entry, caller)):
         message = "uid {} owns neither the entry nor the directory, which is sticky"
         raise NotPermitted(message, caller.uid)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nokv.state.context import Context, need_inode
-from nokv.state.tree.access import W, X, may, need
+from nokv.state.tree.access import X, may, need, to_change
 from nokv.state.tree.cover import WALKS_MAX
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.resolve import Found, resolve_parent
@@ -34,7 +34,7 @@ def searchable(ctx: Context, at: At) -> Directory:
     if len(txn.walks) >= WALKS_MAX:
         txn.walks.clear()
     inode = found.inode
-    is_writable = may(inode, ctx.caller, W) and not inode.flags
+    is_writable = may(inode, ctx.caller, to_change(ctx.caller)) and not inode.flags
     known = txn.walks[key] = Directory(found.view, found.ino, inode, 0, is_writable)
     return known
 

@@ -329,7 +329,7 @@ def test_a_caller_that_cannot_be_is_refused() -> None:
         Caller(2**32 - 1),
         Caller(0, 2**32 - 1),
         Caller(0, 0, (-1,)),
-        Caller(0, 0, (0,) * 65),
+        Caller(0, 0, (0,) * 1025),
         Caller(0, 0, (), "é" * 128),
     ]
     assert [shard.fails(op, caller) for caller in callers] == [InvalidArgument] * len(callers)

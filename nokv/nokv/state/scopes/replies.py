@@ -1,0 +1,65 @@
+"""Remove from a token's replies what the modes or a read scope deny it."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from nokv.state.tree.access import R, W, X, in_group
+from nokv.state.tree.cover import Cover
+from nokv.types.merges import Node, NodesReply
+from nokv.types.reads import AttrReply, DirEntry, DirPage, EventsReply, SeenInode
+from nokv.types.results import Made
+from nokv.types.values import Attr, Caller
+
+T = TypeVar("T")
+H = TypeVar("H", Attr, Node)
+S = TypeVar("S", AttrReply, DirEntry, SeenInode)
+
+
+def shown(caller: Caller, cover: Cover, reply: T) -> T:
+    """Return a reply without the hashes of unreadable files, and without w in read scopes.
+
+    A short secret can be found from its hash.
+    """
+    found: object = reply
+    if isinstance(reply, AttrReply):
+        found = _seen(caller, cover, reply)
+    elif isinstance(reply, NodesReply):
+        found = replace(reply, nodes=tuple(_hashed(caller, one) for one in reply.nodes))
+    elif isinstance(reply, EventsReply) and reply.root is not None:
+        root, *inodes = (_seen(caller, cover, one) for one in (reply.root, *reply.inodes))
+        found = replace(reply, root=root, inodes=tuple(inodes))
+    elif isinstance(reply, DirPage):
+        entries = tuple(_seen(caller, cover, one) for one in reply.entries)
+        access = reply.access if cover.may_write(reply.directory.view) else reply.access & ~W
+        found = replace(reply, entries=entries, access=access)
+    return found  # type: ignore[return-value]
+
+
+def shown_result(caller: Caller, value: T) -> T:
+    """Return the result of a command without the hash of an unreadable file."""
+    found: object = Made(_hashed(caller, value.attr)) if isinstance(value, Made) else value
+    return found  # type: ignore[return-value]
+
+
+def _seen(caller: Caller, cover: Cover, one: S) -> S:
+    if one.attr is None:
+        return one
+    access = (
+        one.access & (R | X) if one.access and not cover.may_write(one.attr.view) else one.access
+    )
+    attr = one.attr if access & R else _hashed(caller, one.attr)
+    return (
+        one if (attr, access) == (one.attr, one.access) else replace(one, attr=attr, access=access)
+    )
+
+
+def _hashed(caller: Caller, one: H) -> H:
+    """Return attributes with the hash only if the mode alone lets the caller read the file."""
+    if not one.sha256 or one.uid == caller.uid:
+        return one
+    has_list = bool(one.acls if isinstance(one, Attr) else one.acls[0])
+    bits = one.mode >> 3 if in_group(caller, one.gid) else one.mode
+    return one if bits & R and not has_list else replace(one, sha256=b"")
