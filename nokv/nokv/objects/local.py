@@ -42,6 +42,7 @@ from nokv.objects.threads import Threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Move = Callable[[Path, Path], object]
 
 TEMPORARY = ".tmp"
 """Directory of files that are being written. Object names cannot start with a dot."""
@@ -59,6 +60,12 @@ _PASSING = (errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE, errno.EBUSY, 
 
 def _no_hook(call: str, path: str) -> None:
     """The default hook: do nothing."""
+
+
+def _rename_if_new(temporary: Path, final: Path) -> None:
+    with contextlib.suppress(FileExistsError):
+        os.link(temporary, final)
+    temporary.unlink()
 
 
 class LocalStore:
@@ -89,10 +96,17 @@ class LocalStore:
 
     async def put(self, name: str, data: Data) -> None:
         """Store an object. After a CancelledError, no thread works on it any more."""
+        await self._store(name, data, Path.replace)
+
+    async def create(self, name: str, data: Data) -> None:
+        """Store an object unless it exists. The file system must have hard links."""
+        await self._store(name, data, _rename_if_new)
+
+    async def _store(self, name: str, data: Data, move: _Move) -> None:
         check_name(name)
         assert len(data) <= OBJECT_BYTES_MAX
         rename = threading.Lock()
-        done = self._threads.submit(self._put, name, data, rename)
+        done = self._threads.submit(self._put, name, data, rename, move)
         waiter = asyncio.wrap_future(done)
         try:
             await asyncio.shield(waiter)
@@ -156,12 +170,12 @@ class LocalStore:
 
     # ------------------------------------------------------------ in a thread
 
-    def _put(self, name: str, data: Data, rename: threading.Lock) -> None:
+    def _put(self, name: str, data: Data, rename: threading.Lock, move: _Move) -> None:
         temporary = self.root / TEMPORARY / f"{os.getpid()}-{os.urandom(12).hex()}"
         try:
             self._write(temporary, data)
             if rename.acquire(blocking=False):
-                self._rename(temporary, self.root / name)
+                self._rename(temporary, self.root / name, move)
             else:
                 self._discard(temporary)
         except OSError as error:
@@ -183,18 +197,18 @@ class LocalStore:
         finally:
             os.close(file)
 
-    def _rename(self, temporary: Path, final: Path) -> None:
+    def _rename(self, temporary: Path, final: Path, move: _Move) -> None:
         for _ in range(RACE_TRIES - 1):
             try:
-                return self._rename_once(temporary, final)
+                return self._rename_once(temporary, final, move)
             except FileNotFoundError:
                 self._forget(final.parent)
-        return self._rename_once(temporary, final)
+        return self._rename_once(temporary, final, move)
 
-    def _rename_once(self, temporary: Path, final: Path) -> None:
+    def _rename_once(self, temporary: Path, final: Path, move: _Move) -> None:
         self._make_directory(final.parent)
         self._before("rename", str(final))
-        temporary.replace(final)
+        move(temporary, final)
         self._sync_directory(final.parent)
 
     def _make_directory(self, path: Path) -> None:

@@ -44,6 +44,11 @@ class MemoryStore:
             insort(self._names, name)
         self._objects[name] = (bytes(data), self._now_ns())
 
+    async def create(self, name: str, data: Data) -> None:
+        """Store a copy of `data`, unless the object exists."""
+        if name not in self._objects:
+            await self.put(name, data)
+
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         """Return a copy of a range."""
         data, _ = self._find("get", name)

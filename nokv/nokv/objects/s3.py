@@ -140,7 +140,7 @@ class S3Store:
 
     async def put(self, name: str, data: Data) -> None:
         """Store an object with one PutObject."""
-        key = self._key(name)
+        key = self.key_of(name)
         assert len(data) <= OBJECT_BYTES_MAX
         await self._ask(
             "put",
@@ -148,11 +148,24 @@ class S3Store:
             lambda client: self._obstore.put_async(client, key, data, use_multipart=False),
         )
 
+    async def create(self, name: str, data: Data) -> None:
+        """Store an object unless it exists. Some servers ignore that condition, or refuse it."""
+        key = self.key_of(name)
+
+        async def request(client: Obstore) -> None:
+            try:
+                await self._obstore.put_async(client, key, data, mode="create", use_multipart=False)
+            except self._obstore.exceptions.AlreadyExistsError as error:
+                if "status code: 409" in str(error):  # the other PUT may still fail
+                    raise ObjectStoreUnavailable(f"put {name}: it is being stored") from error
+
+        await self._ask("put", name, request)
+
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> Data:
         """Return a range of an object with one GetObject."""
         assert offset >= 0
         assert length is None or length > 0
-        key = self._key(name)
+        key = self.key_of(name)
         if length is not None and length > OBJECT_BYTES_MAX:
             raise ObjectCorrupt(f"get {name}: cannot read {length} bytes, more than a block has")
         ranges = self._ranges[offset == 0]
@@ -186,7 +199,7 @@ class S3Store:
 
     async def head(self, name: str) -> ObjectInfo:
         """Return an object's size and time."""
-        key = self._key(name)
+        key = self.key_of(name)
         found = await self._find("head", name, lambda client: self._obstore.head_async(client, key))
         return ObjectInfo(name, found["size"], _ns(found["last_modified"]))
 
@@ -279,7 +292,7 @@ class S3Store:
     async def delete(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
         """Delete objects with one DeleteObjects, or one by one if the server refuses that."""
         assert len(names) <= DELETE_NAMES_MAX
-        keys = [self._key(name) for name in names]
+        keys = [self.key_of(name) for name in names]
         if not keys:
             return {}
         if self._bulk_deletion.should_try():
@@ -308,7 +321,7 @@ class S3Store:
         failed: dict[str, ObjectStoreError] = {}
 
         async def delete(name: str) -> None:
-            key = self._key(name)
+            key = self.key_of(name)
             async with limit:
                 try:
                     await self._ask(
@@ -470,7 +483,7 @@ class S3Store:
                     "aws_endpoint_url_s3": url,  # or the environment would decide
                     "virtual_hosted_style_request": True,  # the URL contains the bucket
                     "region": self.region,
-                    "unsigned_payload": _is_protected(url),
+                    "unsigned_payload": is_protected(url),
                     "disable_bulk_delete": use == "single deletions",
                 },
                 credential_provider=self._credentials,
@@ -504,11 +517,16 @@ class S3Store:
             self._no_credentials = error
             raise
 
-    def _key(self, name: str) -> str:
+    def key_of(self, name: str) -> str:
+        """Return an object's key in the bucket."""
         return check_name(self._prefix + name)
 
+    def url_of(self, name: str) -> str:
+        """Return an object's URL. It is right after a request that the server accepted."""
+        return f"{self._url('objects')}/{self.key_of(name)}"
 
-def _is_protected(url: str) -> bool:
+
+def is_protected(url: str) -> bool:
     """Return whether requests are safe from changes on the way: they use TLS or stay on this host.
 
     Otherwise the SHA-256 of the data is signed with the request, and the server checks it.

@@ -71,6 +71,14 @@ class Token(Strict, frozen=True):
         return self.is_revoked or 0 < self.until_cluster_ns <= cluster_ns
 
 
+class Ticket(Strict, frozen=True):
+    """Lets one token read a range of one object (`nokv.objects.tickets`)."""
+
+    offset: int
+    length: int
+    seal: bytes
+
+
 class MakeScope(Strict, frozen=True, tag=98):
     """Let tokens refer to a workspace or clone; operators only. Result: ScopeMade.
 

@@ -1,0 +1,210 @@
+"""Signed addresses of an S3 bucket, and the probe that finds whether its server enforces them.
+
+botocore signs, because obstore signs no headers. Only a node's signer uses this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import email.utils
+import re
+import secrets
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from botocore.auth import SIGV4_TIMESTAMP, S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import ReadOnlyCredentials
+
+from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
+from nokv.objects.aws import AwsSettings
+from nokv.objects.http import Answer, HttpClient
+from nokv.objects.port import ObjectStore
+from nokv.objects.s3 import S3Store
+
+CREDENTIALS_S: Final = 30.0
+"""How long credentials are used before they are read again. botocore renews them minutes early."""
+
+PROBES_PREFIX: Final = "probes/"
+
+NO_COPY: Final = {"x-amz-copy-source-if-match": '"none"'}
+"""Signed with each PUT. MinIO accepts an `x-amz-copy-source` that is not signed, and would copy any
+object of the bucket. With this condition the copy fails; a plain PUT ignores it."""
+
+
+class Address(NamedTuple):
+    """A signed request."""
+
+    url: str
+    headers: dict[str, str]
+    """Those that are signed, and must be sent."""
+
+
+class Presigner:
+    """Signs addresses of a store whose region is known. Await `refresh` before it signs.
+
+    Create it in a thread, because it reads the AWS settings.
+    """
+
+    def __init__(self, store: S3Store, life_s: int) -> None:
+        self._store = store
+        self.life_s: Final = life_s
+        self._settings = AwsSettings()
+        self.authorities: Final = self._settings.authorities()
+        self._auth: S3SigV4QueryAuth | None = None
+        self._due_s = 0.0
+        self._refreshing = asyncio.Lock()
+
+    async def refresh(self) -> None:
+        """Read the credentials again if that is due. Raises ObjectStoreDenied."""
+        if time.monotonic() < self._due_s:
+            return
+        async with self._refreshing:
+            if time.monotonic() >= self._due_s:
+                found = await asyncio.to_thread(self._settings.credentials)
+                keys = found["access_key_id"], found["secret_access_key"], found["token"]
+                credentials, region = ReadOnlyCredentials(*keys), self._store.region
+                self._auth = S3SigV4QueryAuth(credentials, "s3", region, self.life_s)
+                self._due_s = time.monotonic() + CREDENTIALS_S
+
+    def source_of(self, name: str) -> str:
+        """Return how a request to copy an object names it."""
+        return f"/{self._store.bucket}/{self._store.key_of(name)}"
+
+    def get(self, name: str, offset: int, length: int, age_s: float = 0.0) -> Address:
+        """Return an address that reads only this range."""
+        return self.sign("GET", name, {"range": f"bytes={offset}-{offset + length - 1}"}, age_s)
+
+    def put(self, name: str, length: int, age_s: float = 0.0) -> Address:
+        """Return an address that stores an object of this length, unless it exists."""
+        headers = {"content-length": str(length), "if-none-match": "*", **NO_COPY}
+        return self.sign("PUT", name, headers, age_s)
+
+    def sign(
+        self, method: str, name: str, headers: Mapping[str, str], age_s: float = 0.0
+    ) -> Address:
+        """Return an address whose life began `age_s` ago."""
+        auth, url = self._auth, self._store.url_of(name)
+        assert auth is not None
+        parts = urlsplit(url)
+        host = parts.netloc.removesuffix(":443" if parts.scheme == "https" else ":80")
+        signed = {"host": host, **headers}
+        request = AWSRequest(method, url, signed)
+        # The steps of `add_auth`, which always takes the present time.
+        request.context["timestamp"] = time.strftime(
+            SIGV4_TIMESTAMP, time.gmtime(time.time() - age_s)
+        )
+        auth._modify_request_before_signing(request)  # noqa: SLF001
+        text = auth.string_to_sign(request, auth.canonical_request(request))
+        return Address(f"{request.url}&X-Amz-Signature={auth.signature(text, request)}", signed)
+
+
+class Flaws(NamedTuple):
+    """Why addresses must not be handed out; empty if they may."""
+
+    get: str
+    put: str
+
+
+async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
+    """Try to violate each limit of an address, with objects that are deleted afterwards.
+
+    Raises:
+        ObjectStoreError: the store failed, so nothing is known.
+    """
+    await presigner.refresh()
+    url = presigner.sign("GET", PROBES_PREFIX + "none", {}).url
+    http = await asyncio.to_thread(HttpClient, url, presigner.authorities)
+    tries = _Probe(store, presigner, http)
+    try:
+        return Flaws(await tries.flaw_of_get(), await tries.flaw_of_put())
+    except ObjectStoreError:
+        raise
+    except OSError as error:
+        await store.head(tries.source)  # raises if the store is away
+        reason = f"a signed request gets no answer: {error}"
+        return Flaws(reason, reason)
+    finally:
+        http.close()
+        with suppress(ObjectStoreError):
+            await store.delete(tries.names)
+
+
+class _Probe:
+    def __init__(self, store: ObjectStore, presigner: Presigner, http: HttpClient) -> None:
+        self._store = store
+        self._presigner = presigner
+        self._http = http
+        self.names: list[str] = []
+        self.source = self._new_name()
+        self._bytes = secrets.token_bytes(64)
+        self._too_old_s = presigner.life_s + presigner.life_s // 2
+
+    def _new_name(self) -> str:
+        self.names.append(PROBES_PREFIX + secrets.token_hex(16))
+        return self.names[-1]
+
+    async def _send(
+        self, address: Address, changes: Mapping[str, str | None], data: bytes = b""
+    ) -> Answer:
+        headers = {name: one for name, one in {**address.headers, **changes}.items() if one}
+        answer = await self._http.send("PUT" if data else "GET", address.url, headers, data)
+        if answer.status in (408, 429, 502, 503, 504):
+            message = f"probe of signed addresses: status {answer.status}"
+            raise ObjectStoreUnavailable(message)
+        return answer
+
+    async def flaw_of_get(self) -> str:
+        await self._store.put(self.source, self._bytes)
+        address, allowed = self._presigner.get(self.source, 16, 16), self._bytes[16:32]
+        answer = await self._send(address, {})
+        if (answer.status, answer.body) != (206, allowed):
+            return f"it answers a signed GET of a range with status {answer.status}"
+        stated = re.search(rb"\r\ndate: *([^\r]*)", answer.head)
+        date = email.utils.parsedate_tz(stated[1].decode("latin-1")) if stated else None
+        if date and abs(email.utils.mktime_tz(date) - time.time()) > self._presigner.life_s / 2:
+            return "its clock differs from this node's"
+        attempts: dict[str, Mapping[str, str | None]] = {
+            "without its Range": {"range": None},
+            "with another Range": {"range": "bytes=0-63"},
+            "with a second Range": {"range": "bytes=0-63", "Range": address.headers["range"]},
+            "with a second Range at the end": {"Range": "bytes=0-63"},
+            "in full with If-Range": {"if-range": '"none"'},
+        }
+        for what, changes in attempts.items():
+            answer = await self._send(address, changes)
+            if answer.status < 300 and answer.body != allowed:
+                return f"it answers a GET {what}"
+        late = self._presigner.get(self.source, 16, 16, self._too_old_s)
+        return "it answers an expired GET" if (await self._send(late, {})).status < 300 else ""
+
+    async def flaw_of_put(self) -> str:
+        name, first, second = self._new_name(), b"1" * 16, b"2" * 16
+        address = self._presigner.put(name, 16)
+        if (status := (await self._send(address, {}, first)).status) != 200:
+            return f"it answers a signed PUT with status {status}"
+        if (await self._send(address, {}, second)).status != 412:
+            return "it ignores If-None-Match"
+        await self._send(address, {"if-none-match": None}, second)
+        await self._send(address, {"if-match": "*"}, second)
+        if await self._store.get(name) != first:
+            return "it overwrites an object if a header is left out or added"
+        source, both = self._presigner.source_of(self.source), first + second
+        attempts: dict[str, tuple[Mapping[str, str | None], bytes, float]] = {
+            "of another length": ({"content-length": "32"}, both, 0),
+            "in chunks": ({"transfer-encoding": "chunked"}, b"20\r\n%b\r\n0\r\n\r\n" % both, 0),
+            "that has expired": ({}, first, self._too_old_s),
+            "that copies another object": ({"x-amz-copy-source": source}, first, 0),
+            # MinIO unpacks archives to names of the sender's choice on such a header.
+            "with metadata that is not signed": ({"x-amz-meta-probe": "1"}, first, 0),
+        }
+        for what, (changes, data, age_s) in attempts.items():
+            name = self._new_name()
+            await self._send(self._presigner.put(name, 16, age_s), changes, data)
+            with suppress(ObjectMissing):
+                await self._store.head(name)
+                return f"it accepts a PUT {what}"
+        return ""

@@ -1,0 +1,73 @@
+"""Tickets: proofs that a token may read a range of an object.
+
+A shard gives a token one for each extent of a map that the token may read. It is a MAC, so the
+signer of any node can check it without the state. It travels in the `data` of its extent, which is
+otherwise empty for an object, so everything that keeps a map keeps its tickets.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import struct
+from collections.abc import Iterable
+from typing import Final
+
+from nokv.types.tokens import Ticket
+from nokv.types.values import StoredChunk, StoredExtent, StoredObject
+
+_SEALED: Final = struct.Struct(">10Q")
+
+
+class Sealer:
+    """Makes and checks the tickets of a cluster. `secret` is the cluster's token."""
+
+    def __init__(self, secret: str) -> None:
+        key = hashlib.sha256(b"nokv tickets\0" + secret.encode()).digest()
+        self._mac = hashlib.blake2b(key=key, digest_size=16)
+
+    def sealed(self, token: int, shard: int, chunk: StoredChunk) -> StoredChunk:
+        """Return a chunk with a ticket in each extent of an object."""
+        if not chunk.objects:
+            return chunk
+        extents = list(chunk.extents)
+        for index, one in enumerate(extents):
+            if one.object >= 0:
+                start, found = one.object_offset, chunk.objects[one.object]
+                seal = self._seal(token, shard, found, start, one.length)
+                extents[index] = StoredExtent(
+                    one.offset, one.length, one.object, start, one.born, seal
+                )
+        return StoredChunk(chunk.objects, tuple(extents))
+
+    def is_valid(self, token: int, shard: int, found: StoredObject, ticket: Ticket) -> bool:
+        """Return whether a shard has given this ticket to the token."""
+        try:
+            seal = self._seal(token, shard, found, ticket.offset, ticket.length)
+        except struct.error:
+            return False
+        return hmac.compare_digest(seal, ticket.seal)
+
+    def _seal(self, token: int, shard: int, found: StoredObject, offset: int, length: int) -> bytes:
+        # With a length and checksums of its choice, a token could guess other bytes one by one.
+        name = found.session, found.upload, found.chunk, found.block, found.piece
+        mac = self._mac.copy()
+        mac.update(_SEALED.pack(token, shard, *name, found.length, offset, length) + found.sums)
+        return mac.digest()
+
+
+def ticket_of(extent: StoredExtent) -> tuple[Ticket, ...]:
+    """Return the ticket in an extent of an object; empty in the map of a client with keys."""
+    return (Ticket(extent.object_offset, extent.length, extent.data),) if extent.data else ()
+
+
+def covered(tickets: Iterable[Ticket], start: int, end: int) -> list[tuple[int, int]]:
+    """Return (start, end) of the runs of bytes in [start, end) that have a ticket, ascending."""
+    runs: list[tuple[int, int]] = []
+    for first, last in sorted([(one.offset, one.offset + one.length) for one in tickets]):
+        low, high = max(first, start), min(last, end)
+        if low < high:
+            if runs and low <= runs[-1][1]:
+                low, high = runs[-1][0], max(high, runs.pop()[1])
+            runs.append((low, high))
+    return runs
