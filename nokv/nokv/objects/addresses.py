@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from typing import Final
+from urllib.parse import urlsplit
 
 from nokv.errors import InvalidArgument
 
@@ -76,3 +77,12 @@ def bucket_url(bucket: str, endpoint: str, region: str) -> str:
     if endpoint or "." in bucket:
         return f"{server}/{bucket}"
     return server.replace("://", f"://{bucket}.", 1)
+
+
+def is_protected(url: str) -> bool:
+    """Return whether requests are safe from changes on the way: they use TLS or stay on this host.
+
+    Otherwise a hash of the data is sent with the request, and the server checks it.
+    """
+    parts = urlsplit(url)
+    return parts.scheme != "http" or parts.hostname in ("localhost", "127.0.0.1", "::1")

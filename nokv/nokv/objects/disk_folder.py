@@ -42,7 +42,7 @@ PAGE_BYTES: Final = 4096
 
 ROOM: Final = "room"
 _RECORD: Final = struct.Struct(">5Qd")
-_ENTRY: Final = re.compile(r"[0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}")
+_ENTRY: Final = re.compile(r"[0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}(-[0-9a-f]+)?")
 _FLAGS: Final = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK | getattr(os, "O_NOATIME", 0)
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 
@@ -77,6 +77,8 @@ class CacheFolder:
         """As this process last saw it."""
         self.room_bytes = 0
         """How much more fitted at that time."""
+        self.token = 0
+        """The id of the client's token. Each token has entries of its own."""
         self._limit_bytes = limit_bytes
         # It is closed only when no thread has this object, so it never names another file.
         self._fd: Final = os.open(os.devnull, os.O_RDONLY)
@@ -84,6 +86,11 @@ class CacheFolder:
         self._is_trusted = False
         self._open_cached: Callable[[int, bytes], int] | None = None
         """Set once this filesystem has answered a read that must not wait."""
+
+    def _entry(self, name: str) -> str:
+        """Return the name of an object's file: the volume and the rest, then the token."""
+        entry = name.removeprefix(BLOCKS_PREFIX).replace("/", "-")
+        return f"{entry}-{self.token:x}" if self.token else entry
 
     # ------------------------------------------------------------ reading
 
@@ -94,7 +101,7 @@ class CacheFolder:
         """
         if self._open_cached is None or not self._is_trusted:
             return None
-        fd = self._open_cached(self._fd, _entry(name).encode())
+        fd = self._open_cached(self._fd, self._entry(name).encode())
         if fd < 0:
             return None
         try:
@@ -116,7 +123,7 @@ class CacheFolder:
         """
         if not self._is_trusted:
             return None
-        with suppress(OSError), self._opened(_entry(name), os.O_RDONLY) as fd:
+        with suppress(OSError), self._opened(self._entry(name), os.O_RDONLY) as fd:
             data = os.pread(fd, length, offset)
             with suppress(OSError):
                 if touch or _is_touch_due(fd):
@@ -140,7 +147,7 @@ class CacheFolder:
         Raises:
             ConfigError, NoSpace: the folder cannot be used.
         """
-        entry = _entry(name)
+        entry = self._entry(name)
         with self._locked() as usage:
             needed = on_disk(offset % PAGE_BYTES + len(data))
             with suppress(FileNotFoundError):  # so a full cache can repair a whole object
@@ -322,11 +329,6 @@ def _cached_opener() -> Callable[[int, bytes], int]:
         ctypes.c_size_t(len(how)),
     )
     return lambda folder, entry: call(number, folder, entry, how, size)
-
-
-def _entry(name: str) -> str:
-    """Return the name of an object's file. It begins with the volume."""
-    return name.removeprefix(BLOCKS_PREFIX).replace("/", "-")
 
 
 def _flaw(folder: os.stat_result) -> str:

@@ -28,6 +28,9 @@ BLOCKS_PREFIX = "blocks/"
 
 VOLUME_OBJECT = "volume.json"
 
+PROBES_PREFIX = "probes/"
+"""The prefix of the objects with which a signer tries the store. It deletes them at once."""
+
 DIGEST_BYTES = 8
 """Size of one xxh3-64 checksum."""
 

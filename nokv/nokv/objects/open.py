@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from nokv.errors import ConfigError
 from nokv.objects.local import LocalStore
 from nokv.objects.memory import MemoryStore
-from nokv.objects.port import ObjectStore
 from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
+
+if TYPE_CHECKING:
+    from nokv.objects.s3 import S3Store
 
 KINDS = ("local", "s3", "memory")
 
@@ -51,10 +53,11 @@ def open_store(
         ConfigError: this version does not support the kind of store.
         InvalidArgument: the bucket, prefix or endpoint is invalid.
     """
-    return RetryingStore(_open(location), policy, outcomes)
+    return RetryingStore(open_plain(location), policy, outcomes)
 
 
-def _open(location: Location) -> ObjectStore:
+def open_plain(location: Location) -> LocalStore | MemoryStore | S3Store:
+    """Return what `open_store` does, without deadlines and retries."""
     if location.kind == "local":
         return LocalStore(location.bucket)
     if location.kind == "memory":

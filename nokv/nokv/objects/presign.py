@@ -22,17 +22,16 @@ from botocore.credentials import ReadOnlyCredentials
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.aws import AwsSettings
 from nokv.objects.http import Answer, HttpClient
+from nokv.objects.layout import PROBES_PREFIX
 from nokv.objects.port import ObjectStore
 from nokv.objects.s3 import S3Store
 
 CREDENTIALS_S: Final = 30.0
 """How long credentials are used before they are read again. botocore renews them minutes early."""
 
-PROBES_PREFIX: Final = "probes/"
-
 NO_COPY: Final = {"x-amz-copy-source-if-match": '"none"'}
-"""Signed with each PUT. MinIO accepts an `x-amz-copy-source` that is not signed, and would copy any
-object of the bucket. With this condition the copy fails; a plain PUT ignores it."""
+"""MinIO and SeaweedFS accept an `x-amz-copy-source` that is not signed, and copy any object of the
+bucket. If this condition is signed, the copy fails; a plain PUT ignores it."""
 
 
 class Address(NamedTuple):
@@ -54,6 +53,8 @@ class Presigner:
         self.life_s: Final = life_s
         self._settings = AwsSettings()
         self.authorities: Final = self._settings.authorities()
+        self.guards: Mapping[str, str] = {}
+        """Further headers of each PUT, which `probe` has found to be needed."""
         self._auth: S3SigV4QueryAuth | None = None
         self._due_s = 0.0
         self._refreshing = asyncio.Lock()
@@ -80,7 +81,7 @@ class Presigner:
 
     def put(self, name: str, length: int, age_s: float = 0.0) -> Address:
         """Return an address that stores an object of this length, unless it exists."""
-        headers = {"content-length": str(length), "if-none-match": "*", **NO_COPY}
+        headers = {"content-length": str(length), "if-none-match": "*", **self.guards}
         return self.sign("PUT", name, headers, age_s)
 
     def sign(
@@ -103,7 +104,7 @@ class Presigner:
 
 
 class Flaws(NamedTuple):
-    """Why addresses must not be handed out; empty if they may."""
+    """What the store does wrong with an address; empty if nothing."""
 
     get: str
     put: str
@@ -120,17 +121,21 @@ async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
     http = await asyncio.to_thread(HttpClient, url, presigner.authorities)
     tries = _Probe(store, presigner, http)
     try:
-        return Flaws(await tries.flaw_of_get(), await tries.flaw_of_put())
+        flaws = Flaws(await tries.flaw_of_get(), await tries.flaw_of_put())
+        if flaws.put:
+            presigner.guards = NO_COPY
+            flaws = flaws._replace(put=await tries.flaw_of_put())
     except ObjectStoreError:
         raise
     except OSError as error:
         await store.head(tries.source)  # raises if the store is away
-        reason = f"a signed request gets no answer: {error}"
+        reason = f"does not answer a signed request: {error}"
         return Flaws(reason, reason)
     finally:
         http.close()
         with suppress(ObjectStoreError):
             await store.delete(tries.names)
+    return flaws
 
 
 class _Probe:
@@ -162,11 +167,11 @@ class _Probe:
         address, allowed = self._presigner.get(self.source, 16, 16), self._bytes[16:32]
         answer = await self._send(address, {})
         if (answer.status, answer.body) != (206, allowed):
-            return f"it answers a signed GET of a range with status {answer.status}"
+            return f"answers a signed GET of a range with status {answer.status}"
         stated = re.search(rb"\r\ndate: *([^\r]*)", answer.head)
         date = email.utils.parsedate_tz(stated[1].decode("latin-1")) if stated else None
         if date and abs(email.utils.mktime_tz(date) - time.time()) > self._presigner.life_s / 2:
-            return "its clock differs from this node's"
+            return "has another time than this node"
         attempts: dict[str, Mapping[str, str | None]] = {
             "without its Range": {"range": None},
             "with another Range": {"range": "bytes=0-63"},
@@ -177,21 +182,21 @@ class _Probe:
         for what, changes in attempts.items():
             answer = await self._send(address, changes)
             if answer.status < 300 and answer.body != allowed:
-                return f"it answers a GET {what}"
+                return f"answers a GET {what}"
         late = self._presigner.get(self.source, 16, 16, self._too_old_s)
-        return "it answers an expired GET" if (await self._send(late, {})).status < 300 else ""
+        return "answers an expired GET" if (await self._send(late, {})).status < 300 else ""
 
     async def flaw_of_put(self) -> str:
         name, first, second = self._new_name(), b"1" * 16, b"2" * 16
         address = self._presigner.put(name, 16)
         if (status := (await self._send(address, {}, first)).status) != 200:
-            return f"it answers a signed PUT with status {status}"
+            return f"answers a signed PUT with status {status}"
         if (await self._send(address, {}, second)).status != 412:
-            return "it ignores If-None-Match"
+            return "ignores If-None-Match"
         await self._send(address, {"if-none-match": None}, second)
         await self._send(address, {"if-match": "*"}, second)
         if await self._store.get(name) != first:
-            return "it overwrites an object if a header is left out or added"
+            return "overwrites an object if a header is left out or added"
         source, both = self._presigner.source_of(self.source), first + second
         attempts: dict[str, tuple[Mapping[str, str | None], bytes, float]] = {
             "of another length": ({"content-length": "32"}, both, 0),
@@ -206,5 +211,5 @@ class _Probe:
             await self._send(self._presigner.put(name, 16, age_s), changes, data)
             with suppress(ObjectMissing):
                 await self._store.head(name)
-                return f"it accepts a PUT {what}"
+                return f"accepts a PUT {what}"
         return ""

@@ -5,6 +5,9 @@ sub-blocks of 256 KiB, because these have checksums. Bytes without an extent rea
 
 Small files can share an object, a pack. One of them is fetched exactly and compared with its own
 SHA-256; many neighbours are fetched together.
+
+A token gets only the bytes for which its maps have tickets. If a fetch contains others, a node
+verifies it and replaces them with zeros: it is *masked*.
 """
 
 from __future__ import annotations
@@ -31,7 +34,9 @@ from nokv.objects.layout import (
     verify,
 )
 from nokv.objects.port import OBJECT_BYTES_MAX, Data, ObjectStore
+from nokv.objects.tickets import covered, ticket_of
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
+from nokv.types.tokens import Ticket
 from nokv.types.values import StoredChunk, StoredExtent, StoredObject
 
 READ_BYTES_MAX = 1024 * 1024 * 1024
@@ -58,6 +63,31 @@ ChunkLookup = Callable[[int, int], Awaitable[Chunks]]
 _Key = tuple[int, int, int, int, int]
 
 
+class Part(NamedTuple):
+    """A range of one object."""
+
+    object: StoredObject
+    offset: int
+    length: int
+    tickets: tuple[Ticket, ...] = ()
+    """Empty for a client with keys."""
+
+    @property
+    def runs(self) -> list[tuple[int, int]]:
+        """(start, end) of the bytes that the client may read."""
+        start, end = self.offset, self.offset + self.length
+        return covered(self.tickets, start, end) if self.tickets else [(start, end)]
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether some bytes have no ticket."""
+        return bool(self.tickets) and self.runs != [(self.offset, self.offset + self.length)]
+
+
+GetPart = Callable[[str, Part], Awaitable[Data]]
+"""Returns a part of the object with this name, for a token. A masked one is verified."""
+
+
 class Fetch(NamedTuple):
     """A run of whole sub-blocks of one object."""
 
@@ -66,6 +96,13 @@ class Fetch(NamedTuple):
     """Index of the first sub-block."""
     end: int
     """Index after the last sub-block."""
+    tickets: tuple[Ticket, ...] = ()
+    """All that the map has for the object."""
+
+    @property
+    def part(self) -> Part:
+        """Its bytes."""
+        return Part(self.object, self.offset, self.length, self.tickets)
 
     @property
     def offset(self) -> int:
@@ -120,6 +157,7 @@ def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
     assert length >= 0
     wanted: list[tuple[StoredObject, int, int, int]] = []  # object, start, length, target
     inline: list[tuple[int, bytes]] = []
+    sealed: list[StoredChunk] = []
     end = offset + length
     for index in range(offset // CHUNK_BYTES, -(-end // CHUNK_BYTES)):
         record = chunks.get(index)
@@ -135,10 +173,24 @@ def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
             if extent.object < 0:
                 inline.append((start - offset, extent.data[skip : skip + stop - start]))
                 continue
+            if extent.data and not (sealed and sealed[-1] is record):
+                sealed.append(record)
             found = _object_of(record, extent)
             wanted.append((found, extent.object_offset + skip, stop - start, start - offset))
     fetches, copies = _merge(wanted)
-    return Plan(length, fetches, copies, tuple(inline))
+    return Plan(length, _with_tickets(fetches, sealed), copies, tuple(inline))
+
+
+def _with_tickets(fetches: tuple[Fetch, ...], records: list[StoredChunk]) -> tuple[Fetch, ...]:
+    if not records:
+        return fetches
+    tickets: dict[StoredObject, list[Ticket]] = {one.object: [] for one in fetches}
+    for record in records:
+        lists = [tickets.get(one) for one in record.objects]
+        for extent in record.extents:
+            if 0 <= extent.object < len(lists) and (found := lists[extent.object]) is not None:
+                found += ticket_of(extent)
+    return tuple(one._replace(tickets=tuple(tickets[one.object])) for one in fetches)
 
 
 class PackedBody(NamedTuple):
@@ -149,6 +201,7 @@ class PackedBody(NamedTuple):
     """Position of the first byte in the object."""
     length: int
     sha256: bytes
+    tickets: tuple[Ticket, ...] = ()
 
     @property
     def end(self) -> int:
@@ -176,7 +229,7 @@ def find_packed(chunks: Chunks, size: int, sha256: bytes) -> PackedBody | None:
     found = _object_of(record, extent)
     if found.length == size:
         return None
-    return PackedBody(found, extent.object_offset, size, sha256)
+    return PackedBody(found, extent.object_offset, size, sha256, ticket_of(extent))
 
 
 def _object_of(record: StoredChunk, extent: StoredExtent) -> StoredObject:
@@ -243,6 +296,7 @@ class Reader:
             towards the budget, so parallel streams cannot deadlock.
         cache: verified sub-blocks, used and filled by all reads.
         disk: the cache on the local disk, between `cache` and the store.
+        get_part: replaces the store's `get` for a token.
     """
 
     def __init__(
@@ -256,7 +310,9 @@ class Reader:
         ahead: ReadAhead | None = None,
         cache: BlockCache | None = None,
         disk: DiskCache | None = None,
+        get_part: GetPart | None = None,
     ) -> None:
+        self._get_part = get_part
         self._store = store
         self._volume = check_volume_id(volume)
         self._shard = shard
@@ -375,15 +431,18 @@ class Reader:
         name = self.name(fetch.object)
         if self.cache is None or fetch.length > self.cache.limit_bytes // CACHED_SHARE:
             return await self._get(name, fetch)
-        blocks = {i: self.cache.get(name, i) for i in range(fetch.first, fetch.end)}
+        key = name
+        if fetch.part.is_masked:  # other maps show other bytes of these sub-blocks
+            key += hashlib.sha256(b"".join([one.seal for one in fetch.tickets])).hexdigest()
+        blocks = {i: self.cache.get(key, i) for i in range(fetch.first, fetch.end)}
         missing = [index for index, data in blocks.items() if data is None]
         if missing:
-            part = Fetch(fetch.object, missing[0], missing[-1] + 1)
+            part = Fetch(fetch.object, missing[0], missing[-1] + 1, fetch.tickets)
             data = await self._get(name, part)
             for index in range(part.first, part.end):
                 at = (index - part.first) * SUM_BYTES
                 blocks[index] = block = bytes(data[at : at + SUM_BYTES])
-                self.cache.put(name, index, block)
+                self.cache.put(key, index, block)
             if part == fetch and len(blocks) > 1:
                 return data
         return b"".join([data for data in blocks.values() if data is not None])
@@ -402,11 +461,14 @@ class Reader:
             if [len(data) for data in cached] == [body.length for body in bodies]:
                 return cached
         start, end = min(body.offset for body in bodies), max(body.end for body in bodies)
+        tickets = tuple([ticket for body in bodies for ticket in body.tickets])
+        part = Part(packed, start, end - start, tickets)
         check: Check = partial(_verify_bodies, name, bodies, start)
         if end - start > SUM_BYTES:  # xxh3 costs a sixth of the processor time of SHA-256
-            fetch = Fetch(packed, start // SUM_BYTES, -(-end // SUM_BYTES))
-            start, end, check = fetch.offset, fetch.offset + fetch.length, _check_of(name, fetch)
-        data = await self._load(name, packed, start, end - start, check, is_pack=True)
+            fetch = Fetch(packed, start // SUM_BYTES, -(-end // SUM_BYTES), tickets)
+            if not fetch.part.is_masked:
+                start, part, check = fetch.offset, fetch.part, _check_of(name, fetch)
+        data = await self._load(name, part, check, is_pack=not tickets)
         found = [bytes(memoryview(data)[one.offset - start : one.end - start]) for one in bodies]
         if cache is not None:
             for body, one in zip(bodies, found, strict=True):
@@ -424,27 +486,30 @@ class Reader:
         assert disk is not None
         check = _check_of(name, fetch)
         if not await disk.has(name, fetch.offset, fetch.length, check):
-            data = await self._get_range(name, fetch.object, fetch.offset, fetch.length)
-            check(data)
-            write = partial(disk.folder.write, name, fetch.object.length, fetch.offset, data)
-            if not await disk.in_turn(partial(write, before_s)):
-                raise disk.folder.no_room()
+            part = fetch.part
+            data = memoryview(await self._get_range(name, part))
+            self._check_fetched(name, fetch, data)
+            for start, end in part.runs:
+                run = data[start - part.offset : end - part.offset]
+                write = partial(disk.folder.write, name, fetch.object.length, start, run)
+                if not await disk.in_turn(partial(write, before_s)):
+                    raise disk.folder.no_room()
 
-    def _get(self, name: str, fetch: Fetch) -> Awaitable[Data]:
-        return self._load(name, fetch.object, fetch.offset, fetch.length, _check_of(name, fetch))
+    def _check_fetched(self, name: str, fetch: Fetch, data: Data) -> None:
+        if self._get_part is None or not fetch.part.is_masked:
+            verify(name, data, fetch.first, fetch.object.sums)
 
-    async def _load(
-        self,
-        name: str,
-        found: StoredObject,
-        offset: int,
-        length: int,
-        check: Check,
-        *,
-        is_pack: bool = False,
-    ) -> Data:
+    async def _get(self, name: str, fetch: Fetch) -> Data:
+        part = fetch.part
+        if not part.is_masked:
+            return await self._load(name, part, _check_of(name, fetch))
+        data = await self._get_range(name, part)  # no checksum could verify it on the disk
+        self._check_fetched(name, fetch, data)
+        return data
+
+    async def _load(self, name: str, part: Part, check: Check, *, is_pack: bool = False) -> Data:
         """Return verified bytes of an object, from the disk cache or else from the store."""
-        disk = self.disk
+        disk, (found, offset, length, _) = self.disk, part
         if disk is not None:
             data = None if name in self._packs else await disk.get(name, offset, length, check)
             if data is None and name in self._packs:
@@ -453,35 +518,41 @@ class Reader:
             elif data is None and is_pack and disk.wants_whole(name, found.length):
                 with suppress(ObjectCorrupt):  # the damage may be in another file
                     whole = memoryview(await self._load_pack(disk, name, found))
-                    check(part := whole[offset : offset + length])
-                    return part
+                    check(data := whole[offset : offset + length])
+                    return data
+                data = None
             if data is not None:
                 return data
-        data = await self._get_range(name, found, offset, length)
+        data = await self._get_range(name, part)
         check(data)
         if disk is not None:
-            await disk.put(name, found.length, offset, data)
+            for start, end in part.runs:
+                run = data if end - start == length else data[start - offset : end - offset]
+                await disk.put(name, found.length, start, run)
         return data
 
     async def _load_pack(self, disk: DiskCache, name: str, found: StoredObject) -> Data:
         """Fetch a whole pack for the disk cache. Other reads of it wait meanwhile."""
         self._packs[name] = asyncio.Event()
         try:
-            data = await self._get_range(name, found, 0, found.length)
+            data = await self._get_range(name, Part(found, 0, found.length))
             verify(name, data, 0, found.sums)
             await disk.put(name, found.length, 0, data)
             return data
         finally:
             self._packs.pop(name).set()
 
-    async def _get_range(self, name: str, found: StoredObject, offset: int, length: int) -> Data:
+    async def _get_range(self, name: str, part: Part) -> Data:
         """Return bytes that are not verified yet."""
+        found, offset, length, _ = part
         whole = length == found.length
         async with self._slots:
             await self.budget.acquire(length)
             try:
-                # Without a range, an object that is too long is noticed.
-                data = await self._store.get(name, offset, None if whole else length)
+                if self._get_part is not None:
+                    data = await self._get_part(name, part)
+                else:  # without a range, an object that is too long is noticed
+                    data = await self._store.get(name, offset, None if whole else length)
             finally:
                 self.budget.release(length)
         if len(data) != length:

@@ -13,7 +13,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from nokv.errors import (
     InvalidArgument,
@@ -23,7 +23,7 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
-from nokv.objects.addresses import BUCKET_MARK, bucket_url, check_location, server_url
+from nokv.objects.addresses import BUCKET_MARK, bucket_url, check_location, is_protected, server_url
 from nokv.objects.aws import REGION_DEFAULT, AwsSettings
 from nokv.objects.forks import import_obstore
 from nokv.objects.layout import BLOCKS_PREFIX
@@ -524,15 +524,6 @@ class S3Store:
     def url_of(self, name: str) -> str:
         """Return an object's URL. It is right after a request that the server accepted."""
         return f"{self._url('objects')}/{self.key_of(name)}"
-
-
-def is_protected(url: str) -> bool:
-    """Return whether requests are safe from changes on the way: they use TLS or stay on this host.
-
-    Otherwise the SHA-256 of the data is signed with the request, and the server checks it.
-    """
-    parts = urlsplit(url)
-    return parts.scheme != "http" or parts.hostname in ("localhost", "127.0.0.1", "::1")
 
 
 def _ns(moment: datetime) -> int:

@@ -36,6 +36,8 @@ CLAIMED_FILE: Final = "claimed"
 empty mount point."""
 JOINING_FILE: Final = "joining"
 """Empty. `nokv start` has added the node, which is not a voter of all shards yet."""
+SIGNER_FOLDER: Final = "signer"
+"""Has only the socket of the signer's process."""
 REFUSAL_FILE: Final = "refusal"
 """In the directory of a further shard whose process has refused to start: the reason."""
 LOCK_PAUSE_S: Final = 0.05

@@ -6,7 +6,7 @@ import signal
 import sys
 from typing import Final
 
-_ROLES: Final = ("nokv.server.shard", "nokv.server.worker")
+_ROLES: Final = ("nokv.server.shard", "nokv.server.worker", "nokv.server.signer")
 
 
 def main() -> int:
@@ -23,6 +23,10 @@ def main() -> int:
         from nokv.server.worker import main as worker
 
         return worker.main()
+    if role == _ROLES[2]:
+        from nokv.server.signer import main as signer
+
+        return signer.main()
     sys.stderr.write("do not run this directly: use nokv serve\n")
     return 2
 

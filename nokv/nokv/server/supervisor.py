@@ -1,8 +1,9 @@
 """The supervisor: starts and monitors the shard and worker processes of a node.
 
-There is one process for each shard of which the node is a member, and one worker for all. If shard
-0's process ends, the node ends with its exit code, and the service manager decides about a restart.
-The others are restarted with increasing delays. All end with the supervisor, even if it is killed.
+There is one process for each shard of which the node is a member, and one worker for all. The
+signer starts when a client with a token first needs it. If shard 0's process ends, the node ends
+with its exit code, and the service manager decides about a restart. The others are restarted with
+increasing delays. All end with the supervisor, even if it is killed.
 
 It has no event loop and few imports, so that an idle node uses little memory.
 """
@@ -32,8 +33,8 @@ from nokv.server.process import ProcessSpec
 log = logging.getLogger("nokv.supervisor")
 
 _STOP: Final = frozenset((signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
-_WATCHED: Final = _STOP | {signal.SIGCHLD, signal.SIGUSR1}
-"""SIGUSR1: the node has begun or deleted another shard."""
+_WATCHED: Final = _STOP | {signal.SIGCHLD, signal.SIGUSR1, signal.SIGUSR2}
+"""SIGUSR1: the node has begun or deleted another shard. SIGUSR2: a client needs the signer."""
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 30.0
 STABLE_S: Final = 60.0
@@ -112,6 +113,7 @@ class Supervisor:
         """For each shard, its own and the worker's end of the channel between them."""
         self._shard: subprocess.Popen[bytes] | None = None
         self._worker: _Kept | None = None
+        self._signer: _Kept | None = None
         self._further: dict[int, _Kept] = {}
         """The processes of further shards."""
 
@@ -139,10 +141,13 @@ class Supervisor:
                 return self._stop()
             if arrived is not None and arrived.si_signo == signal.SIGUSR1:
                 self._match_shards()
+            if arrived is not None and arrived.si_signo == signal.SIGUSR2 and self._signer is None:
+                start = partial(self._start, "nokv.server.signer", {})
+                self._signer = _Kept(start, "the signer", stays_down=False)
 
     def _kept(self) -> list[_Kept]:
-        worker = [] if self._worker is None else [self._worker]
-        return worker + list(self._further.values())
+        others = [one for one in (self._worker, self._signer) if one is not None]
+        return others + list(self._further.values())
 
     def _patience_s(self) -> float:
         due = [kept.due_s for kept in self._kept() if kept.due_s is not None]
@@ -198,8 +203,9 @@ class Supervisor:
             kept.terminate()
         for kept in self._further.values():
             kept.end(self._shard_patience_s)
-        if self._worker is not None:
-            self._worker.end(WORKER_STOP_S)
+        for other in (self._worker, self._signer):
+            if other is not None:
+                other.end(WORKER_STOP_S)
 
     @property
     def _shard_patience_s(self) -> float:

@@ -204,6 +204,9 @@ SESSIONS_PER_TOKEN_MAX = 128
 TOKEN_SESSION_TTL_NS_MAX = 60_000_000_000
 """The longest time to live of a token's session, so that its locks end soon after the token."""
 
+TICKETS_MAX = 4096
+"""Extents of one object that a token can read with one request."""
+
 SNAPSHOTS_PER_TOKEN_MAX = 512
 """Snapshots that one token has made in one shard, including those of its merges and rollbacks."""
 

@@ -455,6 +455,8 @@ class SessionReply(Lenient, frozen=True, tag=9):
     died_cluster_ns: int
     consumed: tuple[tuple[int, int], ...] = ()
     """Ranges [first, last] of published uploads, ascending; RANGES_PAGE_MAX in one reply."""
+    token: int = 0
+    """The id of the token that opened it, or 0."""
 
 
 class SessionsReply(Lenient, frozen=True, tag=10):

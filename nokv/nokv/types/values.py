@@ -217,6 +217,7 @@ class StoredExtent(Strict, frozen=True):
     """Version at which this hold of the object began, which may differ from the record's version.
     """
     data: bytes = b""
+    """The inline bytes. For an object in a reply to a token: the seal of its `Ticket`."""
 
 
 class StoredChunk(Strict, frozen=True):

@@ -14,11 +14,15 @@ from nokv.types.formats import READER_FORMAT, since
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
-from nokv.types.values import At, Caller, Lenient, Marks, Strict
+from nokv.types.tokens import Ticket
+from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
 from nokv.wire.codec import Codec
 
 PROTOCOL = 1
+
+SIGNER = 999
+"""In the place of a shard's number: the connection is to the node's signer."""
 
 
 class Role(IntEnum):
@@ -241,6 +245,35 @@ class PollRecalls(Strict, frozen=True, tag=21):
     """End the lease instead: the holder has stopped using its memory."""
 
 
+class OpenStore(Strict, frozen=True, tag=22):
+    """Ask a signer how its store can be reached. Reply: StoreReply."""
+
+
+class GetObject(Strict, frozen=True, tag=23):
+    """Ask a signer for a range of an object. Reply: ObjectReply.
+
+    The range gets an address only if the tickets cover all of it.
+    """
+
+    shard: int
+    object: StoredObject
+    offset: int
+    length: int
+    tickets: tuple[Ticket, ...]
+    """1 to TICKETS_MAX."""
+    is_carried: bool = False
+    """Whether the client wants the bytes instead of an address."""
+
+
+class PutObject(Strict, frozen=True, tag=24):
+    """Ask a signer to store a new object of an unpublished upload. Reply: ObjectReply."""
+
+    name: str
+    length: int
+    data: bytes = b""
+    """Empty: return an address instead, if the store enforces them."""
+
+
 RequestBody = (
     Hello
     | Propose
@@ -263,6 +296,9 @@ RequestBody = (
     | ReportStore
     | RunGc
     | PollRecalls
+    | OpenStore
+    | GetObject
+    | PutObject
 )
 
 
@@ -542,6 +578,28 @@ class RecallsReply(Lenient, frozen=True, tag=21):
     """(view, inode) of each that the holder has to drop; None: all."""
 
 
+class ObjectReply(Lenient, frozen=True, tag=23):
+    """A signed address, or carried bytes."""
+
+    url: str = ""
+    headers: dict[str, str] = {}  # noqa: RUF012 - msgspec copies it
+    """Those that are signed."""
+    data: bytes = b""
+    """Zeros replace the bytes without a ticket."""
+    sums: bytes = b""
+    """If there are such: the node has verified the others, and these are the sums of `data`."""
+
+
+class StoreReply(Lenient, frozen=True, tag=22):
+    """How a client with a token reaches the store."""
+
+    mark: ObjectReply | None = None
+    """The address of `volume.json`; None if the node carries all bytes."""
+    authorities: bytes = b""
+    """Further certificates that the node trusts for the store, as PEM."""
+    signs_puts: bool = False
+
+
 ResponseBody = (
     HelloReply
     | ResultsReply
@@ -558,6 +616,8 @@ ResponseBody = (
     | GcOrders
     | GcStatus
     | RecallsReply
+    | StoreReply
+    | ObjectReply
     | ErrorReply
 )
 

@@ -451,7 +451,7 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "owner": (disk_folder, "_flaw", "folder.st_uid != os.geteuid()", "False"),
     "mode": (disk_folder, "_flaw", "0o077", "0"),
     "volume": (
-        disk_folder,
+        disk_folder.CacheFolder,
         "_entry",
         "name.removeprefix(BLOCKS_PREFIX)",
         f"('{VOLUME}' + name[39:])",

@@ -230,6 +230,7 @@ class Core:
             await self.session_now.close()
         await self._end_unanswered()
         await self.router.close()
+        await self.storage.leave(self.router)
         if not self.shard:
             await self.shards.close()
         if self._owns_storage:
@@ -504,6 +505,8 @@ class Core:
 
     async def object_store(self) -> ObjectStore:
         """Return the volume's object store. May raise ForeignVolume or ObjectStoreError."""
+        if self.router.caller is not None:
+            return await self.storage.signed_store(self.router, self.rng)
         return await self.storage.store(self.volume)
 
     async def reader(self) -> Reader:
@@ -525,6 +528,7 @@ class Core:
                 ahead=storage.ahead,
                 cache=storage.cache,
                 disk=storage.disk,
+                get_part=storage.get_part(self.router),
             )
         return self._reader
 

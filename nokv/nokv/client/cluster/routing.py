@@ -27,6 +27,7 @@ from nokv.errors import (
     NokvError,
     NotLeader,
     NotReady,
+    ObjectStoreError,
     Overloaded,
     Remedy,
     TokenRefused,
@@ -39,6 +40,7 @@ from nokv.wire.address import parse_address
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
+    SIGNER,
     Consistency,
     Ping,
     Query,
@@ -286,6 +288,22 @@ class Router:
             message = "the client is closed"
             raise Unavailable(message)
         return await asyncio.shield(node.opening or self._begin_opening(node))
+
+    async def connect_signer(self, node: Node) -> RpcConnection:
+        """Open a connection to a node's signer. The caller closes it. Raises as `connection`."""
+        self.check_token()
+        if self._closed:
+            message = "the client is closed"
+            raise ObjectStoreError(message)
+        hello = hello_with(self._token, self.cluster, self._agent)
+        return await RpcConnection.connect(
+            node.address,
+            hello,
+            timeout_s=CONNECT_TIMEOUT_S,
+            shard=SIGNER,
+            tls=self._tls,
+            on_close=self._note_refusal,
+        )
 
     def check_token(self) -> None:
         """Raise TokenRefused if a node has reported that the client's token has ended."""

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+import random
+from typing import TYPE_CHECKING, Final
 
-from nokv.client.cluster.routing import PATIENCE_S, waiting_log
+from nokv.client.cluster.routing import PATIENCE_S, Router, waiting_log
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
 from nokv.objects.disk import CacheSettings, DiskCache
 from nokv.objects.open import open_store
 from nokv.objects.port import ObjectStore
+from nokv.objects.read import GetPart
 from nokv.objects.retry import Outcomes, RetryPolicy
 from nokv.objects.volume import await_volume
 from nokv.types.reads import VolumeReply
+
+if TYPE_CHECKING:
+    from nokv.client.cluster.signed import RetryingSignedStore
 
 CLAIM_S: Final = 10.0
 """A new cluster marks its object store within seconds. Clients wait this long for it."""
@@ -44,7 +49,46 @@ class Storage:
         self.disk: Final = DiskCache(disk) if disk and disk.directory else None
         self._given = given
         self._store: ObjectStore | None = None
+        self._signed: dict[Router, RetryingSignedStore] = {}
         self._opening = asyncio.Lock()
+
+    async def signed_store(self, router: Router, rng: random.Random) -> ObjectStore:
+        """Return the store through which a token uses one shard, unless the caller gave one.
+
+        Raises:
+            ObjectStoreError: no node can use the store.
+        """
+        from nokv.client.cluster.signed import RetryingSignedStore, SignedStore
+
+        assert router.caller is not None
+        assert router.volume is not None
+        if self.disk is not None:
+            self.disk.folder.token = router.caller.token
+        if self._given is not None:
+            return await self.store(router.volume)
+        if router not in self._signed:
+            async with self._opening:
+                if router not in self._signed:
+                    if self.disk is not None:
+                        await self.disk.open()
+                    inner = SignedStore(router, rng)
+                    store = RetryingSignedStore(inner, self.retries, self.outcomes, rng=rng)
+                    try:
+                        await store.open()
+                    except BaseException:
+                        await store.close()
+                        raise
+                    self._signed[router] = store
+        return self._signed[router]
+
+    def get_part(self, router: Router) -> GetPart | None:
+        """Return how a token reads, after `signed_store`; None if the client has a store."""
+        return self._signed[router].get_part if router in self._signed else None
+
+    async def leave(self, router: Router) -> None:
+        """Close what `signed_store` has opened."""
+        if router in self._signed:
+            await self._signed.pop(router).close()
 
     async def store(self, volume: VolumeReply) -> ObjectStore:
         """Return the volume's object store.

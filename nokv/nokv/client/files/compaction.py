@@ -148,7 +148,7 @@ async def _compact(core: Core, options: Options, at: At, start: int, end: int) -
             offset = index * CHUNK_BYTES + block * BLOCK_BYTES
             _, data = await read_at(core, options, at, offset, BLOCK_BYTES)
             ranges = [(block * BLOCK_BYTES, data)] if data else []
-        elif sum(len(extent.data) for extent in chunk.extents) > KEPT_INLINE_BYTES:
+        elif _inline_bytes(chunk) > KEPT_INLINE_BYTES:
             ranges = inline_ranges(chunk)
         if ranges:
             await _store_again(core, options, view, index, ranges)
@@ -219,9 +219,12 @@ async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -
     return True
 
 
+def _inline_bytes(chunk: StoredChunk) -> int:
+    return sum(extent.length for extent in chunk.extents if extent.object < 0)
+
+
 def _is_crowded(chunk: StoredChunk) -> bool:
-    inline_bytes = sum(len(extent.data) for extent in chunk.extents)
-    return len(chunk.extents) > CROWDED_EXTENTS or inline_bytes > CROWDED_INLINE_BYTES
+    return len(chunk.extents) > CROWDED_EXTENTS or _inline_bytes(chunk) > CROWDED_INLINE_BYTES
 
 
 async def _fold(

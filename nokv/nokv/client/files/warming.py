@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
 from itertools import groupby
@@ -19,6 +19,7 @@ from nokv.objects.disk import no_cache
 from nokv.objects.disk_folder import on_disk
 from nokv.objects.read import Chunks, Fetch, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
+from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 
 
@@ -29,14 +30,15 @@ class Wanted(NamedTuple):
     """One of these files."""
     units: int
     """One bit for each sub-block."""
+    tickets: set[Ticket]
 
 
-def fetches_of(found: StoredObject, units: int) -> Iterator[Fetch]:
+def fetches_of(found: StoredObject, units: int, tickets: Iterable[Ticket] = ()) -> Iterator[Fetch]:
     """Yield the runs of an object's sub-blocks whose bits are set."""
     for is_set, run in groupby(range(units.bit_length()), lambda index: units >> index & 1):
         if is_set:
             indices = list(run)
-            yield Fetch(found, indices[0], indices[-1] + 1)
+            yield Fetch(found, indices[0], indices[-1] + 1, tuple(tickets))
 
 
 async def warm(
@@ -58,9 +60,10 @@ async def warm(
         count += 1
         for index in chunks:
             for fetch in plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES).fetches:
-                units = wanted.get((shard, fetch.object), Wanted(path, 0)).units
+                _, units, tickets = wanted.get((shard, fetch.object), Wanted(path, 0, set()))
+                tickets.update(fetch.tickets)
                 more = ((1 << fetch.end) - (1 << fetch.first)) & ~units
-                wanted[shard, fetch.object] = Wanted(path, units | more)
+                wanted[shard, fetch.object] = Wanted(path, units | more, tickets)
                 needed_bytes += sum(on_disk(one.length) for one in fetches_of(fetch.object, more))
         if needed_bytes > limit_bytes:
             break
@@ -68,7 +71,7 @@ async def warm(
     todo = [
         (shard, fetch, one.path)
         for (shard, found), one in wanted.items()
-        for fetch in fetches_of(found, one.units)
+        for fetch in fetches_of(found, one.units, one.tickets)
     ]
     if on_start is not None:
         on_start(count, sum(fetch.length for _, fetch, _ in todo))

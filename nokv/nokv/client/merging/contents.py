@@ -106,7 +106,9 @@ class Contents:
 def _layout(chunk: StoredChunk) -> object:
     """Return where a chunk's bytes are stored, without the births of its holds."""
     return [
-        (one.offset, one.length, one.data or (chunk.objects[one.object], one.object_offset))
+        (one.offset, one.length, one.data)
+        if one.object < 0
+        else (one.offset, one.length, chunk.objects[one.object], one.object_offset)
         for one in chunk.extents
     ]
 

@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from nokv.errors import TooLarge
-from nokv.server.datadir import home, shard_of_group
+from nokv.server.datadir import SIGNER_FOLDER, home, shard_of_group
 from nokv.wire.framing import FrameParser
+from nokv.wire.rpc import SIGNER
 from nokv_replication import ReplicationError
 from nokv_replication.frames import decode_hello
 from nokv_replication.net.connection import HELLO_MAX_BYTES
@@ -154,15 +155,31 @@ def _send_message(folder: Path, message: list[bytes], *fds: int) -> None:
 
 
 class Doors:
-    """The way from shard 0's process to those of the node's other shards."""
+    """The way from shard 0's process to those of the node's other shards, and to its signer.
 
-    def __init__(self, data_dir: Path, cluster: str, *, tls: bool) -> None:
+    `start_signer` is called when a client asks for a signer that does not run. It asks again.
+    """
+
+    def __init__(
+        self,
+        data_dir: Path,
+        cluster: str,
+        *,
+        tls: bool,
+        start_signer: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._start_signer = start_signer
         self._data_dir = data_dir
         self._cluster = cluster
         self._names = ServerNames() if tls else None
 
     def pass_client_on(self, shard: int, fd: int, first: bytes) -> bool:
         """Pass a client's connection on. Return whether the shard has a process here."""
+        if shard == SIGNER:
+            is_taken = pass_on(self._data_dir / SIGNER_FOLDER, Port.RPC, fd, first)
+            if not is_taken:
+                self._start_signer()
+            return is_taken
         return shard > 0 and pass_on(home(self._data_dir, shard), Port.RPC, fd, first)
 
     def pass_peer_on(self, fd: int, first: bytes) -> bool | None:

@@ -44,6 +44,7 @@ from nokv.wire.codec import fields_of
 from nokv.wire.framing import HEADER, FrameParser, frame
 from nokv.wire.identity import Identity, identity_of
 from nokv.wire.rpc import (
+    SIGNER,
     CloseWatch,
     ErrorReply,
     GrantWatch,
@@ -627,6 +628,8 @@ class Connection(asyncio.Protocol):
                 self._transport.abort()
                 return
         message = f"this node does not serve shard {request.shard}"
+        if request.shard == SIGNER:
+            message = "the signer of this node is starting"
         reason = self._server.refusal(request.shard)
         error = Unavailable(f"{message}: {reason}" if reason else message)
         self._send(request.id, error_reply(error))
@@ -742,6 +745,11 @@ class Connection(asyncio.Protocol):
             server.settled()
 
     # ------------------------------------------------------------ streams
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the socket is still open."""
+        return self._transport is not None
 
     @property
     def writable(self) -> bool:

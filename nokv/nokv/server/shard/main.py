@@ -49,6 +49,7 @@ async def _serve(spec: ProcessSpec) -> int:
             channel.inherited(spec.channel_fds[spec.shard]),
             shard=spec.shard,
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
+            start_signer=lambda: os.kill(spec.parent, signal.SIGUSR2),
         )
     except (NokvError, StoreFailed, Incompatible, Fatal, PermissionError) as error:
         return _not_started(spec, error)

@@ -25,6 +25,7 @@ from nokv.errors import (
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
+from nokv.objects.tickets import Sealer
 from nokv.server.datadir import NodeFile
 from nokv.server.net.rpc import Call
 from nokv.server.shard.access import allowed, public_status
@@ -38,6 +39,7 @@ from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Change, Membership, for_operators
 from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.recalls import Recalls
+from nokv.server.shard.sealing import with_tickets
 from nokv.server.shard.sessions import SessionAges
 from nokv.server.shard.watches import Watches
 from nokv.server.shard.way_changes import WayChanges
@@ -58,15 +60,18 @@ from nokv.wire.rpc import (
     PROTOCOL,
     CloseBackup,
     Consistency,
+    GetObject,
     Hello,
     HelloReply,
     MakeDigest,
     NodeAddress,
     OpenBackup,
+    OpenStore,
     OpenWatch,
     PollRecalls,
     Pong,
     Propose,
+    PutObject,
     Query,
     QueryReply,
     ReadBackup,
@@ -158,7 +163,10 @@ class Service:
         build: str,
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
+        shard: int = 0,
     ) -> None:
+        self._shard = shard
+        self._sealer = Sealer(identity.cluster.worker_token)
         self._group = group
         self._port = port
         self._machine = port.machine
@@ -287,6 +295,8 @@ class Service:
             if leads and not self._duties.active:
                 raise NotReady("this node was just elected and is not ready to lead yet")
             self._membership.handle(call, body, leads=leads, leader=self.leader_address())
+        elif isinstance(body, OpenStore | GetObject | PutObject):
+            raise BadRequest(f"only a signer answers {type(body).__name__}")
         else:
             raise BadRequest("only the first request of a connection may be a hello")
 
@@ -464,6 +474,8 @@ class Service:
             call.fail(Internal(repr(error)[:500]))
         else:
             read = query.read
+            if query.caller.grant is not None:
+                value = with_tickets(self._sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
                 self.lock_waits.park(call, read, version, self._now_s())
             else:

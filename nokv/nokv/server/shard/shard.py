@@ -131,12 +131,14 @@ class Shard:
         *,
         shard: int = 0,
         on_hosted: Callable[[], None] = lambda: None,
+        start_signer: Callable[[], None] = lambda: None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """Open the data directory. Raises DataDirectoryError, ConfigError, StoreFailed, Fatal.
 
-        `on_hosted` is called when the supervisor must start or stop another shard's process.
+        `on_hosted` is called when the supervisor must start or stop another shard's process, and
+        `start_signer` when it must start the signer.
         """
         data_dir = Path(config.data_dir)
         self.config: Final = config
@@ -206,7 +208,7 @@ class Shard:
         self.service.not_ready = self.not_ready
         if not shard:
             cluster = self.identity.cluster.cluster
-            doors = Doors(data_dir, cluster, tls=self.tls is not None)
+            doors = Doors(data_dir, cluster, tls=self.tls is not None, start_signer=start_signer)
             self.network.pass_on = doors.pass_peer_on
             self.rpc.pass_on = doors.pass_client_on
             self.rpc.refusal = partial(refusal, data_dir)
@@ -271,6 +273,7 @@ class Shard:
             backups=self.backups,
             watches=self.watches,
             gc=GcRequests(self.config.worker.grace_ms * 1_000_000, self.now_s),
+            shard=self.number,
             build=build_version(),
             now_s=self.now_s,
             wall_ns=self._clock.wall_ns,

@@ -92,6 +92,7 @@ def _session_reply(
         s.died,
         s.died_cluster_ns if s.died else s.abandoned_cluster_ns,
         ranges,
+        s.token,
     )
 
 

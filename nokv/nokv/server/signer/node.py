@@ -1,0 +1,60 @@
+"""The signer's connections to the shard processes of its own node."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from nokv.server.datadir import NodeFile
+from nokv.types.reads import Read
+from nokv.types.values import Caller
+from nokv.wire.codec import expect
+from nokv.wire.connection import RpcConnection
+from nokv.wire.rpc import PROTOCOL, Hello, Query, QueryReply, Role, Status, StatusReply
+
+CALL_S: Final = 4.0
+
+V = TypeVar("V")
+
+
+class OwnNode:
+    """Connects to a shard at its first use, with the cluster's token. Methods raise NokvError."""
+
+    def __init__(
+        self, address: str, identity: NodeFile, tls: Callable[[], ssl.SSLContext | None]
+    ) -> None:
+        cluster = identity.cluster
+        token = cluster.worker_token.encode()
+        self._hello = Hello(PROTOCOL, cluster.cluster, "", Role.WORKER, token, "nokv signer")
+        self._address = address
+        self._tls = tls
+        self._connections: dict[int, RpcConnection] = {}
+        self._opening: dict[int, asyncio.Lock] = {}
+
+    async def read(self, shard: int, request: Read, kind: type[V]) -> V:
+        """Run a linearizable read."""
+        connection = await self._connection(shard)
+        reply = await connection.call(Query(Caller(), request), timeout_s=CALL_S)
+        return expect(expect(reply, QueryReply).value, kind)
+
+    async def leads(self, shard: int) -> bool:
+        """Return whether this node leads a shard."""
+        connection = await self._connection(shard)
+        reply = await connection.call(Status(), timeout_s=CALL_S)
+        return expect(reply, StatusReply).role == "leader"
+
+    async def close(self) -> None:
+        """Close the connections."""
+        for connection in list(self._connections.values()):
+            await connection.close()
+
+    async def _connection(self, shard: int) -> RpcConnection:
+        async with self._opening.setdefault(shard, asyncio.Lock()):
+            found = self._connections.get(shard)
+            if found is None or found.closed:
+                found = self._connections[shard] = await RpcConnection.connect(
+                    self._address, self._hello, timeout_s=CALL_S, shard=shard, tls=self._tls()
+                )
+            return found

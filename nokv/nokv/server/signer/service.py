@@ -1,0 +1,193 @@
+"""Answers the requests of tokens for objects: with a signed address, or with the bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import Final
+from weakref import WeakValueDictionary
+
+from nokv.errors import (
+    BadRequest,
+    Forbidden,
+    Internal,
+    InvalidArgument,
+    NokvError,
+    NotLeader,
+    Overloaded,
+    PermissionDenied,
+    WrongCluster,
+)
+from nokv.objects.budget import ByteBudget
+from nokv.objects.layout import VOLUME_OBJECT, ObjectName, format_name, parse_name, sums_of
+from nokv.objects.tickets import Sealer, covered
+from nokv.server.config import MIB, NodeConfig
+from nokv.server.datadir import NodeFile
+from nokv.server.net.rpc import Call
+from nokv.server.signer.node import OwnNode
+from nokv.server.signer.store import SignerStore
+from nokv.server.signer.uploads import Uploads
+from nokv.types.limits import BLOCK_BYTES, SUM_BYTES, TICKETS_MAX, UINT63_MAX
+from nokv.types.reads import SessionsReply
+from nokv.types.shards import SHARDS_MAX, node_of
+from nokv.wire.rpc import (
+    PROTOCOL,
+    GetObject,
+    Hello,
+    HelloReply,
+    ObjectReply,
+    OpenStore,
+    PutObject,
+    RequestBody,
+    Role,
+    StoreReply,
+)
+from nokv.wire.secret import is_scoped
+
+log = logging.getLogger("nokv.signer")
+
+CARRIED_BYTES_MAX: Final = 256 * MIB
+"""Bytes that are being fetched for clients, or wait to be sent to them."""
+CARRIED_BYTES_PER_TOKEN_MAX: Final = 32 * MIB
+SWEEP_S: Final = 0.1
+"""How often the work for requests that have ended is cancelled."""
+DRAIN_S: Final = 0.002
+"""How often a connection with a full send buffer is checked."""
+
+
+class SignerService:
+    """The `Handler` of the signer's connections. Only tokens are admitted."""
+
+    def __init__(
+        self, config: NodeConfig, identity: NodeFile, store: SignerStore, node: OwnNode
+    ) -> None:
+        self._identity = identity
+        self._volume = identity.cluster.volume.volume
+        self._store = store
+        self._node = node
+        self._sealer = Sealer(identity.cluster.worker_token)
+        self._uploads = Uploads(
+            lambda shard, request: node.read(shard, request, SessionsReply),
+            config.auth.upload_bytes_max,
+            config.worker.grace_ms / 1000,
+            time.monotonic,
+        )
+        self._budget = ByteBudget(CARRIED_BYTES_MAX)
+        self._budgets: WeakValueDictionary[int, ByteBudget] = WeakValueDictionary()
+        self._working: dict[Call, asyncio.Task[None]] = {}
+        self._sending: set[asyncio.Task[None]] = set()
+        """Tasks that have answered, and keep their budget until the client has read enough."""
+        self._sweeper: asyncio.TimerHandle | None = None
+
+    def hello(self, hello: Hello) -> HelloReply:
+        """Check that the client means this cluster, and shows a token."""
+        cluster = self._identity.cluster.cluster
+        if hello.protocol != PROTOCOL or hello.cluster not in ("", cluster):
+            raise WrongCluster(f"this is cluster {cluster}, with protocol {PROTOCOL}")
+        if hello.role != Role.CLIENT or not is_scoped(hello.token):
+            raise Forbidden("the signer serves only tokens")
+        return HelloReply(PROTOCOL, cluster, node_of(self._identity.node), "", (), None)
+
+    def handle(self, call: Call, body: RequestBody) -> None:
+        """Begin to answer a request."""
+        assert call.connection.caller is not None, "a connection without a token"
+        if not isinstance(body, OpenStore | GetObject | PutObject):
+            raise BadRequest(f"the signer does not answer {type(body).__name__}")
+        work = self._answer(call, call.connection.caller.token, body)
+        self._working[call] = task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._working.pop(call, None))
+        if self._sweeper is None:
+            self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+    def end_of_batch(self) -> None:
+        """Do nothing: the tasks of one read run in one turn, so their answers share a write."""
+
+    def _sweep(self) -> None:
+        """Cancel requests that have ended, because the server's limits no longer count them."""
+        for call, task in self._working.items():
+            if not call.open:
+                task.cancel()
+        loop = asyncio.get_running_loop()
+        self._sweeper = loop.call_later(SWEEP_S, self._sweep) if self._working else None
+
+    async def _answer(
+        self, call: Call, token: int, body: OpenStore | GetObject | PutObject
+    ) -> None:
+        try:
+            await self._store.open()
+            if isinstance(body, GetObject):
+                await self._get(call, token, body)
+            elif isinstance(body, PutObject):
+                call.answer(await self._put(token, body))
+            else:
+                call.answer(self._description())
+        except NokvError as error:
+            call.fail(error)
+        except Exception as error:
+            log.exception("a request failed: %s", type(body).__name__)
+            call.fail(Internal(type(error).__name__))
+
+    def _description(self) -> StoreReply:
+        gets = self._store.gets
+        if gets is None:
+            return StoreReply()
+        mark = ObjectReply(*gets.sign("GET", VOLUME_OBJECT, {}))
+        return StoreReply(mark, gets.authorities, signs_puts=self._store.puts is not None)
+
+    async def _get(self, call: Call, token: int, body: GetObject) -> None:
+        found, offset, length = body.object, body.offset, body.length
+        if not 0 <= offset < offset + length <= found.length or len(body.tickets) > TICKETS_MAX:
+            raise InvalidArgument("the range is outside the object, or has too many tickets")
+        runs = covered(body.tickets, offset, offset + length)
+        is_valid = self._sealer.is_valid
+        if not runs or not all(is_valid(token, body.shard, found, one) for one in body.tickets):
+            raise PermissionDenied("this token has no ticket for the bytes")
+        key = found.session, found.upload, found.chunk, found.block, found.piece
+        name = format_name(ObjectName(self._volume, body.shard, *key))
+        is_covered, store = runs == [(offset, offset + length)], self._store
+        if is_covered and store.gets is not None and not body.is_carried:
+            call.answer(ObjectReply(*store.gets.get(name, offset, length)))
+            return
+        own = self._budgets.setdefault(token, ByteBudget(CARRIED_BYTES_PER_TOKEN_MAX))
+        n_bytes = length if is_covered else length + 2 * SUM_BYTES
+        async with own.hold(n_bytes), self._budget.hold(n_bytes):
+            if is_covered:
+                call.answer(ObjectReply(data=bytes(await store.get(name, found, offset, length))))
+            else:
+                data = bytes(await store.get_masked(name, found, offset, length, runs))
+                call.answer(ObjectReply(data=data, sums=sums_of(data)))
+            await self._drain(call)
+
+    async def _drain(self, call: Call) -> None:
+        """Wait until the client has read most of its answers. Dismiss it if that takes too long."""
+        connection, task = call.connection, self._working.pop(call)
+        self._sending.add(task)
+        task.add_done_callback(self._sending.discard)
+        connection.flush()
+        while connection.is_connected and not connection.writable:
+            if time.monotonic() > call.deadline_s:
+                connection.dismiss(Overloaded("the client does not read its answers"))
+                return
+            await asyncio.sleep(DRAIN_S)
+
+    async def _put(self, token: int, body: PutObject) -> ObjectReply:
+        name, store = parse_name(body.name), self._store
+        is_number = 0 < name.session <= UINT63_MAX and name.upload <= UINT63_MAX
+        if name.volume != self._volume or name.shard > SHARDS_MAX or not is_number:
+            raise InvalidArgument(f"{body.name} is not an object of this volume")
+        if not 0 < body.length <= BLOCK_BYTES or len(body.data) not in (0, body.length):
+            raise InvalidArgument(f"an object has 1 to {BLOCK_BYTES} bytes, as many as stated")
+        if not body.data and store.puts is None:
+            return ObjectReply()
+        # Two nodes could both find that an object is missing.
+        if body.data and not store.is_conditional and not await self._node.leads(name.shard):
+            raise NotLeader("only the leader stores objects here")
+        asked_s = time.monotonic()
+        await self._uploads.allow(token, name, body.length)
+        if body.data:
+            await store.create(body.name, body.data)
+            return ObjectReply()
+        assert store.puts is not None
+        # The upload may have been published since the question, so the life counts from then.
+        return ObjectReply(*store.puts.put(body.name, body.length, time.monotonic() - asked_s))

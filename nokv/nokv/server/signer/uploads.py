@@ -1,0 +1,160 @@
+"""Decides whether a token may store an object, and counts what it has not published yet."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.errors import NokvError, QuotaExceeded, SessionExpired, UnknownSession, UploadRefused
+from nokv.objects.layout import ObjectName
+from nokv.types.limits import SUM_BYTES, TOKENS_MAX
+from nokv.types.reads import ListSessions, SessionReply, SessionsReply
+
+OBJECT_COST_MIN: Final = SUM_BYTES
+"""A smaller object counts as this many bytes, so that the limit also bounds their number."""
+
+STEPS_IN_GRACE: Final = 16
+"""Abandoned bytes stop counting in this many steps."""
+
+SESSIONS_MIN: Final = 16
+"""A token's sessions are all read again whenever their number has doubled, from this one on."""
+
+ReadSessions = Callable[[int, ListSessions], Awaitable[SessionsReply]]
+"""Runs a linearizable read in a shard."""
+
+_Key = tuple[int, int]
+"""(shard, session)."""
+
+
+@dataclass(slots=True)
+class _Account:
+    """What one token was allowed to store, and has not published."""
+
+    n_bytes: int = 0
+    sessions: dict[_Key, dict[int, int]] = field(default_factory=dict)
+    """The bytes of each upload that may still be published."""
+    abandoned: deque[tuple[float, int]] = field(default_factory=deque)
+    """(when the collector may delete them, bytes), ascending."""
+    sessions_max: int = SESSIONS_MIN
+    asked: dict[_Key, tuple[set[int], asyncio.Task[SessionReply | None]]] = field(
+        default_factory=dict
+    )
+    """The reads that have not been sent yet, with the uploads that wait for them."""
+
+
+class Uploads:
+    """The uploads of all tokens at one signer."""
+
+    def __init__(
+        self, read: ReadSessions, limit_bytes: int, grace_s: float, now_s: Callable[[], float]
+    ) -> None:
+        self._read = read
+        self._limit_bytes = limit_bytes
+        self._grace_s = grace_s
+        self._now_s = now_s
+        self._accounts: OrderedDict[int, _Account] = OrderedDict()
+
+    async def allow(self, token: int, name: ObjectName, length: int) -> None:
+        """Count an object that a token may store now. All calls of a turn share one read.
+
+        Raises:
+            UnknownSession, SessionExpired: the token has no such live session.
+            UploadRefused: the upload is not leased, or is published or abandoned.
+            QuotaExceeded: the token has too much that it has not published.
+        """
+        account = self._accounts.get(token) or _Account()
+        self._accounts[token] = account
+        self._accounts.move_to_end(token)
+        if len(self._accounts) > TOKENS_MAX:
+            self._accounts.popitem(last=False)
+        key, cost = (name.shard, name.session), max(length, OBJECT_COST_MIN)
+        _check(await self._look(account, key, name.upload), token, name)
+        if not self._has_room(account, cost) or len(account.sessions) > account.sessions_max:
+            account.sessions_max = 2 * len(account.sessions)
+            for other in list(account.sessions):
+                with suppress(NokvError):
+                    await self._look(account, other)
+            account.sessions_max = max(SESSIONS_MIN, 2 * len(account.sessions))
+            _check(await self._look(account, key, name.upload), token, name)
+        if not self._has_room(account, cost):
+            message = f"this token has {account.n_bytes} bytes of uploads that are not published"
+            hint = (
+                f"finish them, wait {self._grace_s:.0f} s for those that failed,"
+                " or raise auth.upload_bytes_max on the nodes"
+            )
+            raise QuotaExceeded(message, hint=hint)
+        uploads = account.sessions.setdefault(key, {})
+        uploads[name.upload] = uploads.get(name.upload, 0) + cost
+        account.n_bytes += cost
+
+    def _has_room(self, account: _Account, cost: int) -> bool:
+        while account.abandoned and account.abandoned[0][0] <= self._now_s():
+            account.n_bytes -= account.abandoned.popleft()[1]
+        return account.n_bytes + cost <= self._limit_bytes
+
+    async def _look(self, account: _Account, key: _Key, *uploads: int) -> SessionReply | None:
+        """Return a session as it is now, with its published ranges from the lowest upload on."""
+        if key not in account.asked:
+            task = asyncio.create_task(self._settle(account, key))
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            account.asked[key] = set(), task
+        waiting, task = account.asked[key]
+        waiting.update(uploads)
+        return await asyncio.shield(task)
+
+    async def _settle(self, account: _Account, key: _Key) -> SessionReply | None:
+        waiting, _ = account.asked.pop(key)
+        known = list(account.sessions.get(key, ()))
+        session = await self._session(key, min([*waiting, *known], default=1))
+        uploads, lost = account.sessions.get(key, {}), 0
+        for upload in known:
+            if session is not None and _is_published(session, upload):
+                account.n_bytes -= uploads.pop(upload, 0)
+            elif session is None or not session.alive or upload < session.watermark:
+                lost += uploads.pop(upload, 0)
+        if not uploads:
+            account.sessions.pop(key, None)
+        if lost:
+            until_s, abandoned = self._now_s() + self._grace_s, account.abandoned
+            if abandoned and until_s - abandoned[-1][0] < self._grace_s / STEPS_IN_GRACE:
+                until_s, earlier = abandoned.pop()
+                lost += earlier
+            abandoned.append((until_s, lost))
+        return session
+
+    async def _session(self, key: _Key, lowest: int) -> SessionReply | None:
+        shard, number = key
+        above, ranges = max(0, lowest - 1), list[tuple[int, int]]()
+        while True:
+            page = await self._read(shard, ListSessions(number if above else number - 1, 1, above))
+            if not page.sessions or page.sessions[0].session != number:
+                return None
+            ranges += page.sessions[0].consumed
+            if not (above := page.above):
+                return replace(page.sessions[0], consumed=tuple(ranges))
+
+
+def _is_published(session: SessionReply, upload: int) -> bool:
+    index = bisect_right(session.consumed, upload, key=itemgetter(0))
+    return index > 0 and upload <= session.consumed[index - 1][1]
+
+
+def _check(session: SessionReply | None, token: int, name: ObjectName) -> None:
+    if session is None or session.token != token:
+        raise UnknownSession(f"no session {name.session:016x}")
+    if not session.alive:
+        raise SessionExpired(f"session {name.session:016x} has ended")
+    if not 0 < name.upload < session.next_upload:
+        raise UploadRefused(f"upload {name.upload} was not leased")
+    if _is_published(session, name.upload):
+        raise UploadRefused(f"upload {name.upload} is published already")
+    if name.upload < session.watermark:
+        raise UploadRefused(f"upload {name.upload} was abandoned")
