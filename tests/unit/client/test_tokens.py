@@ -22,7 +22,7 @@ from nokv.server.shard import watches
 from nokv.server.worker.private_copies import PrivateCopies
 from nokv.types.limits import TOKEN_KEEP_NS
 from nokv.types.values import At
-from nokv.types.views import ExpireSnapshots
+from nokv.types.views import ExpireSnapshots, SnapshotDelete
 from nokv.wire.rpc import OpenWatch
 
 __all__ = ["confirming_often"]
@@ -90,7 +90,7 @@ async def test_a_refused_token_leaves_nothing_behind() -> None:
 
 @in_loop
 async def test_private_workspaces_and_their_copies_expire() -> None:
-    async with with_token() as (running, operator, _):
+    async with with_token() as (running, operator, secret):
 
         async def remove() -> list[str]:
             before = await operator.listdir("/.nokv")
@@ -103,13 +103,13 @@ async def test_private_workspaces_and_their_copies_expire() -> None:
         label = (await operator.tokens.list())[0].label
         unused = (await operator.tokens.create("unused", read="/a/w", user=1)).info.label
         runs = f"/.nokv/token-{label}/run-1000"
-        for path in (runs, f"/.nokv/token-{unused}/run-1"):
-            await operator.mkdir(path)
-        for name in ("kept", "expired", "no snapshot's name"):
-            await operator.clone("/a/w", f"{runs}/{name}")
-        await operator.snapshots.create("/a/w", f"run-{label}-kept", hold=True)
+        await operator.mkdir(f"/.nokv/token-{unused}/run-1")
+        async with running.connect(token=secret) as fs:
+            _, expired = await fs.runs.start("/a/w"), await fs.runs.start("/a/w")
+            await fs.core.propose(SnapshotDelete(expired.snapshot), (), 20)
+            await fs.clone("/a/w", f"{runs}/no snapshot's name")
         assert len(await remove()) == 2
-        assert await operator.listdir(runs) == ["kept", "no snapshot's name"]
+        assert await operator.listdir(runs) == ["1", "no snapshot's name"]
         for name in ("agent", "unused"):
             await operator.tokens.revoke(name)
         assert await remove() == [f"token-{label}"]

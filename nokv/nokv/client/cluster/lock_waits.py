@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.client.cluster.routing import Router, backoff_s
-from nokv.errors import NokvError, SessionExpired
+from nokv.errors import NokvError, SessionExpired, TokenRefused
 from nokv.types.locks import LocksWaited, LockWait, WaitLocks
 from nokv.types.values import Caller
 from nokv.wire.rpc import Query, QueryReply
@@ -54,6 +54,7 @@ class LockWaits:
 
         Raises:
             SessionExpired: the session has ended.
+            TokenRefused: the client's token has.
         """
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waits[wait.ticket] = (wait, done)
@@ -87,7 +88,7 @@ class LockWaits:
             request = Query(self._caller, WaitLocks(self._session, waits))
             try:
                 reply = await self._router.call_leader(request, POLL_TIMEOUT_S)
-            except SessionExpired as error:
+            except (SessionExpired, TokenRefused) as error:
                 self._fail(error)
                 return
             except NokvError:

@@ -97,7 +97,7 @@ async def _ended(
             async for runs in _directories(fs, root):
                 if USER.fullmatch(runs.name):
                     inside = f"{below}/{decode_name(runs.name)}"
-                    async for one in _copies(fs, inside, runs, f"run-{label}-"):
+                    async for one in _copies(fs, inside, runs, snapshot_of(label, "")):
                         yield one
 
 

@@ -282,12 +282,18 @@ async def test_hellos_share_a_read_and_an_unconfirmed_token_is_not_refused() -> 
 async def test_all_that_a_client_does_ends_with_its_token() -> None:
     async with with_token(3) as (running, operator, secret), running.connect(token=secret) as fs:
         await fs.mkdir("/a/w/before")
+        await fs.create("/a/w/lock")
+        await operator.lock("/a/w/lock").acquire()
+        locking = asyncio.create_task(fs.lock("/a/w/lock").acquire())
+        while not fs.core.session_now.lock_waits._waits:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0)
         running.faults, watch = [Fault.HOLD], await fs.watch("/a/w").open()
         unanswered = asyncio.create_task(fs.mkdir("/a/w/sent"))
         await watch.take()
         await operator.tokens.revoke("agent")
-        with pytest.raises(TokenRefused):
-            await watch.take()
+        for waiting in (watch.take(), locking):
+            with pytest.raises(TokenRefused):
+                await waiting
         with pytest.raises(OutcomeUnknown):
             await unanswered
         for call in (fs.stat("/a/w"), fs.mkdir("/a/w/x"), fs.write_bytes("/a/w/f", bytes(9999))):
