@@ -12,7 +12,7 @@ from nokv.errors import ChangeRefused
 
 
 def admin_of(running: Cluster) -> Admin:
-    return Admin(running.addresses.split(","))
+    return Admin(running.addresses.split(","), "of-the-cluster")
 
 
 def test_a_leader_that_has_not_heard_of_the_others_is_asked_again() -> None:

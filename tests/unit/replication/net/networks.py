@@ -79,7 +79,8 @@ def peer_tls(
         str(folder / whose / f"{stem}.crt"),
         str(folder / whose / f"{stem}.key"),
     )
-    return NodeTls(server_context(files), client_context(files), cluster, 0.0).peers(shard)
+    server = server_context(files)
+    return NodeTls(server, server, client_context(files), cluster, 0.0).peers(shard)
 
 
 class Net:
