@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from nokv.state.check.hold_invariants import check_holds
 from nokv.state.check.lock_invariants import check_locks
 from nokv.state.check.merge_invariants import check_clones, check_logs
+from nokv.state.check.token_invariants import check_tokens
 from nokv.state.check.view_invariants import check_views
 from nokv.state.context import (
     DIRECTORY,
@@ -97,6 +98,7 @@ def checks(source: KV | Source) -> Iterator[tuple[str, Callable[[], None]]]:
     yield "events", partial(_check_events, state)
     yield "the records of clones", partial(check_clones, present)
     yield "logs", partial(check_logs, present)
+    yield "tokens and scopes", partial(check_tokens, present, state.views, state.sessions)
     yield "locks", partial(check_locks, state.source, state.counters, state.sessions)
 
 

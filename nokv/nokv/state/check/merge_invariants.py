@@ -16,7 +16,7 @@ from nokv.state.views.bases import base_name
 from nokv.types.limits import LOG_RECORDS_MAX
 
 
-def _rows(source: Present, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+def meta_rows(source: Present, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the META rows with a prefix, without it."""
     rows = source.scan(Family.META, prefix, keys.after_prefix(prefix))
     return ((key[len(prefix) :], value) for key, value in rows)
@@ -25,7 +25,7 @@ def _rows(source: Present, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 def check_clones(source: Present) -> None:
     """Check that only living views have a record, and that no two of them share a base."""
     bases: set[int] = set()
-    for key, value in _rows(source, keys.CLONED_PREFIX):
+    for key, value in meta_rows(source, keys.CLONED_PREFIX):
         view, cloned = int.from_bytes(key, "big"), decode_cloned(value)
         assert is_alive(source, view), f"view {view} has ended, and has the record of a clone"
         assert not cloned.base or cloned.base not in bases, f"two clones have base {cloned.base}"
@@ -39,17 +39,17 @@ def check_logs(source: Present) -> None:
     """Check that each record is in one log, which a directory has or a job deletes."""
     records = {
         int.from_bytes(key, "big"): decode_log_record(value)
-        for key, value in _rows(source, keys.LOG_RECORD_PREFIX)
+        for key, value in meta_rows(source, keys.LOG_RECORD_PREFIX)
     }
     listed: dict[int, list[int]] = defaultdict(list)
-    for key, _ in _rows(source, keys.LOGGED_PREFIX):
+    for key, _ in meta_rows(source, keys.LOGGED_PREFIX):
         log, version = keys.U64X2.unpack(key)
         record = records.get(version)
         assert record is not None, f"log {log} lists record {version}, which does not exist"
         assert (record.log, record.version) == (log, version), f"record {version} is misplaced"
         listed[log].append(version)
     assert sum(map(len, listed.values())) == len(records), "a record that no log lists"
-    for key, value in _rows(source, keys.LOG_OF_PREFIX):
+    for key, value in meta_rows(source, keys.LOG_OF_PREFIX):
         (view, ino), own = keys.U64X2.unpack(key), decode_log(value)
         what, versions = f"the log of inode {ino} in view {view}", listed.pop(own.number, [])
         assert len(versions) == min(own.records, LOG_RECORDS_MAX), f"{what} has a wrong count"
@@ -60,6 +60,6 @@ def check_logs(source: Present) -> None:
             inode = load_inode(source, view, ino)
             assert inode is not None, f"{what} has outlived its directory"
             assert is_directory(inode), f"{what} belongs to a file"
-    jobs = (decode_job(value) for _, value in _rows(source, keys.JOB_PREFIX))
+    jobs = (decode_job(value) for _, value in meta_rows(source, keys.JOB_PREFIX))
     lost = listed.keys() - {job.a for job in jobs if job.kind == JOB_LOG}
     assert not lost, f"logs that no directory has and no job deletes: {sorted(lost)}"

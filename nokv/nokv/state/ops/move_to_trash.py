@@ -52,6 +52,7 @@ from nokv.state.tree.trash import (
     need_entry,
     remove_entry,
     settle,
+    settle_before_move,
     take_entry,
     views_ending,
     weight,
@@ -151,6 +152,7 @@ def restore(ctx: Context, op: RestoreTrash) -> Made | Published:
     _need_own(ctx, entry)
     name = op.name or entry.record.name
     parent = _target(ctx, op, entry, lambda at: place(ctx, at, name))
+    settle_before_move(ctx, entry.inode)
     more = weight(ctx.txn, entry.node, entry.inode, is_graft=entry.is_graft)
     need_room(ctx, parent.view, parent.ino, more.grafts)
     _put_back(ctx, entry, parent, parent.inode, name)
@@ -184,6 +186,7 @@ def _exchange(ctx: Context, op: RestoreTrash) -> Published:
         freed = before.freed
         entry = need_entry(ctx.txn, op.view, op.trash)  # the name may have led to the same file
     stays = before is not None and is_directory(before.inode) and is_directory(entry.inode)
+    settle_before_move(ctx, entry.inode)
     more = weight(ctx.txn, entry.node, entry.inode, is_graft=entry.is_graft)
     need_room(ctx, parent.view, parent.ino, more.grafts - freed.grafts)
     _put_back(ctx, entry, parent, need_inode(ctx.txn, parent.view, parent.ino), name)

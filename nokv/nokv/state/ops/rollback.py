@@ -17,6 +17,7 @@ from nokv.state.context import Context, need_inode, view_of
 from nokv.state.ops.remove import find_entry, need_directory
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import set_limits
+from nokv.state.ops.snapshot_clone import trusted_path
 from nokv.state.ops.write_back import need_complete
 from nokv.state.store.naming import told
 from nokv.state.store.records import Nested, Snapshot
@@ -142,7 +143,8 @@ def _replace(
     need_revertible(ctx, (before.view, before.ino), snapshot)
     identity = identity_of(ctx.txn, before.view, before.ino)
     subject = subject_of(ctx, before.view, before.ino, before.inode)
-    kept = snapshots.hold(ctx, name, op.path, subject, op.keep_ns, automatic=True)
+    path = trusted_path(ctx, op.path, subject)
+    kept = snapshots.hold(ctx, name, path, subject, op.keep_ns, automatic=True)
     replaced = before.view if before.view != parent.view else None
     more = int(replaced is None) + len(snapshot.nested) - len(subject.nested)
     need_room(ctx, parent.view, parent.ino, more)

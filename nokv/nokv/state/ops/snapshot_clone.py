@@ -33,6 +33,7 @@ from nokv.state.tree.access import (
     need,
 )
 from nokv.state.tree.acl import inherited
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, check_text, newest_record
 from nokv.state.tree.reach import may_reach
@@ -105,12 +106,25 @@ def snapshot_create(ctx: Context, op: SnapshotCreate) -> SnapshotMade:
     snapshots.need_may_hold(found.inode.uid, ctx.caller, op.ttl_ns)
     ctx.needs_complete = found.view
     subject = subject_of(ctx, found.view, found.ino, found.inode)
-    made = snapshots.hold(ctx, op.name, op.path, subject, op.ttl_ns, message=op.message)
+    path = trusted_path(ctx, op.path, subject)
+    made = snapshots.hold(ctx, op.name, path, subject, op.ttl_ns, message=op.message)
     if not op.is_temporary:
         kind = RecordKind.SNAPSHOT
         add_record(ctx, found.view, found.ino, kind, snapshot=op.name, message=op.message)
     _announce_snapshot(ctx, found, op.name)
     return snapshots.made(made)
+
+
+def trusted_path(ctx: Context, path: bytes, subject: snapshots.Subject) -> bytes:
+    """Return the stated path, or the true one if a token states one where it may not write.
+
+    Clients find snapshots by their paths. Only shard 0 knows the paths of the volume.
+    """
+    cover = cover_of(ctx.txn, ctx.caller)
+    if cover is None or ctx.counters.shard:
+        return path
+    is_own = cover.has_path(path, to_write=True) and b".." not in path.split(b"/")
+    return path if is_own else path_of(ctx.txn, subject.view, subject.ino)
 
 
 def snapshot_renew(ctx: Context, op: SnapshotRenew) -> SnapshotMade:
@@ -199,7 +213,7 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
     snapshot = _snapshot_of(ctx, op) if op.snapshot else None
     if snapshot is not None:
         if ctx.counters.format > FIRST_STATE_FORMAT:
-            need_open(txn, ctx.caller, snapshot)
+            need_open(txn, ctx.caller, snapshot, op.snapshot)
         shown = shown_by(snapshot)
         root = need_inode(PinnedSource(txn, shown.version), shown.view, shown.ino)
         need(root, ctx.caller, R | X)

@@ -33,8 +33,9 @@ from nokv.state.store.pinned import PinnedSource, Shard, Source
 from nokv.state.store.records import Inode, Pin, Snapshot, decode_events
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import R, X, may, need
+from nokv.state.tree.cover import cover_of, has_session
 from nokv.state.tree.resolve import Found, resolve
-from nokv.state.tree.visiting import visit
+from nokv.state.tree.visiting import is_open, visit
 from nokv.state.views.snapshots import is_over, snapshots_of
 from nokv.types.diffs import History, HistoryReply, Holder, HolderKind, Showing
 from nokv.types.events import EventKind
@@ -144,9 +145,12 @@ class _File:
         yield self._showing(self._view, self._ino, 0, self._inode, (holder,))
 
     def leased(self) -> Iterator[Showing]:
-        """Yield the generations that sessions have open, if their inode record still exists."""
+        """Yield the generations that sessions have open, if their inode record still exists.
+
+        A token gets none, because it may be unable to read them.
+        """
         for number, session in live_sessions_of(self._shard):
-            for lease in session.leases:
+            for lease in session.leases if self._caller.grant is None else ():
                 if (lease.view, lease.inode) != (self._view, self._ino):
                     continue
                 source = PinnedSource(self._shard, lease.version, leased=True)
@@ -202,8 +206,18 @@ class _File:
             return  # the file was in the trash
         for _, pin in pins_at(self._shard, view, version):
             holder = self._holder(pin, view, above)
-            if holder is not None:
+            if holder is not None and self._may_know(pin):
                 yield holder
+
+    def _may_know(self, pin: Pin) -> bool:
+        """Whether the caller has no token, or one whose scopes have the owner of a pin."""
+        shard, caller = self._shard, self._caller
+        cover = cover_of(shard, caller)
+        if cover is None:
+            return True
+        if pin.snapshot:
+            return is_open(shard, caller, self._by_id()[pin.snapshot][1])
+        return cover.has(pin.clone) if pin.clone else has_session(shard, caller, pin.session)
 
     def _directories(self, source: Source, view: int, ino: int, inode: Inode) -> set[int]:
         """Return the directories in which the caller could find the file at that version."""

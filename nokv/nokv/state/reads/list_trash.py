@@ -8,6 +8,7 @@ from typing import Any
 from nokv.state.ops.collect import counters_of
 from nokv.state.ops.move_to_trash import is_own
 from nokv.state.store.pinned import Source
+from nokv.state.tree.cover import cover_of
 from nokv.state.tree.trash import Entry, due_trashes, entries_of, keep_ns, trashes_of, weight
 from nokv.types.limits import PAGE_MAX
 from nokv.types.trash import ListTrash, TrashPage, TrashRow
@@ -21,8 +22,10 @@ def list_trash(source: Source, caller: Caller, request: ListTrash) -> TrashPage:
     first = view
     kept_ns = keep_ns(source)
     rows: list[TrashRow] = []
-    examined, more = 0, False
+    examined, more, cover = 0, False, cover_of(source, caller)
     for number in trashes_of(source, first):
+        if cover is not None and not cover.has(number):
+            continue
         for entry in entries_of(source, number, after if number == first else 0):
             if examined == limit:
                 more = True

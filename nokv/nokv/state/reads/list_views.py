@@ -44,7 +44,7 @@ def get_snapshot(source: Shard, caller: Caller, request: GetSnapshot) -> Snapsho
     cluster_ns = counters_of(source).cluster_ns
     snapshot = need_snapshot(source, request.name, cluster_ns)
     try:
-        need_open(source, caller, snapshot)
+        need_open(source, caller, snapshot, request.name)
     except PermissionDenied as error:
         hint = (
             "that also holds if it was removed, or a directory above it was replaced; root or the"

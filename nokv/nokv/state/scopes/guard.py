@@ -12,13 +12,11 @@ from nokv.errors import (
     Stale,
     UnknownSession,
 )
-from nokv.state.context import enter, load_dentry
-from nokv.state.store import keys
-from nokv.state.store.families import Family
+from nokv.state.context import enter, load_dentry, view_of
 from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Snapshot, decode_session
-from nokv.state.tree.cover import Above, Place, cover_of
+from nokv.state.store.records import Snapshot
+from nokv.state.tree.cover import Above, Place, cover_of, has_session
 from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import resolve
 from nokv.state.views.following import place_of
@@ -84,7 +82,7 @@ class Guard:
     def write_view(self, view: int) -> None:
         """Need a write scope at a view, which may be dead."""
         self.read_view(view)
-        if not self._cover.may_write(view):
+        if not self._cover.may_write(view) or view_of(self._shard, view).shard:
             message = f"permission denied: the token may only read view {view}"
             raise PermissionDenied(message, hint=_HINT)
 
@@ -153,8 +151,7 @@ class Guard:
 
     def session(self, number: int) -> None:
         """Need a session that the token has opened."""
-        row = self._shard.get(Family.SESSION, keys.session(number)) if 0 < number < 2**64 else None
-        if row is None or decode_session(row).token != self._caller.token:
+        if not has_session(self._shard, self._caller, number):
             message = f"no session {number:016x}"
             raise UnknownSession(message)
 

@@ -13,7 +13,7 @@ from nokv.state.context import is_directory, load_inode, names_inside, need_inod
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard, Source, shard_of
-from nokv.state.store.records import Inode
+from nokv.state.store.records import Inode, decode_session
 from nokv.state.tree.access import X, as_owner, may
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, Caller, Grant, ScopeKind
 
@@ -105,9 +105,10 @@ class Cover:
                 return False
         return False
 
-    def has_path(self, path: bytes) -> bool:
-        """Whether a path of this shard is at or below that of a scope."""
-        return any((path + b"/").startswith(one + b"/") for one in self.paths.values())
+    def has_path(self, path: bytes, *, to_write: bool = False) -> bool:
+        """Whether a path of this shard is at or below that of a scope, or of a write scope."""
+        scopes = self._writable if to_write else self.paths
+        return any((path + b"/").startswith(self.paths[one] + b"/") for one in scopes)
 
 
 def cover_of(source: Source, caller: Caller) -> Cover | None:
@@ -122,6 +123,12 @@ def cover_of(source: Source, caller: Caller) -> Cover | None:
             shard.walks.clear()
         cover = shard.walks[grant] = Cover(shard, grant)
     return cover
+
+
+def has_session(source: Source, caller: Caller, number: int) -> bool:
+    """Whether the caller's token has opened a session."""
+    row = source.get(Family.SESSION, keys.session(number)) if 0 < number < 2**64 else None
+    return row is not None and decode_session(row).token == caller.token
 
 
 def view_of_scope(source: Source, scope: int) -> int:

@@ -23,7 +23,7 @@ from nokv.types.values import Caller
 def open_snapshot(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Snapshot:
     """Return a snapshot that the caller may read. Raises NotFound or PermissionDenied."""
     snapshot = need_snapshot(shard, name, cluster_ns)
-    need_open(shard, caller, snapshot)
+    need_open(shard, caller, snapshot, name)
     return snapshot
 
 

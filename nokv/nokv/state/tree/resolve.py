@@ -60,6 +60,7 @@ from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import Routed, entry_at, tree_at
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller
 
+_NO_INODE = "inode {}:{} does not exist"
 _INODE = Family.INODE
 _DENTRY = Family.DENTRY
 
@@ -93,12 +94,11 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
     root = root_of(source, view, in_trash=bool(in_trash))
     value = source.get(_INODE, keys.pack2(view, ino)) if 0 < ino < 2**64 else None
     if value is None:
-        message = "inode {}:{} does not exist"
-        raise Stale(message, view, ino)
+        raise Stale(_NO_INODE, view, ino)
     if view and view_of(source, view).shard:
         return resolve(source, caller, session_id, _beside(source, at))
     if ino != root and not in_trash:
-        _check_tree(source, session_id, view, ino, decode_inode(body_of(value)), root)
+        _check_tree(source, caller, session_id, at, decode_inode(body_of(value)), root)
     if cover is not None and not in_trash and source.at_version == PRESENT:
         _check_way(source, caller, cover, (view, ino), decode_inode(body_of(value)))
     if at.path:
@@ -167,9 +167,10 @@ def _trashed(source: Source, caller: Caller, at: At) -> At:
 
 
 def _check_tree(
-    source: Source, session_id: int, view: int, ino: int, inode: Inode, root: int
+    source: Source, caller: Caller, session_id: int, at: At, inode: Inode, root: int
 ) -> None:
     """Raise Stale for an inode outside the view's tree and outside the session's staged trees."""
+    view, ino = at.view, at.inode
     _, top = home(source, view, ino, inode, root)
     if top == root:
         return
@@ -178,7 +179,8 @@ def _check_tree(
     of_origin = top < view_of(source, view).first_inode  # a clone has no part of its stages
     if not stage or stage != session_id or of_origin:
         message = "inode {}:{} was removed, or is staged by another session"
-        raise Stale(message, view, ino)
+        # A clone inherits the records outside its root too. A token must not learn which exist.
+        raise Stale(message if caller.grant is None else _NO_INODE, view, ino)
 
 
 def _walk(
@@ -439,7 +441,7 @@ def _from_above(source: Source, caller: Caller, session_id: int, at: At, cover: 
     if (at.view, at.inode) not in cover.ways:
         if isinstance(source, PinnedSource) and not any(source.tops(at.view)):
             raise _not_pinned(source, at.view)
-        raise Stale("inode {}:{} does not exist", at.view, at.inode)
+        raise Stale(_NO_INODE, at.view, at.inode)
     if view_of(source, at.view).shard:
         return resolve(source, caller, session_id, _beside(source, at))
     view, ino, value = _walk(source, caller, at, 0, b"", cover)

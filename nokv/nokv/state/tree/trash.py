@@ -45,7 +45,7 @@ from nokv.state.store.records import (
 from nokv.state.tree.inodes import destroy, drop_name, move_name, touch_directory
 from nokv.state.tree.resolve import Found
 from nokv.state.views.lifecycle import delete_records, detach, move_graft, need_all_here, need_here
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import At
@@ -148,6 +148,15 @@ def weight(source: Source, node: tuple[int, int], inode: Inode, *, is_graft: boo
     return Usage(1 + inside.entries, inside.size_bytes, inside.grafts + int(is_graft))
 
 
+def settle_before_move(ctx: Context, inode: Inode) -> None:
+    """Add what earlier operations have changed below a directory, before it is weighed.
+
+    The released formats do not, so they can count such a change twice.
+    """
+    if is_directory(inode) and ctx.counters.format >= TOKEN_FORMAT:
+        ctx.settle_usage()
+
+
 # ---------------------------------------------------------------- in and out
 
 
@@ -180,6 +189,7 @@ def discard(
 
     The caller subtracts the usage from the directories above. Raises ResultTooLarge.
     """
+    settle_before_move(ctx, inode)
     less = weight(ctx.txn, enter(parent.view, dentry), inode, is_graft=dentry.view is not None)
     below = less.grafts - int(dentry.view is not None)
     if below > NESTED_VIEWS_MAX:

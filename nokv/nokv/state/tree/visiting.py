@@ -5,19 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from nokv.errors import NokvError, NotFound, PermissionDenied, Remedy, VersionNotPinned
+from nokv.errors import NokvError, PermissionDenied, VersionNotPinned
 from nokv.state.context import need_inode, view_of
-from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited, pins_at
-from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Shard, Top
-from nokv.state.store.records import Snapshot, decode_session
-from nokv.state.tree.cover import Cover, cover_of, is_open_below
+from nokv.state.store.records import Snapshot
+from nokv.state.tree.cover import Cover, cover_of, has_session, is_open_below
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.views.bases import load_cloned
 from nokv.state.views.following import place_of
 from nokv.state.views.lifecycle import first_number, identity_of
+from nokv.state.views.snapshots import no_snapshot
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller
 
 
@@ -54,10 +53,8 @@ def _tops(source: PinnedSource, caller: Caller, cover: Cover, view: int) -> Iter
         assert snapshot is not None
         yield from _top_in(source, caller, snapshot, view)
     for _, pin in pins_at(shard, view, source.at_version):
-        if pin.session and cover.reaches(caller, view):
-            row = shard.get(Family.SESSION, keys.session(pin.session))
-            if row is not None and decode_session(row).token == caller.token:
-                yield view_of(shard, view).root
+        if pin.session and cover.reaches(caller, view) and has_session(shard, caller, pin.session):
+            yield view_of(shard, view).root
         elif pin.clone and _knows_origin(shard, caller, cover, pin.clone):
             yield view_of(shard, pin.clone).root
 
@@ -91,12 +88,11 @@ def _knows_origin(shard: Shard, caller: Caller, cover: Cover, clone: int) -> boo
     return cloned is not None and cloned.identity in sources
 
 
-def need_open(shard: Shard, caller: Caller, snapshot: Snapshot) -> None:
+def need_open(shard: Shard, caller: Caller, snapshot: Snapshot, name: str = "") -> None:
     """Raise PermissionDenied unless the caller may read the snapshot; for a token, NotFound."""
     if not is_open(shard, caller, snapshot):
         if caller.grant is not None:
-            message = "the snapshot does not exist in the token's scopes"
-            raise NotFound(message, hint=Remedy.LIST_SNAPSHOTS)
+            raise no_snapshot(name)
         message = "uid {} may not search the directory of this snapshot, or one above it"
         raise PermissionDenied(message, caller.uid)
 

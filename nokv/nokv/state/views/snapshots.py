@@ -101,9 +101,13 @@ def need_snapshot(source: Source, name: str, cluster_ns: int) -> Snapshot:
     """Return a snapshot. Raises NotFound if it does not exist or its lease has ended."""
     found = stored(source, name)
     if found is None or is_over(found, cluster_ns):
-        message = "snapshot {!r} does not exist"
-        raise NotFound(message, name[:120], hint=Remedy.LIST_SNAPSHOTS)
+        raise no_snapshot(name)
     return found
+
+
+def no_snapshot(name: str) -> NotFound:
+    """Return the error for a snapshot that does not exist, or not for the caller's token."""
+    return NotFound("snapshot {!r} does not exist", name[:120], hint=Remedy.LIST_SNAPSHOTS)
 
 
 def snapshots_of(source: Source, after: str = "") -> Iterator[tuple[str, Snapshot]]:
