@@ -51,7 +51,8 @@ from nokv.state.store.records import (
 from nokv.state.tree.locks import Hold, LockTable, Wait
 from nokv.types.formats import encode_at, needed_format
 from nokv.types.merges import Region
-from nokv.types.values import Lease, StoredChunk, StoredExtent, StoredObject, Volume
+from nokv.types.tokens import Token
+from nokv.types.values import Lease, Scope, StoredChunk, StoredExtent, StoredObject, Volume
 
 GOLDEN = Path(__file__).with_name("golden.txt")
 
@@ -104,6 +105,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     "cloned": Cloned((1, 2), b"/a", 3, 4, (Region(1, 2, 4, -1, 5, b"n"),), 6, 7, b"make", 8, 9),
     "log": Log(1, 2, 3),
     "track": Track(1, 2, 3),
+    "token": Token("agent", b"\x05" * 32, 1, 2, (3,), (Scope(2, 4, 5),), 6, 7, is_revoked=True),
     "position": Position(10, 2, b"config", ((7, 1, 0xE3069283),)),
     "chunk": StoredChunk(
         (OBJECT,), (StoredExtent(0, 5, 0, 10, 3), StoredExtent(5, 1, -1, 0, 4, b"x"))
@@ -137,6 +139,11 @@ KEYS: dict[str, bytes] = {
     "key log of": keys.log_of(1, 2),
     "key logged": keys.logged(8, 9),
     "key log record": keys.log_record(9),
+    "key token": keys.token(2**48 + 1),
+    "key token name": keys.token_name("agent"),
+    "key token end": keys.token_end(8, 2**48 + 1),
+    "key token session": keys.token_session(2**48 + 1, 2**32 + 1),
+    "key scope": keys.scope(9),
     "key trash": keys.TRASH,
     "key reserved": keys.RESERVED,
     "key flatten": keys.flatten(1),
