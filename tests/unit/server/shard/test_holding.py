@@ -71,7 +71,7 @@ class Node:
         self.service: Any = Service(
             group=self.group,
             port=mock.Mock(machine=self.shard.machine, origin=None),
-            identity=mock.Mock(node=1),
+            identity=mock.Mock(node=1, cluster=mock.Mock(worker_token="")),
             membership=mock.Mock(is_alone=lambda: False, address=lambda _: ""),
             duties=mock.Mock(end_recalls=lambda op, _: self._end(op)),
             space=Space(0),
