@@ -117,6 +117,13 @@ def test_getting_started(nokv_cluster: LocalCluster) -> None:
     run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)
 
 
+def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
+    text = (ROOT / "docs" / "tokens.md").read_text(encoding="utf-8")
+    config = nokv_cluster.folder.first_path / "node.toml"
+    operated = re.sub(r"token (create|list|revoke)\b", rf"\g<0> --config {config}", text)
+    run_shell(re.sub(r"/(agents|datasets)\b", r"/models/\1", operated))
+
+
 def test_the_guide_to_the_sdk(nokv_cluster: LocalCluster) -> None:
     run_python((ROOT / "docs" / "sdk.md").read_text(encoding="utf-8"), nokv_cluster)
 

@@ -29,6 +29,24 @@ def test_scripts(name: str, nokv_cluster: LocalCluster) -> None:
     assert done.stdout
 
 
+def test_an_agent_runs_as_another_user_with_only_a_token(nokv_cluster: LocalCluster) -> None:
+    nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", sys.executable)
+    if not os.geteuid() and subprocess.run([*nobody, "-c", "import nokv"], check=False).returncode:
+        pytest.skip("other users cannot run the Python of these tests")
+    config = nokv_cluster.folder.first_path / "node.toml"
+    done = subprocess.run(
+        [sys.executable, "-W", "error", str(EXAMPLES / "agent_with_token.py"), str(config)],
+        env=os.environ | {"NOKV_CLUSTER": nokv_cluster.addresses},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    speakers = sorted(line.partition(":")[0] for line in done.stdout.splitlines())
+    assert speakers == ["agent"] * 3 + ["operator"] * 2
+    assert "['data', 'work']" in done.stdout
+
+
 @pytest.mark.long
 def test_the_fixture_works_in_somebody_elses_tests(pytester: pytest.Pytester) -> None:
     pytester.copy_example(str(EXAMPLES / "test_with_cluster.py"))

@@ -170,6 +170,10 @@ class Namespace:
         """End everything that runs here."""
         self._keeper.communicate()
 
+    def set_variable(self, name: str, value: str) -> None:
+        """Give all further programs an environment variable."""
+        self._environment[name] = value
+
     def start(self, *command: str, **how: Any) -> subprocess.Popen[str]:
         """Start a program."""
         return subprocess.Popen(

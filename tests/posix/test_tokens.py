@@ -1,0 +1,122 @@
+"""Mounts and private copies with a token, against real nodes whose store the user cannot open."""
+
+from __future__ import annotations
+
+import itertools
+import shlex
+from collections.abc import Iterator
+
+import pytest
+from tests.posix.conftest import NOKV, Namespace
+
+import nokv
+from nokv.local.cluster import LocalCluster
+
+pytestmark = [pytest.mark.fuse, pytest.mark.cluster]
+
+UID, OTHER = 43210, 43211
+NUMBERS = itertools.count()
+COMMAND = shlex.join(NOKV)
+
+GIT = """
+    git init -q repo; cd repo; head -c 300000 /dev/urandom > big; echo 1 > small; git add .
+    git -c user.name=a -c user.email=a@example.org commit -qm first; git gc -q; git fsck
+    test -z "$(git status --porcelain)"; sum=$(cksum < big)
+    exec 3< big; rm big; test "$(cksum <&3)" = "$sum"; git checkout -q big
+    (umask 777; echo open > closed); chmod 400 closed; test "$(cat closed)" = open
+"""
+
+
+def as_user(uid: int, script: str) -> str:
+    ids = f"--reuid={uid} --regid={uid} --clear-groups"
+    return f"HOME=/mnt/home setpriv {ids} sh -ec {shlex.quote(script)}"
+
+
+@pytest.fixture(scope="module")
+def address(nokv_cluster: LocalCluster, binding: str) -> str:
+    del binding
+    return nokv_cluster.addresses
+
+
+@pytest.fixture
+def operator(nokv_cluster: LocalCluster) -> Iterator[nokv.Client]:
+    with nokv.connect_sync(nokv_cluster.addresses, token=nokv_cluster.folder.token) as fs:
+        yield fs
+
+
+@pytest.fixture
+def top(operator: nokv.Client, namespace: Namespace, check_log) -> str:
+    """A directory with the scopes of the token in /mnt/token."""
+    check_log(namespace.log)
+    top = f"/mounted-token-{next(NUMBERS)}"
+    operator.publish(top, {"secret": b"1", "data/own": b"2" * 10_000, "data/list/f": b"3"})
+    operator.chmod(f"{top}/data/list", 0o744)
+    operator.chown(f"{top}/data/own", UID, UID)
+    operator.workspaces.convert(f"{top}/data")
+    operator.workspaces.create(f"{top}/work")
+    operator.chown(f"{top}/work", UID, UID)
+    made = operator.tokens.create(top[1:], write=f"{top}/work", read=f"{top}/data", user=UID)
+    namespace.shell(f"echo {made.secret} > /mnt/token; mkdir -m 777 /mnt/home")
+    namespace.set_variable("NOKV_TOKEN_FILE", "/mnt/token")
+    return top
+
+
+@pytest.mark.parametrize(
+    "options", [(), pytest.param(("--cache-metadata",), marks=pytest.mark.mount)]
+)
+def test_a_mount_shows_only_the_scopes(namespace, top, operator, options, binding) -> None:
+    namespace.mount(*options)
+    found = namespace.shell(f"cd $M; ls -A . .{top}; df . > /dev/null")
+    assert found.split() == [".:", top[1:], f".{top}:", "data", "work"]
+    if binding == "direct":  # pyfuse3 cannot list names without their attributes
+        assert namespace.shell(f"ls $M{top}/data/list") == "f\n"
+    namespace.shell(as_user(UID, f"cd $M{top}/work; {GIT}"))
+    for refused in (
+        "cat secret",
+        "mkdir new",
+        "mv work other",
+        "exec 3>> data/own",
+        "touch data/new",
+        "cat data/list/f",
+    ):
+        assert namespace.run("sh", "-ec", f"cd $M{top}; {refused}").returncode, refused
+    namespace.shell(f"cd $M{top}; cp data/own work/by-root")
+    assert operator.stat(f"{top}/work/by-root").uid == UID
+    assert namespace.run("sh", "-ec", as_user(OTHER, f"touch $M{top}/work/x")).returncode
+    namespace.unmount()
+
+
+@pytest.mark.mount
+def test_a_mount_writes_back(namespace, top, operator, binding) -> None:
+    namespace.mount("--write-back", "--subdir", f"{top}/work")
+    namespace.shell(as_user(UID, f"cd $M; {GIT}"))
+    namespace.unmount()
+    assert operator.read(f"{top}/work/repo/closed") == b"open\n"
+
+
+@pytest.mark.mount
+@pytest.mark.allow_logs("token")
+def test_a_revoked_mount_refuses_and_can_be_unmounted(namespace, top, operator) -> None:
+    namespace.mount()
+    operator.tokens.revoke(top[1:])
+    namespace.shell(f"while touch $M{top}/work/x; do :; done; ! cat $M{top}/data/own", 20)
+    namespace.unmount()
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("uid", [UID, OTHER])
+def test_a_user_mounts_and_runs_privately(namespace, top, operator, binding, uid) -> None:
+    if namespace.run("sh", "-ec", as_user(uid, f"{COMMAND} version")).returncode:
+        pytest.skip("other users cannot run the Python of these tests")
+    namespace.shell(f"""
+        echo user_allow_other > /mnt/fuse.conf; mount --bind /mnt/fuse.conf /etc/fuse.conf
+        cp /etc/passwd /mnt/passwd; mount --bind /mnt/passwd /etc/passwd; chown {uid} $M
+        echo user:x:{uid}:{uid}::/mnt/home:/bin/sh >> /etc/passwd
+        mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse""")
+    mount = f"{COMMAND} mount --daemon --log /mnt/home/log --binding {binding} $M"
+    run = f"{COMMAND} run --write-back --accept-if-ok -- sh -ec {shlex.quote(GIT)}"
+    script = f"{mount}; cd $M{top}/work; mkdir a b; (cd a; {GIT}); cd b; {run}"
+    namespace.shell(as_user(uid, script))
+    assert namespace.run("ls", str(namespace.directory)).returncode
+    namespace.shell(as_user(uid, f"{COMMAND} umount $M"))
+    assert [operator.stat(f"{top}/work/{one}/repo/big").uid for one in "ab"] == [UID, UID]
