@@ -87,7 +87,7 @@ def test_a_mount_shows_only_the_scopes(namespace, top, operator, options, bindin
 
 
 @pytest.mark.mount
-def test_a_mount_writes_back(namespace, top, operator, binding) -> None:
+def test_a_mount_writes_back(namespace, top, operator) -> None:
     namespace.mount("--write-back", "--subdir", f"{top}/work")
     namespace.shell(as_user(UID, f"cd $M; {GIT}"))
     namespace.unmount()
