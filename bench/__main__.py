@@ -39,6 +39,7 @@ from bench import (
     nodes,
     original,
     programs,
+    tokens,
     warm,
     write_back,
 )
@@ -82,6 +83,7 @@ GROUPS: Final = {
     "watch": Group(features.watches),
     "gc": Group(features.collector),
     "shards": Group(features.sharded),
+    "tokens": Group(tokens.run, 1.0, 5),
 }
 ALIASES: Final = {
     "original": [*original.METADATA, *original.BODIES],

@@ -11,6 +11,7 @@ from bench.commands import ETCD
 from bench.juicefs import JUICEFS
 from bench.peers import Line
 from bench.report import number, print_table
+from bench.tokens import KEYS
 from bench.warm import LOCAL
 
 AGAINST: Final = "--against"
@@ -60,6 +61,22 @@ GOALS: Final = (
         "write-back, rm -r / files of 100 KiB, time",
         *(JUICEFS, "write-back", {"rm": 0.25, "write-100k": 0.5}),
     ),
+    Goal(
+        "token, write / read of a large file, rate",
+        *(KEYS, "tokens", dict.fromkeys(("write-large", "read-large"), 0.9)),
+    ),
+    Goal(
+        "token, write / read of small files, one at a time, rate",
+        *(KEYS, "tokens", dict.fromkeys(("write-serial", "read-serial"), 0.7)),
+    ),
+    Goal(
+        "token, write / read of small files, 16 at a time, rate",
+        *(KEYS, "tokens", dict.fromkeys(("write-small", "read-small"), 0.7)),
+    ),
+    Goal(
+        "token, publish_tree / read_many, rate",
+        *(KEYS, "tokens", dict.fromkeys(("publish-tree", "read-many"), 0.7)),
+    ),
 )
 
 
@@ -74,7 +91,7 @@ def cells(goal: Goal, lines: Sequence[Line], peer: str) -> list[str]:
             found.append((figure, "-", f"{limit:g}", "not measured"))
             continue
         ratio = statistics.median(line.ratios(peer))
-        met = ratio >= limit if line.unit == "1/s" else ratio <= limit
+        met = ratio >= limit if line.unit.endswith("/s") else ratio <= limit
         found.append((figure, f"{ratio:.2f}", f"{limit:g}", "yes" if met else "no"))
     return [" / ".join(column) for column in zip(*found, strict=True)]
 

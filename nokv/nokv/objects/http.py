@@ -12,6 +12,8 @@ import re
 import ssl
 import urllib.request
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
@@ -21,6 +23,11 @@ CONNECT_TIMEOUT_S: Final = 3.0
 HEAD_BYTES_MAX: Final = 32 * 1024
 IDLE_MAX: Final = 64
 """Unused connections that remain open."""
+REUSED_BYTES_MIN: Final = 256 * 1024
+REUSED_MAX: Final = 20
+"""Large buffers that are kept for further bodies: enough for a stream that reads ahead."""
+REUSE_S: Final = 1.0
+"""How often they are given up."""
 
 _STATUS: Final = re.compile(rb"http/1\.[01] (\d{3})")
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,18}) *\r\n")
@@ -36,10 +43,32 @@ class Answer(NamedTuple):
     """Empty if it has no length, or is larger than an object."""
 
 
+class _Buffers:
+    """Reuses large buffers, because the page faults of new ones cost as much as receiving."""
+
+    def __init__(self) -> None:
+        self._kept: list[bytearray] = []
+
+    def take(self, length: int) -> memoryview:
+        """Return a buffer with any contents. It is free again when no view of it is left."""
+        if length < REUSED_BYTES_MIN:
+            return memoryview(bytearray(length))
+        for buffer in self._kept:
+            if len(buffer) == length:
+                with suppress(BufferError):  # a view prevents a change of size
+                    buffer.append(buffer.pop())
+                    return memoryview(buffer)
+        if not self._kept:
+            asyncio.get_running_loop().call_later(REUSE_S, self._kept.clear)
+        self._kept[:] = [*self._kept[1 - REUSED_MAX :], bytearray(length)]
+        return memoryview(self._kept[-1])
+
+
 class _Connection(asyncio.BufferedProtocol):
     """Sends one request at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, buffers: _Buffers) -> None:
+        self._buffers = buffers
         self.transport: asyncio.Transport
         self.is_reusable = True
         self._head = bytearray(HEAD_BYTES_MAX)
@@ -93,7 +122,7 @@ class _Connection(asyncio.BufferedProtocol):
             return
         stated = _LENGTH.search(head)
         has_body = stated is not None and int(stated[1]) <= OBJECT_BYTES_MAX
-        body = memoryview(bytearray(int(stated[1]) if stated and has_body else 0))
+        body = self._buffers.take(int(stated[1]) if stated and has_body else 0)
         first = self._buffer[end : min(self._filled, end + len(body))]
         body[: len(first)] = first
         is_exact = has_body and end + len(first) == self._filled
@@ -134,6 +163,7 @@ class HttpClient:
             self._proxy_lines = f"Proxy-Authorization: Basic {base64.b64encode(login).decode()}\r\n"
         self._idle: list[_Connection] = []
         self._is_closed = False
+        self._make = partial(_Connection, _Buffers())
 
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], data: Data = b""
@@ -181,11 +211,11 @@ class HttpClient:
     async def _connect(self) -> _Connection:
         loop, host, proxy = asyncio.get_running_loop(), self._server.hostname or "", self._proxy
         if proxy is None:
-            return (await loop.create_connection(_Connection, host, self._port, ssl=self._tls))[1]
+            return (await loop.create_connection(self._make, host, self._port, ssl=self._tls))[1]
         if proxy.scheme != "http":
             message = f"a proxy with {proxy.scheme} is not supported"
             raise ConnectionError(message)
-        _, made = await loop.create_connection(_Connection, proxy.hostname or "", proxy.port or 80)
+        _, made = await loop.create_connection(self._make, proxy.hostname or "", proxy.port or 80)
         if self._tls is not None:
             to = self._server.netloc + ("" if self._server.port else f":{self._port}")
             head = f"CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{self._proxy_lines}\r\n"
