@@ -37,7 +37,11 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.objects.http import HttpClient
 from nokv.objects.layout import ObjectName, format_name
+from nokv.objects.s3 import S3Store
 from nokv.objects.tickets import ticket_of
+from nokv.objects.volume import claim_volume
+from nokv.server.signer.store import SignerStore
+from nokv.testing.s3server import S3Server
 from nokv.types.limits import BLOCK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.reads import GetSession, SessionReply
 from nokv.types.tokens import Ticket
@@ -49,7 +53,7 @@ from nokv.wire.tls import files_from_environment
 pytestmark = pytest.mark.cluster
 
 LIMIT_BYTES = 32 << 20
-SIGNS_PUTS = {"MinIO": True, "MinIO2024": True, "SeaweedFS": False, "Garage": False}
+SIGNS_PUTS = {"MinIO": True, "MinIO2024": True, "SeaweedFS": False, "Garage": False, "": False}
 """What `docs/s3-servers.md` states. All of them sign GETs."""
 
 
@@ -435,6 +439,23 @@ def test_revoking_ends_the_connection_to_the_signer(volume: Volume) -> None:
             await asyncio.wait_for(asyncio.shield(one.signer._lost), 10.0)
             with pytest.raises(TokenRefused):
                 await one.store.open()
+
+    asyncio.run(run())
+
+
+@pytest.mark.s3
+@pytest.mark.allow_logs("carries all bytes")
+def test_with_a_short_grace_the_node_carries_all(s3: S3Server) -> None:
+    async def run() -> None:
+        store = SignerStore(S3Store("short", endpoint=s3.endpoint), "0" * 32, grace_s=29.0)
+        await store._store.ensure_bucket()
+        await claim_volume(store._store, "0" * 32)
+        await store.open()
+        assert (store.gets, store.puts) == (None, None)
+        await asyncio.gather(store.create("a", b"1"), store.create("a", b"2"))
+        await store.create("a", b"3")
+        assert await store._store.get("a") == b"1"
+        await store.close()
 
     asyncio.run(run())
 

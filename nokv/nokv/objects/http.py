@@ -14,8 +14,9 @@ import urllib.request
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple, cast
-from urllib.parse import unquote, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 from nokv.objects.port import OBJECT_BYTES_MAX, Data
 
@@ -31,6 +32,9 @@ REUSE_S: Final = 1.0
 
 _STATUS: Final = re.compile(rb"http/1\.[01] (\d{3})")
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,18}) *\r\n")
+
+Rest = asyncio.Future[bytes] | None
+"""The end of a request's body, which a probe holds back."""
 
 
 class Answer(NamedTuple):
@@ -79,14 +83,19 @@ class _Connection(asyncio.BufferedProtocol):
         """Set while its body arrives."""
         self._waiter: asyncio.Future[Answer] | None = None
 
-    async def exchange(self, head: str, data: Data = b"") -> Answer:
-        self._waiter = asyncio.get_running_loop().create_future()
+    async def exchange(self, head: str, data: Data = b"", rest: Rest = None) -> Answer:
+        waiter = self._waiter = asyncio.get_running_loop().create_future()
         self.transport.write(head.encode())
         if data:
             self.transport.write(data)
         try:
-            return await self._waiter
+            if rest is not None:
+                await asyncio.wait([waiter, rest], return_when=asyncio.FIRST_COMPLETED)
+                if not waiter.done():
+                    self.transport.write(rest.result())
+            return await waiter
         except BaseException:
+            waiter.cancel()
             self.transport.abort()
             raise
 
@@ -154,9 +163,8 @@ class HttpClient:
         self._tls = ssl.create_default_context() if server.scheme == "https" else None
         if self._tls is not None and authorities:
             self._tls.load_verify_locations(cadata=authorities.decode())
-        proxies = {} if urllib.request.proxy_bypass(server.netloc) else urllib.request.getproxies()
-        proxy = proxies.get(server.scheme) or proxies.get("all")
-        self._proxy = urlsplit(proxy if "://" in proxy else f"http://{proxy}") if proxy else None
+            self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # obstore accepts these too
+        self._proxy = _proxy_of(server)
         self._proxy_lines = ""
         if self._proxy is not None and self._proxy.username:
             login = unquote(f"{self._proxy.username}:{self._proxy.password or ''}").encode()
@@ -166,7 +174,7 @@ class HttpClient:
         self._make = partial(_Connection, _Buffers())
 
     async def send(
-        self, method: str, url: str, headers: Mapping[str, str], data: Data = b""
+        self, method: str, url: str, headers: Mapping[str, str], data: Data = b"", rest: Rest = None
     ) -> Answer:
         """Send a request that may be repeated. `headers` must contain Host, and a body's length.
 
@@ -185,12 +193,12 @@ class HttpClient:
             self._idle.pop()
         if self._idle:
             try:
-                return await self._exchange(self._idle.pop(), head, data)
+                return await self._exchange(self._idle.pop(), head, data, rest)
             except ConnectionError:
                 pass  # the server may have just closed it
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             connection = await self._connect()
-        return await self._exchange(connection, head, data)
+        return await self._exchange(connection, head, data, rest)
 
     def close(self) -> None:
         """Close the connections."""
@@ -198,8 +206,8 @@ class HttpClient:
         while self._idle:
             self._idle.pop().transport.abort()
 
-    async def _exchange(self, connection: _Connection, head: str, data: Data) -> Answer:
-        answer = await connection.exchange(head, data)
+    async def _exchange(self, connection: _Connection, head: str, data: Data, rest: Rest) -> Answer:
+        answer = await connection.exchange(head, data, rest)
         # A server that refuses may not read the rest of a request.
         is_clean = connection.is_reusable and answer.status < 300
         if is_clean and len(self._idle) < IDLE_MAX and not self._is_closed:
@@ -226,3 +234,16 @@ class HttpClient:
             secured = await loop.start_tls(made.transport, made, self._tls, server_hostname=host)
             made.transport = cast("asyncio.Transport", secured)
         return made
+
+
+def _proxy_of(server: SplitResult) -> SplitResult | None:
+    """Return the proxy that obstore would use for a server."""
+    proxies = urllib.request.getproxies_environment()
+    proxy = proxies.get(server.scheme) or proxies.get("all")
+    if not proxy or urllib.request.proxy_bypass(server.netloc):
+        return None
+    for network in proxies.get("no", "").split(","):
+        with suppress(ValueError):
+            if ip_address(server.hostname or "") in ip_network(network.strip(), strict=False):
+                return None
+    return urlsplit(proxy if "://" in proxy else f"http://{proxy}")

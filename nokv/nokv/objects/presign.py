@@ -10,8 +10,9 @@ import email.utils
 import re
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -21,7 +22,7 @@ from botocore.credentials import ReadOnlyCredentials
 
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.aws import AwsSettings
-from nokv.objects.http import Answer, HttpClient
+from nokv.objects.http import Answer, HttpClient, Rest
 from nokv.objects.layout import PROBES_PREFIX
 from nokv.objects.port import ObjectStore
 from nokv.objects.s3 import S3Store
@@ -29,9 +30,16 @@ from nokv.objects.s3 import S3Store
 CREDENTIALS_S: Final = 30.0
 """How long credentials are used before they are read again. botocore renews them minutes early."""
 
+REQUEST_S: Final = 5.0
+"""Deadline of a probe's request."""
+STALL_S: Final = 0.15
+"""How long a probe waits for the server to begin a PUT, and for a second one to overtake it."""
+
 NO_COPY: Final = {"x-amz-copy-source-if-match": '"none"'}
 """MinIO and SeaweedFS accept an `x-amz-copy-source` that is not signed, and copy any object of the
 bucket. If this condition is signed, the copy fails; a plain PUT ignores it."""
+
+_COPYING: Final = "that copies another object"
 
 
 class Address(NamedTuple):
@@ -108,6 +116,7 @@ class Flaws(NamedTuple):
 
     get: str
     put: str
+    """Includes `get`."""
 
 
 async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
@@ -120,22 +129,27 @@ async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
     url = presigner.sign("GET", PROBES_PREFIX + "none", {}).url
     http = await asyncio.to_thread(HttpClient, url, presigner.authorities)
     tries = _Probe(store, presigner, http)
+
+    async def flaw(find: Callable[[], Awaitable[str]]) -> str:
+        try:
+            return await find()
+        except ObjectStoreError:
+            raise
+        except OSError as error:
+            await store.head(tries.source)  # raises if the store is away
+            return f"does not answer a signed request: {error!r}"
+
     try:
-        flaws = Flaws(await tries.flaw_of_get(), await tries.flaw_of_put())
-        if flaws.put:
+        of_get = await flaw(tries.flaw_of_get)
+        of_put = of_get or await flaw(tries.flaw_of_put)
+        if of_put == f"accepts a PUT {_COPYING}":
             presigner.guards = NO_COPY
-            flaws = flaws._replace(put=await tries.flaw_of_put())
-    except ObjectStoreError:
-        raise
-    except OSError as error:
-        await store.head(tries.source)  # raises if the store is away
-        reason = f"does not answer a signed request: {error}"
-        return Flaws(reason, reason)
+            of_put = await flaw(tries.flaw_of_put)
     finally:
         http.close()
         with suppress(ObjectStoreError):
             await store.delete(tries.names)
-    return flaws
+    return Flaws(of_get, of_put)
 
 
 class _Probe:
@@ -153,10 +167,19 @@ class _Probe:
         return self.names[-1]
 
     async def _send(
-        self, address: Address, changes: Mapping[str, str | None], data: bytes = b""
+        self,
+        address: Address,
+        changes: Mapping[str, str | None],
+        data: bytes = b"",
+        rest: Rest = None,
     ) -> Answer:
         headers = {name: one for name, one in {**address.headers, **changes}.items() if one}
-        answer = await self._http.send("PUT" if data else "GET", address.url, headers, data)
+        send = partial(self._http.send, "PUT" if data else "GET", address.url, headers, data, rest)
+        async with asyncio.timeout(REQUEST_S):
+            try:
+                answer = await send()
+            except ConnectionError:  # a server that refuses may close before its answer is read
+                answer = await send()
         if answer.status in (408, 429, 502, 503, 504):
             message = f"probe of signed addresses: status {answer.status}"
             raise ObjectStoreUnavailable(message)
@@ -202,7 +225,7 @@ class _Probe:
             "of another length": ({"content-length": "32"}, both, 0),
             "in chunks": ({"transfer-encoding": "chunked"}, b"20\r\n%b\r\n0\r\n\r\n" % both, 0),
             "that has expired": ({}, first, self._too_old_s),
-            "that copies another object": ({"x-amz-copy-source": source}, first, 0),
+            _COPYING: ({"x-amz-copy-source": source}, first, 0),
             # MinIO unpacks archives to names of the sender's choice on such a header.
             "with metadata that is not signed": ({"x-amz-meta-probe": "1"}, first, 0),
         }
@@ -212,4 +235,19 @@ class _Probe:
             with suppress(ObjectMissing):
                 await self._store.head(name)
                 return f"accepts a PUT {what}"
-        return ""
+        return "lets a slow PUT overwrite a later one" if await self._is_overtaken() else ""
+
+    async def _is_overtaken(self) -> bool:
+        """Return whether the server checks If-None-Match only when a PUT begins."""
+        address = self._presigner.put(self._new_name(), 16)
+        rest: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        puts = [asyncio.create_task(self._send(address, {}, bytes(8), rest))]
+        try:
+            await asyncio.wait(puts, timeout=STALL_S)
+            puts.append(asyncio.create_task(self._send(address, {}, b"2" * 16)))
+            await asyncio.wait(puts[1:], timeout=STALL_S)
+            rest.set_result(bytes(8))
+            return all(answer.status == 200 for answer in await asyncio.gather(*puts))
+        finally:
+            for put in puts:
+                put.cancel()

@@ -28,6 +28,7 @@ VIRTUAL = ".s3.invalid"
 MODIFIED = "2026-11-21T02:05:44.000Z"
 XML = '<?xml version="1.0" encoding="UTF-8"?>\n'
 """MinIO, SeaweedFS and versitygw write it on a line of its own."""
+_SERVER = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "server")])
 
 
 class Request(NamedTuple):
@@ -230,7 +231,7 @@ class Authority:
     ) -> None:
         made = x509.CertificateBuilder(
             issuer_name=self._name,
-            subject_name=self._name,
+            subject_name=self._name if key is self._key else _SERVER,
             public_key=key.public_key(),
             serial_number=x509.random_serial_number(),
             not_valid_before=start,

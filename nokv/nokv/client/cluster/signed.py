@@ -55,6 +55,8 @@ WATCH_S: Final = 0.5
 """How often the client checks that its signer's node still answers."""
 SILENT_S: Final = 10.0
 """A signer that has answered nothing for so long, while requests were open, is left."""
+FAILURES_MAX: Final = 4
+"""A signer is left after its store has failed so often in a row: another node may reach it."""
 MARK_S: Final = 4.0
 """Deadline of the check that addresses lead to the volume's store."""
 RECHECK_S: Final = 5.0
@@ -75,6 +77,8 @@ class SignerLink:
         self._opening: asyncio.Task[RpcConnection] | None = None
         self._needs_leader = False
         self._heard_s = 0.0
+        self._silent_s = SILENT_S
+        self._failures = 0
         self._watching: asyncio.TimerHandle | None = None
 
     async def call(self, body: RequestBody, timeout_s: float) -> ResponseBody:
@@ -101,7 +105,12 @@ class SignerLink:
             raise ObjectStoreUnavailable(
                 f"no signer answers: {error.message}", hint="see the logs of the nodes"
             ) from error
-        self._heard_s = time.monotonic()
+        except ObjectStoreUnavailable:
+            self._heard_s, self._failures = time.monotonic(), self._failures + 1
+            if self._failures >= FAILURES_MAX and connection is not None:
+                connection.abort()
+            raise
+        self._heard_s, self._failures = time.monotonic(), 0
         return reply
 
     async def close(self) -> None:
@@ -123,7 +132,7 @@ class SignerLink:
         others = [node for node in live if node is not self._node]
         self._node = self._rng.choice(others or live or router.nodes)
         self._connection = await router.connect_signer(self._node)
-        self._heard_s = time.monotonic()
+        self._heard_s, self._failures = time.monotonic(), 0
         return self._connection
 
     def _watch(self) -> None:
@@ -131,7 +140,10 @@ class SignerLink:
         connection, self._watching = self._connection, None
         if connection is None or self._node is None or not connection.in_flight:
             return
-        if self._node.live is None or time.monotonic() - self._heard_s > SILENT_S:
+        if self._node.live is None:
+            connection.abort()
+        elif time.monotonic() - self._heard_s > self._silent_s:
+            self._silent_s = min(2 * self._silent_s, CARRY_S)  # the line may be slow
             connection.abort()
         else:
             self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from nokv.errors import (
     ObjectCorrupt,
     ObjectMissing,
+    ObjectStoreDenied,
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
@@ -19,12 +20,14 @@ from nokv.objects.layout import PROBES_PREFIX, verify
 from nokv.objects.local import LocalStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.port import Data
-from nokv.objects.presign import Presigner, probe
 from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import S3Store
 from nokv.objects.volume import await_volume
 from nokv.types.limits import SUM_BYTES
 from nokv.types.values import StoredObject
+
+if TYPE_CHECKING:
+    from nokv.objects.presign import Presigner
 
 log = logging.getLogger("nokv.signer")
 
@@ -38,6 +41,9 @@ CLAIM_S: Final = 10.0
 """How long the signer waits for the worker's mark in a new store."""
 PROBE_S: Final = 4.0
 """How long a request of a probe is retried."""
+TRUST_S: Final = 3600.0
+DOUBT_S: Final = 300.0
+"""When a store that is in use is probed again: after it has passed, and otherwise."""
 PUTS_MAX: Final = 32
 PUT_S: Final = 60.0
 
@@ -52,28 +58,35 @@ class SignerStore:
         self._volume = volume
         self._life_s = int(min(LIFE_S_MAX, grace_s / LIVES_IN_GRACE))
         self._opening: asyncio.Task[None] | None = None
-        self._is_open = False
+        self._verdict: str | None = None
+        """Why bytes are carried that an S3 store could move, or empty; None before a probe."""
+        self._due_s = 0.0
         self.gets: Presigner | None = None
         """Signs GETs; None if the node carries them."""
         self.puts: Presigner | None = None
         self.is_conditional = False
-        """Whether the store refuses to overwrite an object if it is asked to."""
+        """Whether the store stores only one of two objects that arrive with one name."""
         self._storing: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(PUTS_MAX)
 
     async def open(self) -> None:
-        """Probe the store at the first call, and keep the credentials current.
+        """Probe the store at the first call and from time to time, and renew credentials.
 
         Raises:
             ObjectStoreError: the store cannot be used now. The next call tries again.
         """
-        if not self._is_open:
-            if self._opening is None or self._opening.done():
-                self._opening = asyncio.create_task(self._probe())
-                self._opening.add_done_callback(_consume)
+        is_idle = self._opening is None or self._opening.done()
+        if is_idle and time.monotonic() >= self._due_s:
+            self._opening = asyncio.create_task(self._probe())
+            self._opening.add_done_callback(_consume)
+        if self._verdict is None:
+            assert self._opening is not None
             await asyncio.shield(self._opening)
         if self.gets is not None:
-            await self.gets.refresh()
+            try:
+                await self.gets.refresh()
+            except ObjectStoreDenied as error:  # they have worked, so a renewal may only be late
+                raise ObjectStoreUnavailable(error.message, hint=error.hint) from error
 
     async def close(self) -> None:
         """Close the store."""
@@ -85,36 +98,46 @@ class SignerStore:
 
     async def _probe(self) -> None:
         store, patient = self._store, RetryingStore(self._store, RetryPolicy(PROBE_S))
-        if not isinstance(store, MemoryStore):  # each process has its own
+        if self._verdict is not None:
+            self._due_s = time.monotonic() + DOUBT_S
+        elif not isinstance(store, MemoryStore):  # each process has its own
             await await_volume(patient, self._volume, CLAIM_S)
-        self.is_conditional = await self._keeps_first(patient)
-        if isinstance(store, S3Store) and self._life_s < LIFE_S_MIN:
-            log.warning("this node carries all bytes of tokens, because worker.grace_ms is short")
-        elif isinstance(store, S3Store):
-            presigner = await asyncio.to_thread(Presigner, store, self._life_s)
-            flaws = await probe(patient, presigner)
-            self.gets = None if flaws.get else presigner
-            self.puts = None if flaws.get or flaws.put else presigner
-            if flaws.get or flaws.put:
-                what, why = "all bytes" if flaws.get else "the uploads", flaws.get or flaws.put
-                log.warning("this node carries %s of tokens, because the store %s", what, why)
-            else:
-                log.info("the store enforces signed addresses")
-        self._is_open = True
-
-    async def _keeps_first(self, patient: RetryingStore) -> bool:
-        name = PROBES_PREFIX + secrets.token_hex(16)
         try:
-            await self._store.create(name, b"1")
-            await self._store.create(name, b"2")
-            return await patient.get(name) == b"1"
+            verdict = await self._try_s3(store, patient) if isinstance(store, S3Store) else ""
+            self.is_conditional = self.puts is not None or await self._has_links(patient)
         except ObjectStoreUnavailable:
             raise
+        except ObjectStoreError as error:  # a store that is full can still be read
+            verdict = f"this node could not probe the store for tokens: {error}"
+        if verdict and verdict != self._verdict:
+            log.warning("%s", verdict)
+        self._verdict = verdict
+        self._due_s = time.monotonic() + (DOUBT_S if verdict else TRUST_S)
+
+    async def _try_s3(self, store: S3Store, patient: RetryingStore) -> str:
+        """Decide what to sign, and return why the rest is carried."""
+        from nokv.objects.presign import Presigner, probe
+
+        if self._life_s < LIFE_S_MIN:
+            return "this node carries all bytes of tokens, because worker.grace_ms is short"
+        presigner = await asyncio.to_thread(Presigner, store, self._life_s)
+        flaws = await probe(patient, presigner)
+        self.gets = None if flaws.get else presigner
+        self.puts = None if flaws.put else presigner
+        what = "all bytes" if flaws.get else "the uploads"
+        return flaws.put and f"this node carries {what} of tokens, because the store {flaws.put}"
+
+    async def _has_links(self, patient: RetryingStore) -> bool:
+        """Return whether the store is a directory in which `create` works."""
+        if not isinstance(self._store, LocalStore):
+            return False
+        name = PROBES_PREFIX + secrets.token_hex(16)
+        try:
+            await self._store.create(name, b"")
         except ObjectStoreError:
             return False
-        finally:
-            with suppress(ObjectStoreError):
-                await patient.delete([name])
+        await patient.delete([name])
+        return True
 
     async def get(self, name: str, found: StoredObject, offset: int, length: int) -> Data:
         """Return bytes of an object, unverified."""
