@@ -217,6 +217,38 @@ def test_maps_that_show_other_bytes_of_an_object_do_not_share_them(volume: Volum
     asyncio.run(run())
 
 
+@pytest.mark.seeds(2)
+def test_random_changes_of_files_that_share_objects(
+    volume: Volume, seed: int, tmp_path: Path
+) -> None:
+    async def run() -> None:
+        rng = random.Random(seed)
+        async with agent(volume.cluster, cache_dir=tmp_path / "c") as one:
+            fs, top = one.fs, f"{one.home}/tree"
+            files = small_files(tmp_path / "tree", 4)
+            await fs.publish_tree(tmp_path / "tree", top)
+            await fs.write_bytes(f"{top}/big", files.setdefault("big", rng.randbytes(900_000)))
+            for _ in range(40):
+                name, other = rng.sample(sorted(files), 2)
+                data, new = files[name], rng.randbytes(rng.choice((10, 9000, 300_000)))
+                at, path = rng.randrange(len(data) + 1), f"{top}/{name}"
+                if (kind := rng.randrange(4)) == 0:
+                    await fs.truncate(path, size := at + rng.choice((0, 100_000)))
+                    files[name] = data[:size].ljust(size, b"\0")
+                elif kind == 1:
+                    await fs.unlink(path)
+                    await fs.copy(f"{top}/{other}", path)
+                    files[name] = files[other]
+                else:
+                    await fs.patch(path, at, new)
+                    files[name] = data[:at] + new + data[at + len(new) :]
+                assert await fs.read(path, at // 2, 20_000) == files[name][at // 2 :][:20_000]
+                found = [data async for _, data in fs.read_many(f"{top}/{n}" for n in files)]
+                assert found == list(files.values())
+
+    asyncio.run(run())
+
+
 def test_no_answer_has_bytes_that_the_file_does_not_show(volume: Volume, tmp_path: Path) -> None:
     async def run() -> None:
         async with agent(volume.cluster) as one:

@@ -20,6 +20,7 @@ from nokv.objects import presign
 from nokv.objects.http import REUSED_BYTES_MIN, HttpClient
 from nokv.objects.presign import Flaws, Presigner, probe
 from nokv.objects.s3 import S3Store
+from nokv.server.signer.store import SignerStore
 
 LIFE_S = 300
 
@@ -108,6 +109,21 @@ def test_an_address_is_what_botocore_signs(
         urls = {request.url, presigner.get("b", 5, 3).url}
         dates = {parse_qs(urlsplit(one).query)["X-Amz-Date"][0] for one in urls}
     assert len(urls) == 1
+
+
+def test_a_store_that_refuses_conditions_gets_plain_puts() -> None:
+    def refuse(request: Request) -> Answer | None:
+        return error(501, "NotImplemented") if "if-none-match" in request.headers else None
+
+    async def run(url: str) -> None:
+        store = SignerStore(S3Store("bucket", endpoint=url), "0" * 32, 900.0)
+        for name, data in ("a", b"1"), ("a", b"2"), ("b", b"3"):
+            await store.create(name, data)
+
+    with s3_mock(refuse) as server:
+        asyncio.run(run(server.url))
+        assert server.buckets["bucket"] == {"a": b"1", "b": b"3"}
+        assert server.operations.count("PutObject") == 3
 
 
 def test_credentials_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,7 +100,7 @@ class SignerLink:
             if isinstance(error, NotLeader) and connection is not None and not connection.closed:
                 self._needs_leader = True
                 self._router.doubt_leader()
-            if connection is not None:
+            if connection is not None and not isinstance(error, Overloaded):
                 connection.abort()
             raise ObjectStoreUnavailable(
                 f"no signer answers: {error.message}", hint="see the logs of the nodes"

@@ -66,6 +66,7 @@ class SignerStore:
         self.puts: Presigner | None = None
         self.is_conditional = False
         """Whether the store stores only one of two objects that arrive with one name."""
+        self._takes_conditions = True
         self._storing: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(PUTS_MAX)
 
@@ -188,12 +189,25 @@ class SignerStore:
                 try:
                     await self._store.head(name)
                 except ObjectMissing:
-                    await self._store.put(name, data)
+                    await self._put_missing(name, data)
         except TimeoutError:
             raise ObjectStoreUnavailable(f"put {name}: no answer in time") from None
         finally:
             del self._storing[name]
             self._slots.release()
+
+    async def _put_missing(self, name: str, data: bytes) -> None:
+        """Send the condition unless the store refuses it, because another node may sign PUTs."""
+        if self._takes_conditions:
+            try:
+                return await self._store.create(name, data)
+            except ObjectStoreUnavailable:
+                raise
+            except ObjectStoreError as error:
+                log.debug("a conditional put failed: %s", error)
+        await self._store.put(name, data)
+        self._takes_conditions = False
+        return None
 
 
 def _consume(task: asyncio.Task[None]) -> None:
