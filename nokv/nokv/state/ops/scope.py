@@ -19,6 +19,7 @@ from nokv.state.store.naming import told_at
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import need_not_frozen, need_owner
 from nokv.state.tree.cover import path_along, view_of_scope, way_to
+from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import move_log
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.resolve import resolve_parent
@@ -79,6 +80,7 @@ def _convert(ctx: Context, view: int, ino: int) -> int:
     replaces = view, ino, replaced_at(txn, view, ino, inode)
     detach(ctx, view, view, ino, inode)
     make_copy(ctx, copy)
+    touch_directory(ctx, view, inode.parent, need_inode(txn, view, inode.parent))
     ctx.add_usage(view, inode.parent, 0, 0, 1)
     ctx.emit(EventKind.ROLLBACK, *holder, ino, inode_view=copy.number, replaces=replaces)
     return copy.number

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
+from msgspec.structs import replace
+
 from nokv.errors import CrossesView, InvalidArgument, NotADirectory, NotFound
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import (
@@ -286,7 +288,7 @@ def _record_origin(
         snapshots.hold(ctx, base_name(base), own_path, subject, HELD, automatic=True)
     number, regions = first_number(shown.ino, root), _origins(copy)
     cloned = Cloned(identity, path, number, shown.version, regions, created, uid, op.command, base)
-    store_cloned(ctx, copy.number, cloned)
+    store_cloned(ctx, copy.number, replace(cloned, token=ctx.caller.token))
 
 
 def _origins(copy: Copy) -> tuple[Region, ...]:

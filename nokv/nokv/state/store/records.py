@@ -371,6 +371,8 @@ class Cloned(Strict, frozen=True):
     """Version of the last merge that changed `base`."""
     ignored: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
     """Patterns that merges have left out: from the clone, and into it."""
+    token: Annotated[int, since(17)] = 0
+    """The token that made the clone, or 0. A rollback does not change that."""
 
 
 class Log(Strict, frozen=True):

@@ -39,9 +39,8 @@ def need_removable(ctx: Context, top: Place, inode: Inode) -> None:
     if ctx.caller.grant is None:
         need_owner(inode, ctx.caller)
         return
-    view = view_of(ctx.txn, top[0])
-    is_its_copy = top[1] == view.root and view.token == ctx.caller.token
-    if not is_its_copy or load_cloned(ctx.txn, top[0]) is None:
+    cloned = load_cloned(ctx.txn, top[0]) if top[1] == view_of(ctx.txn, top[0]).root else None
+    if cloned is None or cloned.token != ctx.caller.token:
         _finish(ctx, top, _removal(ctx, top))
 
 
