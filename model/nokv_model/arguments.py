@@ -123,7 +123,7 @@ def check_arguments(op: c.Op | c.InnerOp) -> None:
             check_at(op.source)
             check_at(op.parent)
             check_name(op.name)
-        case c.Unlink() | c.Rmdir() | c.RemoveTree():
+        case c.Unlink() | c.Rmdir() | c.RemoveTree() | v.WorkspaceConvert():
             check_at(op.parent)
             check_name(op.name)
         case c.Rename():

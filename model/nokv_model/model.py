@@ -83,6 +83,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     v.Clone: views.clone,
     v.CloneFirst: views.clone,
     v.WorkspaceCreate: views.workspace_create,
+    v.WorkspaceConvert: views.workspace_convert,
     v.Rollback: views.rollback,
     v.Accept: views.accept,
     v.ExpireSnapshots: views.expire_snapshots,

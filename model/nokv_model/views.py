@@ -42,6 +42,7 @@ from nokv.types.views import (
     SnapshotMade,
     SnapshotRenew,
     ViewMade,
+    WorkspaceConvert,
     WorkspaceCreate,
 )
 from nokv_model import access, logs
@@ -249,6 +250,30 @@ def workspace_create(step: Step, op: WorkspaceCreate) -> ViewMade:
     return ViewMade(view, root.number, step.version)
 
 
+def workspace_convert(step: Step, op: WorkspaceConvert) -> ViewMade:
+    """Replace a plain directory by a copy of it, which is the same directory in a new view."""
+    parent, directory = _own_directory(step, op)
+    _require_unplaced(directory)
+    if directory.view != parent.view:
+        return ViewMade(*directory.key, step.state.views[directory.view].created)
+    access.require_unstaged(step.forest, parent)
+    state, forest, views = step.state, step.forest, step.forest.views_below(directory)
+    _require_few(views)
+    require_room(step, parent, 1)
+    tops = [directory, *(forest.inodes[state.root_of(view)] for view in views[1:])]
+    root = _copied(step, forest, directory, step.version - 1, state.identity(directory))
+    _keep_marks(state, root.view)
+    for view, old in enumerate(tops, root.view):
+        state.follow(old.key, (view, old.number))
+        forest.inodes[view, old.number].log = old.log
+        if old is not directory and old.view in state.origins:
+            state.origins[view] = state.origins.pop(old.view)
+    step.drop(step.detach(parent, op.name))
+    step.attach(parent, op.name, root)
+    step.event(EventKind.ROLLBACK, root, (parent, op.name))
+    return ViewMade(*root.key, step.version)
+
+
 def clone(step: Step, op: Clone) -> ViewMade:
     """Create a writable copy of a directory, or of a snapshot."""
     parent = step.resolver.parent(op.parent)
@@ -433,6 +458,13 @@ def versions(forest: Forest, top: Key) -> dict[Key, int]:
 
 def _replaceable(step: Step, op: Rollback | Accept) -> tuple[Inode, Inode]:
     """Return the parent and the directory that a command replaces the contents of."""
+    parent, directory = _own_directory(step, op)
+    step.require_no_flags_below(directory)
+    _require_unplaced(directory)
+    return parent, directory
+
+
+def _own_directory(step: Step, op: Rollback | Accept | WorkspaceConvert) -> tuple[Inode, Inode]:
     parent = step.resolver.parent(op.parent)
     access.require(step.caller, parent, X)
     if op.name not in parent.entries:
@@ -446,11 +478,13 @@ def _replaceable(step: Step, op: Rollback | Accept) -> tuple[Inode, Inode]:
         access.require_deletable_entry(step.caller, parent, directory)
     _require_owner(step, directory)
     access.require_flags_clear(directory, access.FROZEN)
-    step.require_no_flags_below(directory)
-    if directory.shard:
-        message = "another shard has its snapshots"
-        raise CrossesShard(message)
     return parent, directory
+
+
+def _require_unplaced(directory: Inode) -> None:
+    if directory.shard:
+        message = "another shard has its contents and snapshots"
+        raise CrossesShard(message)
 
 
 def _replace(

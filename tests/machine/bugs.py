@@ -401,8 +401,8 @@ def kept_for_less(original: Any, source: Any) -> Any:
 
 
 @plant("trash", "everybody has all that is in the trash", (move_to_trash, "is_own"))
-def anybody(original: Any, uid: int, entry: Any) -> bool:
-    del original, uid, entry
+def anybody(original: Any, *arguments: Any) -> bool:
+    del original, arguments
     return True
 
 

@@ -53,6 +53,7 @@ from nokv.types.views import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotRenew,
+    WorkspaceConvert,
     WorkspaceCreate,
 )
 from nokv_model import acls
@@ -322,6 +323,12 @@ def clone(d: Drawing, s: int) -> c.Op:
 
 def workspace_create(d: Drawing, s: int) -> c.Op:
     return WorkspaceCreate(*d.place(s if d.chance(8) else 0), d.mode())
+
+
+def workspace_convert(d: Drawing, s: int) -> c.Op:
+    if d.crowded() or not d.converts:
+        return remove_view(d, 0)
+    return WorkspaceConvert(*d.entry(s, kind=directory))
 
 
 def rollback(d: Drawing, s: int) -> c.Op:

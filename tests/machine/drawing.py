@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from nokv.errors import NokvError
 from nokv.types import commands as c
-from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import (
     ROOT_INODE,
@@ -126,6 +126,11 @@ class Drawing:
     def merges(self) -> bool:
         """Whether commands may use what came with merges and logs."""
         return self._model.state.format >= MERGE_FORMAT
+
+    @property
+    def converts(self) -> bool:
+        """Whether the state format has WorkspaceConvert."""
+        return self._model.state.format >= TOKEN_FORMAT
 
     @property
     def sharded(self) -> bool:

@@ -367,6 +367,7 @@ class NamespaceMachine:
     snapshot_delete = _owned(building.snapshot_delete, _snapshots, building.snapshot_create)
     clone = _command(building.clone)
     workspace_create = _command(building.workspace_create)
+    workspace_convert = _command(building.workspace_convert)
     rollback = _owned(building.rollback, _snapshots, building.snapshot_create)
     accept = _owned(building.accept, _snapshots, building.snapshot_create)
     trash = _command(building.trash)

@@ -37,10 +37,14 @@ FOCUS = {
     " publish_create workspace_create read_dir",
     "flatten": "clone move_tree trash restore_to_another_view restore_trash empty_trash flatten"
     " remove_view mkdir link unlink rename remove_tree snapshot_create snapshot_delete rollback"
-    " accept publish_patch",
+    " accept publish_patch workspace_convert",
     "merges": "merge undo_merge merge_steps bring_back compare_states read_log clone flatten mkdir"
     " link unlink rename remove_tree trash restore_trash empty_trash rollback snapshot_delete"
-    " stage_swap set_xattr publish_create publish_patch workspace_create pin_view remove_view",
+    " stage_swap set_xattr publish_create publish_patch workspace_create pin_view remove_view"
+    " workspace_convert",
+    "convert": "workspace_convert workspace_create clone mkdir link unlink rename set_quota"
+    " snapshot_create rollback accept publish_patch stage_swap trash restore_trash pin_view node"
+    " read_log get_snapshot chmod",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",

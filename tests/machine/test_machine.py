@@ -19,10 +19,11 @@ from tests.machine.writing_back import WriteBackMachine
 
 from nokv.kv.lmdb_store import LmdbKV
 
-EXAMPLES = 50
+EXAMPLES = 56
 """Of each seed."""
 LMDB_EXAMPLES = 20
 VIEW_EXAMPLES = 5
+CONVERT_EXAMPLES = 10
 DELEGATING_EXAMPLES = 3
 WRITE_BACK_EXAMPLES = 6
 MERGE_EXAMPLES = 1
@@ -57,6 +58,12 @@ def test_views(seed: int) -> None:
     """Careful examples: copies of copies, which are all flattened in the end."""
     run(focused("flatten"), _examples(seed, VIEW_EXAMPLES))
     run(CarefulMachine, _examples(seed, VIEW_EXAMPLES))
+
+
+@pytest.mark.seeds(1)
+def test_conversions(seed: int) -> None:
+    """Directories with views, links, snapshots and quotas in them become workspaces."""
+    run(focused("convert"), _examples(seed, CONVERT_EXAMPLES))
 
 
 @pytest.mark.seeds(1)

@@ -24,7 +24,14 @@ from nokv.types.events import EventKind
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.results import Made
 from nokv.types.values import At
-from nokv.types.views import Clone, Rollback, SnapshotCreate, SnapshotDelete, WorkspaceCreate
+from nokv.types.views import (
+    Clone,
+    Rollback,
+    SnapshotCreate,
+    SnapshotDelete,
+    WorkspaceConvert,
+    WorkspaceCreate,
+)
 
 
 def roll_back(node: Node, name: bytes, snapshot: str, parent: str = "") -> int:
@@ -91,6 +98,30 @@ def test_a_watch_follows_its_directory_through_rollbacks() -> None:
                 assert again.versions(1) == expected[position:]
                 again.streams[1].ended()
         node.watches.tick(1e9)
+        assert not client.errors
+
+    run(test)
+
+
+def test_a_watch_follows_its_directory_when_it_or_one_above_becomes_a_workspace() -> None:
+    async def test(node: Node, client: Client) -> None:
+        shard = node.shard
+        shard.do(RaiseFormat(STATE_FORMAT), session=0)
+        for path in ("a", "a/b"):
+            node.mkdir(path)
+        shard.do(WorkspaceCreate(at("a"), b"w", 0o777))
+        start, paths = shard.machine.version, ("a", "a/b", "a/w")
+        for number, path in enumerate(paths, 1):
+            node.open(client, number, root=at(path))
+        await turns()
+        shard.do(WorkspaceConvert(at(), b"a"))
+        converted = shard.machine.version
+        node.watches.applied()
+        in_b, in_w = node.mkdir("a/b/x"), node.mkdir("a/w/x")
+        await turns(20)
+        expected = [[converted, in_b, in_w], [converted, in_b], [converted, in_w]]
+        assert [client.versions(number) for number in (1, 2, 3)] == expected
+        assert [await told_since(node, at(path), start) for path in paths[:2]] == expected[:2]
         assert not client.errors
 
     run(test)
