@@ -194,12 +194,13 @@ def _rollback(d: Draw) -> v.Rollback:
     found = d.survey.snapshots().items()
     older = [name for name, one in found if (one.view, one.inode) == node[:2]]
     name = d.one(older) if older else d.snapshot_of(node)
-    return v.Rollback(*d.entry(node), name, _path(node), DAY_NS)
+    path = _path(d.node() if d.strays() else node)
+    return v.Rollback(*d.entry(node), name, path, DAY_NS)
 
 
 def _changed_copy(d: Draw, node: Node, snapshot: str = "") -> Node:
     """Clone a directory into the token's private workspace, and change the clone."""
-    name, parent = d.label().encode(), list(d.world.paths.values())[5]
+    name, parent = d.label().encode(), d.world.private
     made = d.do(v.Clone(node.handle, At(path=parent), name, snapshot, keep_base=d.chance(2)))
     d.do(c.Create(At(made.view, made.inode), d.label().encode(), 0o666))
     return Node(made.view, made.inode, node.file_type, (*parent, name), None)
@@ -383,8 +384,11 @@ def _at_version(kind: Any, wanted: Any, *more: Any) -> Builder:
 
 def _lookup(d: Draw) -> r.Lookup:
     at, version = d.source(is_directory)
+    name = d.one(NAMES)
+    if d.chance(2):
+        (at, name), version = d.entry(d.node(has_name)), 0
     other = d.address(is_directory) if d.chance(3) else None
-    return r.Lookup(at, d.one((*NAMES, b"f", b"f", b"d", b"g")), version, d.one((0, 4096)), other)
+    return r.Lookup(at, name, version, d.one((0, 4096)), other)
 
 
 def _read_dir(d: Draw) -> r.ReadDir:

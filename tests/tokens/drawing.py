@@ -62,6 +62,8 @@ class Draw:
         self.random = Random(seed)
         self.survey, self.world, self.do = survey, survey.world, do
         self.is_hostile = False
+        self.stray_one_in = 2
+        """If it is rare, a long request gets far before its one hostile part."""
         self.is_reading = False
         """Whether read scopes are honest too."""
         self.session = 0
@@ -78,7 +80,7 @@ class Draw:
         return not self.random.randrange(one_in)
 
     def strays(self) -> bool:
-        return self.is_hostile and self.chance(2)
+        return self.is_hostile and self.chance(self.stray_one_in)
 
     def label(self) -> str:
         """Return a name that nothing has."""
@@ -102,7 +104,7 @@ class Draw:
 
     def at(self, node: Node) -> At:
         """Return one of the addresses of a node."""
-        if self.is_hostile and self.chance(8):
+        if self.strays() and self.chance(4):
             return self.wild_at()
         if not has_name(node) or _MARK in b"".join(node.path) or self.chance(3):
             return node.handle
@@ -175,15 +177,13 @@ class Draw:
         if not self.strays():
             areas = (Area.WRITE, Area.READ) if self.is_reading else (Area.WRITE,)
             views = {node.view for area in areas for node in self.survey.nodes(area)}
-            shown = self.world.shown if self.is_reading else 0
-            found = [
-                (name, one) for name, one in found if one.view in views or one.snapshot == shown
-            ]
+            shown = ("shown", "early", "late") if self.is_reading else ("early", "late")
+            found = [(name, one) for name, one in found if one.view in views or name in shown]
         return self.one(found)
 
     def snapshot_of(self, node: Node) -> str:
         """Take a snapshot, as a client does before a merge. A hostile draw may name any instead."""
-        if self.is_hostile and self.chance(4):
+        if self.strays() and self.chance(2):
             return self.one(list(self.survey.snapshots()))
         op = SnapshotCreate(node.handle, self.label(), joined(node.path), DAY_NS, is_temporary=True)
         self.do(replace(op, path=op.path.replace(_MARK, b"x")))
@@ -210,7 +210,7 @@ class Draw:
     def within(self, tree: list[Node], wanted: Wanted = anything) -> At:
         """Return an address in a pinned tree."""
         node = self.one(list(filter(wanted, tree)))
-        if self.is_hostile and self.chance(4):
+        if self.strays() and self.chance(2):
             return replace(self.wild_at(), view=node.view, inode=self.one(tree).inode)
         if _MARK in b"".join(node.path) or self.chance(2):
             return node.handle

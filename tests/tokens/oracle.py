@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 from tests.tokens.survey import Area, Survey
 from tests.tokens.twins import ROOT, Store
-from tests.tokens.world import MARK, SECRET_GID, UID, USER, World, joined
+from tests.tokens.world import MARK, SECRET_GID, UID, USER, Path, World, joined
 
 from nokv.state.store import keys, records
 from nokv.state.store.families import Family
@@ -110,6 +110,14 @@ class Rights:
     paths: tuple[bytes, ...]
     """Of the write scopes, with a final slash."""
     next_view: int
+
+
+def closed_directories(survey: Survey) -> set[tuple[Path, int]]:
+    """Return other users' directories at the top of write scopes. A token cannot remove them."""
+    tops = set(survey.paths.values())
+    nodes = (one for one in survey.nodes(Area.WRITE) if one.is_directory and not one.is_view)
+    found = ((one.path[:-1], one.inode) for one in nodes if one.inode in survey.world.guarded)
+    return {(top, inode) for top, inode in found if top in tops}
 
 
 def rights_of(survey: Survey) -> Rights:
@@ -267,9 +275,16 @@ class Writes:
                 return self._writes(view) or (moves_base and view in self.rights.read)
         return key.startswith(_META_FOLLOWING)
 
+    def _followed(self, row: bytes) -> records.Snapshot:
+        """Return a snapshot with the view that has its directory now."""
+        snapshot = records.decode_snapshot(row)
+        key = Family.META, keys.track(snapshot.track)
+        track = self.store.get(*key) or self.store.before[key] or b""
+        return replace(snapshot, view=records.decode_track(track).view)
+
     def _snapshot(self, name: str, old: bytes | None, new: bytes | None) -> bool:
         if old is not None:
-            before = records.decode_snapshot(old)
+            before = self._followed(old)
             is_users = before.maker == UID and self._writes(before.view)
             is_base = name.startswith(BASE_PREFIX) and isinstance(self.op, c.Merge)
             is_base = before.automatic and (
@@ -279,7 +294,7 @@ class Writes:
                 return False
         if new is None:
             return True
-        after = records.decode_snapshot(new)
+        after = self._followed(new)
         if old is None and after.token != self.token:
             return False
         if old is None and name.startswith(f"run-{UID}-"):

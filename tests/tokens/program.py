@@ -123,7 +123,7 @@ class Program:
     def _request(self, kind: Any) -> None:
         d = self.draw
         d.is_hostile, d.is_reading = d.chance(2), kind in (*building.READS, Watch, Delegate)
-        d.session = self.sessions[d.chance(8)]
+        d.session, d.stray_one_in = self.sessions[d.chance(8)], d.one((2, 2, 6))
         special = {Watch: self._watch, Renewal: self._renew, Series: self._series}.get(kind)
         with suppress(Refused, NokvError):
             self._note(f"building {kind.__name__}")
@@ -187,6 +187,7 @@ class Program:
             "\n".join(f"{one.session:x} {one.op} {one.predicates or ''}" for one in commands)
         )
         rights = self._rights = self._rights or oracle.rights_of(self.survey)
+        closed = oracle.closed_directories(self.survey)
         full, bare = self.twins.apply(commands)
         self._check_answers(full, bare)
         assert all(one.code != Internal.code for one in full), full
@@ -194,6 +195,7 @@ class Program:
         if not all(one.code for one in full):
             self.survey.note_writes()
             self._rights = None
+            assert closed <= oracle.closed_directories(self.survey), "a closed directory is gone"
         return full
 
     def _check_answers(self, full: Any, bare: Any) -> None:

@@ -14,7 +14,7 @@ from nokv.types.diffs import History, HolderKind
 from nokv.types.reads import GetAttr
 from nokv.types.trash import ListTrash, RestoreTrash, Trash
 from nokv.types.values import At
-from nokv.types.views import GetSnapshot, SnapshotCreate, WorkspaceCreate
+from nokv.types.views import Clone, GetSnapshot, SnapshotCreate, WorkspaceConvert, WorkspaceCreate
 
 
 def test_a_change_counts_once_if_its_directory_moves_to_the_trash_and_back() -> None:
@@ -25,6 +25,14 @@ def test_a_change_counts_once_if_its_directory_moves_to_the_trash_and_back() -> 
     check(p.twins.full.store)
     inside = c.Create(At(made.view, made.inode), b"f", 0o666)
     p.world.do(c.Atomic((inside, RestoreTrash(trashed.view, trashed.trash))))
+    check(p.twins.full.store)
+
+
+def test_a_directory_of_a_clone_is_converted() -> None:
+    p = Program(0)
+    p.do(c.Mkdir(p.world.at("team/me/d"), b"e", 0o777))
+    p.do(Clone(p.world.at("team/me"), p.world.at("team/copy"), b"clone"))
+    p.do(WorkspaceConvert(p.world.at("team/copy/clone/d"), b"e"))
     check(p.twins.full.store)
 
 

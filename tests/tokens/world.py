@@ -17,6 +17,7 @@ from nokv.types import commands as c
 from nokv.types.copies import SetQuota
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.locks import SetLock
+from nokv.types.merges import Refill
 from nokv.types.reads import GetAttr
 from nokv.types.shards import AddShard, MakeTree, Place, ShardMember
 from nokv.types.tokens import NEVER, CreateToken, MakeScope, hash_secret, id_of
@@ -81,8 +82,8 @@ class World:
     caller: Caller = ROOT
     paths: dict[Scope, Path] = field(default_factory=dict)
     """Where the token's scopes are at first."""
-    shown: int = 0
-    """The id of the snapshot that is a scope."""
+    private: Path = ()
+    """The token's own workspace."""
     far: list[Path] = field(default_factory=list)
     """Placed directories that have a scope on another shard."""
     sessions: list[int] = field(default_factory=list)
@@ -224,11 +225,32 @@ def _before_the_scopes(w: World) -> None:
         w.file(w.path(f"{below}/f"))
         patch = c.PublishMode.PATCH
         w.do(c.Publish(w.at(below), b"patched", patch, 0, 9, 0, inline(b"plaintext")))
+    _cross_the_border(w)
     w.do(WorkspaceConvert(w.at("team"), b"me"))
 
 
+def _cross_the_border(w: World) -> None:
+    """Rename files into and out of a future scope, between snapshots of it, and merge above it."""
+    me, team = w.at("team/me"), w.at("team")
+    came, went = f"{MARK}-came".encode(), f"{MARK}-went".encode()
+    w.secret((*team.path, came))
+    w.file((*me.path, b"went"))
+    w.snapshot("team/me", "early")
+    w.do(c.Rename(me, b"went", team, went))
+    w.secret_body((*team.path, went), MARK.encode().ljust(32))
+    w.do(c.RemoveXattr(At(path=(*team.path, came)), f"user.{MARK}".encode()))
+    w.file((*team.path, came))
+    w.do(c.Rename(team, came, me, b"came"))
+    w.snapshot("team/me", "late")
+    w.do(Clone(team, w.at(""), b"draft"), USER)
+    w.snapshot("draft", "source")
+    w.snapshot("team", "target")
+    step = Refill(w.at("draft/me/f"), w.at("team/me/d/g"), is_staged=True)
+    w.do(c.Merge("target", "source", (), (step,), DAY_NS, MARK), USER)
+
+
 def _scopes(w: World, shard: int) -> None:
-    private = parts("9/own" if shard else ".nokv/own")
+    private = w.private = parts("9/own" if shard else ".nokv/own")
     w.directory(private, is_view=True)
     w.do(Clone(w.at("team/me"), w.at("team"), b"mirror", keep_base=True), USER)
     wanted = {
@@ -243,9 +265,9 @@ def _scopes(w: World, shard: int) -> None:
         w.fill((b"8",))
         wanted[b"8",] = ScopeKind.WRITE
     w.paths = {w.scope(kind, path): path for path, kind in wanted.items()}
-    w.shown = w.snapshot("plain/part", "shown")
+    shown = w.snapshot("plain/part", "shown")
     w.secret_body(w.path("plain/part/f"), MARK.encode().ljust(32))
-    scopes = (*w.paths, Scope(ScopeKind.SNAPSHOT, w.shown, 7 * shard))
+    scopes = (*w.paths, Scope(ScopeKind.SNAPSHOT, shown, 7 * shard))
     if not shard:
         w.directory(w.path("remote"))
         w.mark(w.path("remote"))
@@ -275,9 +297,10 @@ def _inside(w: World) -> None:
         w.do(c.SetAttr(At(path=shut), mode=0o600, uid=OTHER_UID))
         w.file(w.path(f"{below}/gone"))
         w.do(Trash(w.at(below), b"gone"), USER)
-        w.secret(w.path(f"{below}/theirs"))
-        w.do(c.SetAttr(w.at(f"{below}/theirs"), uid=OTHER_UID, mode=0o600))
-        w.do(Trash(w.at(below), b"theirs"))
+        w.secret((*closed, MARK.encode() * 2))
+        w.do(Trash(At(path=closed), MARK.encode() * 2))
+        inner = w.twins.ask(GetAttr(At(path=(*closed, b"view")))).attr
+        w.do(Trash(At(inner.view, inner.inode), MARK.encode()), USER)
         w.snapshot(below, f"user-{len(below)}")
         w.snapshot(below, f"root-{len(below)}", caller=ROOT)
     w.directory(w.path("team/me/inner"), is_view=True)
@@ -293,7 +316,7 @@ def _inside(w: World) -> None:
 
 def _outside(w: World) -> None:
     """Add what the same user and another token do elsewhere."""
-    private = (*list(w.paths.values())[5][:-1], b"theirs")
+    private = (*w.private[:-1], b"theirs")
     for path in (private, w.path("rival")):
         w.directory(path, is_view=True)
         w.secrets(path)

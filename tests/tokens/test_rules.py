@@ -1,0 +1,310 @@
+"""Rules of tokens that the random programs cannot judge: limits, and which error a token gets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+from tests.tokens.building import READS, REFUSED
+from tests.tokens.program import Program
+from tests.tokens.twins import ROOT, Refused
+from tests.tokens.world import DAY_NS, SESSION_NS, UID, USER, inline, joined
+
+from nokv import errors
+from nokv.state.ops import merge, session
+from nokv.state.views import pins, snapshots
+from nokv.types import commands as c
+from nokv.types.diffs import History, HolderKind
+from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
+from nokv.types.locks import LockKind, SetLock, WaitLocks
+from nokv.types.locks import TestLock as AskLock
+from nokv.types.reads import BodyMap, GetAttr, GetSession, ReadEvents
+from nokv.types.trash import Trash
+from nokv.types.values import At, Caller, Lease, Marks
+from nokv.types.views import (
+    HELD,
+    Clone,
+    GetSnapshot,
+    Rollback,
+    SnapshotCreate,
+    SnapshotDelete,
+    SnapshotRenew,
+)
+
+Failed = pytest.fail.Exception
+
+
+@contextmanager
+def refused(error: type[errors.NokvError]) -> Iterator[None]:
+    with pytest.raises(Refused, match=rf"^\(+'{error.__name__}'"):
+        yield
+
+
+def handle(p: Program, below: str) -> At:
+    attr = p.twins.ask(GetAttr(p.world.at(below))).attr
+    return At(attr.view, attr.inode)
+
+
+def snapshot(p: Program, below: str, name: str) -> SnapshotCreate:
+    path = joined(p.world.path(below))
+    return SnapshotCreate(p.world.at(below), name, path, DAY_NS, is_temporary=True)
+
+
+def test_a_token_is_never_root() -> None:
+    p = Program(0)
+    with pytest.raises(errors.InvalidArgument):
+        p.twins.full.machine.read(replace(p.caller, uid=0), GetAttr(At()))
+
+
+def test_requests_of_operators_and_nodes_are_forbidden() -> None:
+    p = Program(0)
+    for kind, build in REFUSED.items():
+        with refused(errors.Forbidden):
+            (p.read if kind in READS else p.do)(build(p.draw))
+
+
+def test_a_node_learns_which_views_a_token_covers() -> None:
+    p = Program(0)
+    views = (handle(p, below).view for below in ("team/me/inner", "data", "team/next", "team"))
+    assert [p.twins.full.machine.covers(p.caller, one) for one in views] == [1, 1, 0, 0]
+
+
+def test_a_staged_tree_cannot_enter_a_read_scope() -> None:
+    p = Program(0)
+    stage = p.do(c.StageBegin(handle(p, "data/out").view, 0o40777)).attr
+    with refused(errors.PermissionDenied):
+        p.do(c.StageSwap(stage.view, stage.inode, p.world.at("data"), b"new", c.StageMode.CREATE))
+
+
+def test_a_token_cannot_take_over_the_writes_of_a_read_scope() -> None:
+    p = Program(0)
+    root = handle(p, "data")
+    granted = p.world.do(c.DelegateWrites(root, 1))
+    with refused(errors.PermissionDenied):
+        p.do(c.Replay(root, granted.token, 1, ()))
+
+
+def test_an_undo_leaves_the_base_of_a_clone_outside() -> None:
+    p = Program(0)
+    for op in (
+        Clone(p.world.at("team/me/d"), p.world.at("team"), b"theirs"),
+        snapshot(p, "team/me/d", "ours"),
+        snapshot(p, "team/theirs", "theirs"),
+        c.Merge("ours", "theirs", (), (), DAY_NS),
+    ):
+        done = p.world.do(op, USER)
+    p.survey.forget()
+    p.do(snapshot(p, "team/me/d", "seen"))
+    assert not p.do(c.Merge("seen", "", (), (), DAY_NS, undoes=done.merge)).moved_base
+
+
+def test_only_its_own_clone_is_removed_with_the_files_of_other_users() -> None:
+    p = Program(0)
+    me = p.world.at("team/me")
+    p.world.do(Clone(p.world.at("data"), me, b"theirs"))
+    p.survey.forget()
+    p.do(Clone(p.world.at("data"), me, b"mine"))
+    for name in ("theirs", "mine"):
+        op = snapshot(p, f"team/me/{name}", name)
+        p.do(op)
+        p.do(Rollback(me, name.encode(), name, op.path, DAY_NS))
+    with refused(errors.NotPermitted):
+        p.do(c.RemoveTree(me, b"theirs"))
+    p.do(c.RemoveTree(me, b"mine"))
+
+
+def test_sessions_are_limited() -> None:
+    p = Program(0)
+    for number in range(SESSIONS_PER_TOKEN_MAX - len(p.sessions)):
+        last = p.world.open(p.caller, b"%d" % number)
+    with refused(errors.ResultTooLarge):
+        p.world.open(p.caller, b"more")
+    p.world.do(c.ExpireSession(last), p.caller, last)
+    p.world.open(p.caller, b"more")
+
+
+def test_foreign_sessions_are_unknown() -> None:
+    p = Program(0)
+    at, (_, other) = p.world.at("team/me/f"), p.world.neighbour
+    asks = GetSession(other), WaitLocks(other, ()), BodyMap(at, 0, 9, session=other)
+    for ask in (*asks, AskLock(at, other, 0, 1, write=True)):
+        with refused(errors.UnknownSession):
+            p.read(ask)
+    with refused(errors.InvalidArgument):
+        p.do(c.OpenSession(b"neighbour".ljust(16), SESSION_NS))
+
+
+def test_snapshots_are_limited_for_each_token() -> None:
+    p = Program(0)
+    with patch.object(snapshots, "SNAPSHOTS_PER_TOKEN_MAX", 1):
+        p.do(snapshot(p, "team/me", "first"))
+        with refused(errors.ResultTooLarge):
+            p.do(snapshot(p, "team/me", "second"))
+        p.do(SnapshotDelete("first"))
+        p.do(snapshot(p, "team/me", "second"))
+
+
+def test_tokens_leave_room_for_the_snapshots_and_pins_of_others() -> None:
+    p = Program(0)
+    view = handle(p, "team/copy").view
+    for _ in range(30):
+        p.world.do(c.PinView(view))
+    count = p.twins.full.machine.counters.snapshots
+    for module, limit, value, op in (
+        (snapshots, "SNAPSHOTS_MAX", count + 1, snapshot(p, "team/copy", "a")),
+        (pins, "PINS_MAX", 40, snapshot(p, "team/copy", "b")),
+        (session, "PINS_MAX", 40, c.PinView(view)),
+    ):
+        with patch.object(module, limit, value):
+            [full], _ = p.twins.apply([p.twins.command(p.caller, p.sessions[0], op)])
+            assert full.code == errors.ResultTooLarge.code
+            with p.twins.only_full():
+                p.world.do(op, USER)
+
+
+def test_a_merge_expires_only_the_undos_of_its_token() -> None:
+    p = Program(0)
+
+    def merged(caller: Caller, session_id: int | None, name: str) -> int:
+        for op in (
+            Clone(p.world.at("team/me/d"), p.world.at("team/me"), name.encode()),
+            snapshot(p, "team/me/d", f"{name}-target"),
+            snapshot(p, f"team/me/{name}", f"{name}-source"),
+            c.Merge(f"{name}-target", f"{name}-source", (), (), DAY_NS),
+        ):
+            done = p.world.do(op, caller, session_id)
+        return int(done.merge)
+
+    with patch.object(merge, "UNDOS_PER_USER_MAX", 1):
+        users = merged(USER, None, "a")
+        first, second = (merged(p.caller, p.sessions[0], name) for name in "bc")
+    names = p.survey.snapshots()
+    assert [f"merge+{one}" in names for one in (users, first, second)] == [True, False, True]
+
+
+def test_a_token_cannot_remove_a_scope_that_lies_in_another_one() -> None:
+    p = Program(0)
+    grant, (neighbour, _) = p.caller.grant, p.world.neighbour
+    assert grant is not None
+    assert neighbour.grant is not None
+    scopes = (*grant.scopes, neighbour.grant.scopes[0])
+    caller, me = replace(p.caller, grant=replace(grant, scopes=scopes)), p.world.at("team/me")
+    stage = p.do(c.StageBegin(handle(p, "team/me").view, 0o40777)).attr
+    for op in (
+        c.RemoveTree(me, b"inner"),
+        Trash(me, b"inner"),
+        c.Rename(me, b"inner", me, b"other"),
+        c.Rename(me, b"d", me, b"inner", c.RenameFlag.EXCHANGE),
+    ):
+        with refused(errors.PermissionDenied):
+            p.world.do(op, caller, p.sessions[0])
+    p.world.do(c.Rename(me, b"d", me, b"other"), caller, p.sessions[0])
+    swap = c.StageSwap(stage.view, stage.inode, me, b"inner", c.StageMode.REPLACE)
+    p.world.do(swap, caller, p.sessions[0])
+
+
+def test_names_in_ancestors_are_taken_or_missing() -> None:
+    p = Program(0)
+    team = p.world.at("team")
+    for error, op in (
+        (errors.AlreadyExists, c.Mkdir(team, b"me", 0o777)),
+        (errors.PermissionDenied, c.Mkdir(team, b"next", 0o777)),
+        (errors.PermissionDenied, c.Rmdir(team, b"me")),
+        (errors.NotFound, c.Rmdir(team, b"next")),
+        (errors.NotFound, Rollback(team, b"next", "user-7", b"/", DAY_NS)),
+    ):
+        with refused(error):
+            p.do(op)
+
+
+def test_an_open_file_of_the_user_can_be_used_whatever_its_mode() -> None:
+    p = Program(0)
+    path, opened = p.world.at("team/me/f"), handle(p, "team/me/f")
+    p.do(c.SetAttr(path, mode=0))
+    p.do(c.Publish(opened, b"", c.PublishMode.APPEND, 0, 1, 0, inline(b"x")))
+    p.read(BodyMap(opened, 0, 9))
+    with refused(errors.PermissionDenied):
+        p.read(BodyMap(path, 0, 9))
+    with refused(errors.PermissionDenied):
+        p.do(c.SetAttr(path, size=0))
+    with refused(errors.PermissionDenied):
+        p.do(c.SetXattr(opened, b"user.a", b""))
+
+
+def test_a_read_scope_allows_temporary_snapshots_and_locks_that_need_no_write() -> None:
+    p = Program(0)
+    file, op = p.world.at("data/f"), snapshot(p, "data", "mine")
+    p.do(SetLock(file, LockKind.FLOCK, 1, write=True))
+    p.do(SetLock(file, LockKind.RECORD, 1, write=False))
+    for wrong in (replace(op, ttl_ns=HELD), replace(op, is_temporary=False)):
+        with refused(errors.PermissionDenied):
+            p.do(wrong)
+    p.do(op)
+    p.do(SnapshotRenew("mine", DAY_NS))
+    with refused(errors.PermissionDenied):
+        p.do(SnapshotRenew("mine", HELD))
+    p.do(SnapshotDelete("mine"))
+    for name in ("user-4", "root-7"):
+        with refused(errors.NotPermitted):
+            p.do(SnapshotDelete(name))
+    p.do(SnapshotDelete("user-7"))
+
+
+def test_only_its_own_private_copies_have_names_of_runs() -> None:
+    p = Program(0)
+    p.do(snapshot(p, "team/me", f"run-{p.caller.token % 2**48:012x}-a"))
+    with refused(errors.NotPermitted):
+        p.do(snapshot(p, "team/me", f"run-{UID}-a"))
+
+
+def test_a_lease_opens_only_a_body_that_the_token_could_read() -> None:
+    p = Program(0)
+    machine, own = p.twins.full.machine, p.sessions[0]
+
+    def lease_of(below: str) -> Lease:
+        attr = p.twins.ask(GetAttr(p.world.at(below))).attr
+        return Lease(attr.view, attr.inode, attr.body, machine.version)
+
+    mine, *closed = (lease_of(f"team/me/{one}") for one in ("f", "shut", "closed/s/f"))
+    leases = (mine, *closed, replace(mine, body=closed[0].body), lease_of("s/f"))
+    allowed = machine.allowed_marks(p.caller, Marks(own, 1, 0, 1, leases))
+    assert [one.is_blind for one in allowed.leases] == [False, True, True, True]
+    p.world.do(c.SessionMarks((allowed,)), ROOT, 0)
+    p.world.do(c.Unlink(p.world.at("team/me"), b"f"))
+    assert machine.allowed_marks(p.caller, Marks(own, 2, 0, 1, (mine,))).leases == (mine,)
+    ask = BodyMap(At(mine.view, mine.inode), 0, 9, 0, own, mine.body, mine.version)
+    assert p.read(ask).chunks
+    p.world.do(Trash(p.world.at("team"), b"me"))
+    with refused(errors.Stale):
+        p.read(ask)
+
+
+def test_history_leaves_out_leases() -> None:
+    p = Program(0)
+    attr = p.twins.ask(GetAttr(p.world.at("team/me/f"))).attr
+    lease = Lease(attr.view, attr.inode, attr.body, p.twins.full.machine.version)
+    p.world.do(c.SessionMarks((Marks(p.twins.session, 1, 0, 1, (lease,)),)), ROOT, 0)
+    rows = p.read(History(p.world.at("team/me/f"))).rows
+    kinds = {one.kind for row in rows for one in row.holders}
+    assert HolderKind.SNAPSHOT in kinds
+    assert not kinds & {HolderKind.LEASE, HolderKind.SESSION, HolderKind.BACKUP}
+
+
+def test_a_token_reads_the_feed_without_the_right_to_list_the_root() -> None:
+    p = Program(0)
+    p.world.do(c.SetAttr(At(), mode=0o700))
+    cursor = p.twins.full.machine.version
+    p.do(c.Mkdir(p.world.at("team/me"), b"new", 0o777))
+    assert [(one.name, one.by) for one in p.read(ReadEvents(cursor)).events] == [(b"new", "agent")]
+
+
+def test_a_snapshot_scope_is_read_and_cloned_but_not_changed() -> None:
+    p = Program(0)
+    shown = p.read(GetSnapshot("shown"))
+    assert p.read(BodyMap(At(shown.view, shown.inode, (b"f",)), 0, 9, shown.version)).chunks
+    p.do(Clone(At(), p.world.at("team/me"), b"mine", "shown"))
+    with refused(errors.NotPermitted):
+        p.do(SnapshotDelete("shown"))
