@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 
 import pytest
-from tests.posix.conftest import NOKV, Namespace
+from tests.posix.conftest import NOKV, RELEASE, Namespace
 
 import nokv
 from nokv.local.cluster import LocalCluster
@@ -92,6 +92,21 @@ def test_a_mount_writes_back(namespace, top, operator) -> None:
     namespace.shell(as_user(UID, f"cd $M; {GIT}"))
     namespace.unmount()
     assert operator.read(f"{top}/work/repo/closed") == b"open\n"
+
+
+@pytest.mark.skipif(RELEASE < (6, 9), reason="the kernel cannot resend requests")
+def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:
+    """Its file may be relative, or change. Sessions and open files belong to the first token."""
+    if binding != "direct":
+        pytest.skip("only the direct binding reloads")
+    other = operator.tokens.create(f"{top[1:]}-other", read=f"{top}/data", user=UID)
+    found = namespace.shell(f"""
+        cd /mnt; NOKV_TOKEN_FILE=token {COMMAND} mount --daemon --log {namespace.log} $M >&2
+        echo {other.secret} > token; exec 3< $M{top}/data/own 4> $M{top}/work/new; echo 1 >&4
+        {COMMAND} mount --reload $M >&2; cat <&3 >&4; ls $M{top}""")
+    assert found.split() == ["data", "work"]
+    namespace.unmount()
+    assert operator.read(f"{top}/work/new") == b"1\n" + b"2" * 10_000
 
 
 @pytest.mark.mount

@@ -243,6 +243,7 @@ def _mount(options: argparse.Namespace) -> int:
         check_absent_names(os.uname().release)
     if options.environment is not None:
         _read_environment(options.environment)
+    _keep_token()
     check()
     directory = _free(options.directory)
     if options.addresses.startswith("/"):
@@ -320,6 +321,15 @@ def _reload(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int
 
 def _no_mount(path: str) -> UsageError:
     return UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
+
+
+def _keep_token() -> None:
+    """Move the token of a file into the environment. A successor needs the same one."""
+    from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV, token_from_environment
+
+    if token := token_from_environment():
+        os.environ[TOKEN_ENV] = token
+        os.environ.pop(TOKEN_FILE_ENV, None)
 
 
 def _read_environment(path: Path) -> None:

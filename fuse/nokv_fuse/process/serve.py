@@ -85,9 +85,9 @@ class Settings(NamedTuple):
     snapshot: str = ""
     """Show the state in this snapshot, and renew its lease."""
     squash: str = ""
+    """Treat `root` or `all` users as nobody, or all as the `UID:GID` of a token."""
     is_private: bool = False
     """Only this user may enter, and only the cluster checks permissions."""
-    """Treat `root` or `all` users as nobody."""
     valid_s: float = VALID_S
     """How long the kernel may cache names and attributes."""
     absent_s: float = 0.0
