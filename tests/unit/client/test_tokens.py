@@ -11,6 +11,7 @@ from nokv.client import Watch
 from nokv.errors import (
     AlreadyExists,
     Forbidden,
+    Immutable,
     InvalidArgument,
     NokvError,
     NotFound,
@@ -21,7 +22,7 @@ from nokv.errors import (
 from nokv.server.shard import watches
 from nokv.server.worker.private_copies import PrivateCopies
 from nokv.types.limits import TOKEN_KEEP_NS
-from nokv.types.values import At
+from nokv.types.values import At, InodeFlag
 from nokv.types.views import ExpireSnapshots, SnapshotDelete
 from nokv.wire.rpc import OpenWatch
 
@@ -116,6 +117,34 @@ async def test_private_workspaces_and_their_copies_expire() -> None:
         running.cluster_ns += TOKEN_KEEP_NS
         running.internal(ExpireSnapshots(1))
         assert await remove() == []
+
+
+@in_loop
+async def test_an_ended_token_leaves_no_snapshots_and_blocks_no_removals() -> None:
+    async with with_token() as (running, operator, secret):
+        own = f"/.nokv/token-{(await operator.tokens.list())[0].label}"
+        await operator.write_bytes("/a/w/fixed", b"")
+        await operator.set_flags("/a/w/fixed", InodeFlag.IMMUTABLE)
+        async with running.connect(token=secret) as fs:
+            await fs.runs.start("/a/w")
+            await fs.snapshots.create(own, "private", hold=True)
+            await fs.snapshots.create("/a/w", "result", hold=True)
+        await operator.snapshots.create(own, "evidence", hold=True)
+        await operator.tokens.revoke("agent")
+        copies = PrivateCopies(running.operator)
+        await copies.delete_snapshots()
+        assert await operator.snapshots.get("private")
+        stuck = [f"token-{digit * 12}" for digit in "0f"]
+        for name in stuck:
+            await operator.clone("/a/w", f"/.nokv/{name}")
+        running.cluster_ns += TOKEN_KEEP_NS
+        running.internal(ExpireSnapshots(9))
+        await copies.remove()
+        with pytest.raises(Immutable):
+            await copies.remove()
+        assert await operator.listdir("/.nokv") == stuck
+        await copies.delete_snapshots()
+        assert [one.name for one in await operator.snapshots.list()] == ["evidence", "result"]
 
 
 # ---------------------------------------------------------------- watches

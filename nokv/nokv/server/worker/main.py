@@ -251,6 +251,8 @@ class Worker:
                 tasks.create_task(
                     self._repeat("copies", worker.sweep_interval_ms, self._copies.remove)
                 )
+                rarely_ms = 60 * worker.sweep_interval_ms
+                tasks.create_task(self._repeat("tokens", rarely_ms, self._copies.delete_snapshots))
                 tasks.create_task(self._repeat("shards", worker.sweep_interval_ms, self._shards))
             else:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._release))

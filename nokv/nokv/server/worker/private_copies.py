@@ -2,6 +2,7 @@
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
 workspace expires a week after its token; or with it, if it has only empty directories.
+The snapshots that the token has made there expire after that week, even if they are held.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from nokv.client.cluster.calls import ask, change
 from nokv.client.paths import at, decode_name
 from nokv.client.reserved import snapshot_of
 from nokv.client.tokens import token_pages
-from nokv.errors import NotADirectory, NotFound, Stale
+from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
@@ -30,6 +31,7 @@ RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
 TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
+IN_PRIVATE: Final = re.compile(rb"/\.nokv(?:/%b)?/%b(?:/|\Z)" % (SHARD.pattern, TOKEN.pattern))
 
 _GONE: Final = (NotFound, NotADirectory, Stale)
 """Errors if a user has just removed a directory, or the state format has no `/.nokv`."""
@@ -57,30 +59,56 @@ class PrivateCopies:
         """Those without a snapshot or token in the last round. New ones get it after a moment."""
 
     async def remove(self) -> None:
-        """Remove what had no snapshot or token in this round and in the last one."""
+        """Remove what had no snapshot or token in this round and in the last one.
+
+        If one cannot be removed, raise its error after the others.
+        """
         async with self._connect() as fs:
-            core, labels = fs.core, None
-            if await core.speaks(TOKEN_FORMAT):
-                labels = {
-                    label_of(id_of(one.digest)): one.has_ended(page.cluster_ns)
-                    async for page in token_pages(core)
-                    for one in page.rows
-                }
-            ended = {one async for one in _ended(fs, RESERVED, labels)}
-            due, self._ended = ended & self._ended, ended
-            for one in sorted(due, key=lambda one: one.path):
-                with suppress(*_GONE):
-                    await change(core, core.options, RemoveTree(one.parent, one.name))
+            ended = {one async for one in _ended(fs, RESERVED, await _labels(fs))}
+            due, self._ended, failure = ended & self._ended, ended, None
+            # Copies go first, because their flags would protect the workspace.
+            for one in sorted(due, key=lambda one: one.path, reverse=True):
+                try:
+                    await change(fs.core, fs.core.options, RemoveTree(one.parent, one.name))
                     log.info("removed %r, which has expired", one.path)
+                except _GONE:
+                    pass
+                except NokvError as error:
+                    failure = error
+            if failure is not None:
+                raise failure
+
+    async def delete_snapshots(self) -> None:
+        """Delete the snapshots in the workspaces of tokens that are no longer listed.
+
+        Those of root remain: only the token's user and root can hold one there.
+        """
+        async with self._connect() as fs:
+            snapshots = await fs.snapshots.list(RESERVED)  # first, so that none has a newer token
+            labels = await _labels(fs)
+            for one in snapshots:
+                found = IN_PRIVATE.match(one.path)
+                if found and one.maker and labels is not None and found[1].decode() not in labels:
+                    with suppress(NotFound, NotEmpty):  # its private copy is removed first
+                        await fs.snapshots.delete(one.name)
+                        log.info("deleted snapshot %r, whose token has ended", one.name)
+
+
+async def _labels(fs: AsyncClient) -> dict[str, bool] | None:
+    """Return whether each listed token has ended, by its label; None before their format."""
+    if not await fs.core.speaks(TOKEN_FORMAT):
+        return None
+    return {
+        label_of(id_of(one.digest)): one.has_ended(page.cluster_ns)
+        async for page in token_pages(fs.core)
+        for one in page.rows
+    }
 
 
 async def _ended(
     fs: AsyncClient, path: str, labels: dict[str, bool] | None
 ) -> AsyncIterator[_Found]:
-    """Yield what has expired in a reserved directory.
-
-    `labels` maps those of the listed tokens to whether they have ended; None before their format.
-    """
+    """Yield what has expired in a reserved directory."""
     async for entry in _directories(fs, at(path)):
         below = f"{path}/{decode_name(entry.name)}"
         if path == RESERVED and SHARD.fullmatch(entry.name):
@@ -93,7 +121,6 @@ async def _ended(
             label, root = token[1].decode(), At(entry.view, entry.inode)
             if label not in labels or (labels[label] and await _is_unused(fs, root)):
                 yield _Found(below, at(path), entry.name)
-                continue
             async for runs in _directories(fs, root):
                 if USER.fullmatch(runs.name):
                     inside = f"{below}/{decode_name(runs.name)}"
