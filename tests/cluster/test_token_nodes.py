@@ -256,6 +256,7 @@ def test_the_commands_where_a_token_is_required(
         nokv("down", "--dir", home)
 
 
+@pytest.mark.long
 def test_a_restore_revokes_all_tokens(
     nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
