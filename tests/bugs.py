@@ -18,9 +18,11 @@ from tests.machine.bugs import BUGS as STATE
 from tests.schedules.bugs import BUGS as MOUNT
 from tests.simulation.bugs import BUGS as REPLICATION
 from tests.simulation.whole.bugs import BUGS as CLUSTER
+from tests.tokens.bugs import BUGS as TOKENS
 
 LAYERS: dict[str, Collection[str]] = {
     "state": STATE,
+    "tokens": TOKENS,
     "replication": REPLICATION,
     "mount": MOUNT,
     "cluster": CLUSTER,

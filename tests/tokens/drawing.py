@@ -245,7 +245,8 @@ class Draw:
             return self.wild_at()
         if isinstance(value, msgspec.Struct) and value.__struct_fields__:
             field = self.one(value.__struct_fields__)
-            if field == "limit" or (field == "name" and isinstance(value, SnapshotCreate)):
+            is_name = field == "name" and isinstance(value, SnapshotCreate)
+            if is_name or field in ("limit", "snapshot_id"):
                 # Where a page ends may leak, and so may the names that snapshots have taken.
                 return value
             return replace(value, **{field: self.mutated(getattr(value, field), field)})

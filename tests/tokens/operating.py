@@ -91,6 +91,8 @@ class Operator:
         inner = [at for at in before.values() if at != path]
         if inner and self.draw.chance(2):
             self.draw.one((self.rename, self.roll_back, self.accept))(self.draw.one(inner))
+            self.survey.forget()
+            self.survey.nodes(Area.WRITE)  # notes the views that are about to be replaced
         self.do(Rollback(*entry(path), name, joined(path), DAY_NS))
         self.survey.paths |= before
 

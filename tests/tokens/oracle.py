@@ -159,11 +159,19 @@ class Writes:
     def _writes(self, view: int) -> bool:
         return view in self.rights.written or view >= self.rights.next_view
 
+    def _ends_stage(self, old: bytes | None) -> bool:
+        """Whether a staged tree of the token ends. Its scope may be in the trash."""
+        if old is None or not isinstance(self.op, c.ExpireSession | c.StageDrop):
+            return False
+        return self._is_own(records.decode_inode(records.body_of(old)).stage)
+
     def _is_allowed(self, family: Family, key: bytes, old: bytes | None, new: bytes | None) -> bool:
         view = int.from_bytes(key[:8], "big")
         if family in _OF_VIEW:
             if self._writes(view):
                 return view >= self.rights.next_view or self._obeys_modes(family, key, new)
+            if family == Family.INODE and self._ends_stage(old):
+                return True
             if family == Family.INODE and view in self.rights.placed:  # its entry is renamed
                 return any(isinstance(one, c.Rename) for one in self._operations())
             return self._replaces_scope(family, key, old, new)

@@ -168,7 +168,8 @@ class Program:
     def _command(self, op: c.Op, session: int, predicates: tuple[c.Predicate, ...] = ()) -> Any:
         for _ in range(2):
             command = self.twins.command(self.caller, session, op, predicates)
-            if session not in (0, *self.sessions) and self.draw.chance(2):  # for a stored result
+            wants_stored = session not in (0, *self.sessions) and self.draw.chance(2)
+            if wants_stored and not self._is_own(session):
                 self.twins.seqs[session] -= 1
                 command = replace(command, seq=max(1, command.seq - 1), acked=0)
             [result] = self._apply([command])

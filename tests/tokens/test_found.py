@@ -14,7 +14,14 @@ from nokv.types.diffs import History, HolderKind
 from nokv.types.reads import GetAttr
 from nokv.types.trash import ListTrash, RestoreTrash, Trash
 from nokv.types.values import At
-from nokv.types.views import Clone, GetSnapshot, SnapshotCreate, WorkspaceConvert, WorkspaceCreate
+from nokv.types.views import (
+    Clone,
+    GetSnapshot,
+    Rollback,
+    SnapshotCreate,
+    WorkspaceConvert,
+    WorkspaceCreate,
+)
 
 
 def test_a_change_counts_once_if_its_directory_moves_to_the_trash_and_back() -> None:
@@ -64,11 +71,14 @@ def test_a_converted_directory_does_not_reveal_which_inodes_its_origin_has() -> 
         p.read(GetAttr(At(view, sibling)))
 
 
-@pytest.mark.parametrize("stated", ["s", "data", "team/me/../next"])
-def test_a_snapshot_cannot_claim_a_path_where_its_token_may_not_write(stated: str) -> None:
+def test_a_snapshot_cannot_claim_a_path_where_its_token_may_not_write() -> None:
     p = Program(0)
-    p.do(SnapshotCreate(p.world.at("team/me"), "forged", joined(p.world.path(stated)), DAY_NS))
-    assert p.twins.ask(GetSnapshot("forged")).path == joined(p.world.path("team/me"))
+    me = joined(p.world.path("team/me"))
+    for number, stated in enumerate(("s", "data", "team/me/../next")):
+        path, name = joined(p.world.path(stated)), f"forged-{number}"
+        p.do(SnapshotCreate(p.world.at("team/me"), name, path, DAY_NS))
+        before = p.do(Rollback(p.world.at("team"), b"me", name, path, DAY_NS)).name
+        assert {p.twins.ask(GetSnapshot(one)).path for one in (name, before)} == {me}
 
 
 def test_the_entry_of_a_placed_directory_cannot_be_marked_incomplete() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -11,7 +13,7 @@ from msgspec.structs import replace
 from tests.tokens.building import READS, REFUSED
 from tests.tokens.program import Program
 from tests.tokens.twins import ROOT, Refused
-from tests.tokens.world import DAY_NS, SESSION_NS, UID, USER, inline, joined
+from tests.tokens.world import DAY_NS, OTHER_UID, SESSION_NS, UID, USER, inline, joined
 
 from nokv import errors
 from nokv.state.ops import merge, session
@@ -21,20 +23,32 @@ from nokv.types.diffs import History, HolderKind
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.locks import LockKind, SetLock, WaitLocks
 from nokv.types.locks import TestLock as AskLock
-from nokv.types.reads import BodyMap, GetAttr, GetSession, ReadEvents
-from nokv.types.trash import Trash
-from nokv.types.values import At, Caller, Lease, Marks
+from nokv.types.reads import (
+    Access,
+    BodyMap,
+    GetAttr,
+    GetSession,
+    GetUsage,
+    Lookup,
+    ReadDir,
+    ReadEvents,
+    ScanDir,
+)
+from nokv.types.tokens import FindScopes
+from nokv.types.trash import EmptyTrash, Trash
+from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks
 from nokv.types.views import (
     HELD,
     Clone,
+    CloneFirst,
     GetSnapshot,
+    ListViews,
     Rollback,
     SnapshotCreate,
     SnapshotDelete,
     SnapshotRenew,
+    WorkspaceCreate,
 )
-
-Failed = pytest.fail.Exception
 
 
 @contextmanager
@@ -192,7 +206,6 @@ def test_a_token_cannot_remove_a_scope_that_lies_in_another_one() -> None:
     assert neighbour.grant is not None
     scopes = (*grant.scopes, neighbour.grant.scopes[0])
     caller, me = replace(p.caller, grant=replace(grant, scopes=scopes)), p.world.at("team/me")
-    stage = p.do(c.StageBegin(handle(p, "team/me").view, 0o40777)).attr
     for op in (
         c.RemoveTree(me, b"inner"),
         Trash(me, b"inner"),
@@ -201,9 +214,14 @@ def test_a_token_cannot_remove_a_scope_that_lies_in_another_one() -> None:
     ):
         with refused(errors.PermissionDenied):
             p.world.do(op, caller, p.sessions[0])
-    p.world.do(c.Rename(me, b"d", me, b"other"), caller, p.sessions[0])
-    swap = c.StageSwap(stage.view, stage.inode, me, b"inner", c.StageMode.REPLACE)
-    p.world.do(swap, caller, p.sessions[0])
+    p.do(WorkspaceCreate(me, b"view", 0o777))
+    for old, name in ((b"inner", b"d"), (b"d", b"view")):  # the way to a scope can be renamed
+        below = At(path=(*me.path, name))
+        p.world.do(
+            c.Atomic((CloneFirst(At(path=(*me.path, old)), below, old), c.RemoveTree(me, old)))
+        )
+        for names in ((name, b"other"), (b"other", name)):
+            p.world.do(c.Rename(me, names[0], me, names[1]), caller, p.sessions[0])
 
 
 def test_names_in_ancestors_are_taken_or_missing() -> None:
@@ -218,6 +236,12 @@ def test_names_in_ancestors_are_taken_or_missing() -> None:
     ):
         with refused(error):
             p.do(op)
+
+
+def test_a_listing_hides_the_attributes_of_ancestors() -> None:
+    p = Program(0)
+    [top] = p.read(ScanDir(At())).entries
+    assert (top.name, top.attr.mode, top.attr.uid, top.xattr_bytes) == (b"top", 0o40555, 0, 0)
 
 
 def test_an_open_file_of_the_user_can_be_used_whatever_its_mode() -> None:
@@ -282,11 +306,14 @@ def test_a_lease_opens_only_a_body_that_the_token_could_read() -> None:
         p.read(ask)
 
 
-def test_history_leaves_out_leases() -> None:
+def test_leases_and_backups_are_left_out() -> None:
     p = Program(0)
     attr = p.twins.ask(GetAttr(p.world.at("team/me/f"))).attr
     lease = Lease(attr.view, attr.inode, attr.body, p.twins.full.machine.version)
     p.world.do(c.SessionMarks((Marks(p.twins.session, 1, 0, 1, (lease,)),)), ROOT, 0)
+    p.do(snapshot(p, "team/me", "backed-up"))
+    p.world.do(c.CreateBackup("backup", 1, DAY_NS, "bucket", "cluster"))
+    assert not p.read(GetSnapshot("backed-up")).backup_names
     rows = p.read(History(p.world.at("team/me/f"))).rows
     kinds = {one.kind for row in rows for one in row.holders}
     assert HolderKind.SNAPSHOT in kinds
@@ -308,3 +335,145 @@ def test_a_snapshot_scope_is_read_and_cloned_but_not_changed() -> None:
     p.do(Clone(At(), p.world.at("team/me"), b"mine", "shown"))
     with refused(errors.NotPermitted):
         p.do(SnapshotDelete("shown"))
+
+
+def test_views_outside_are_unknown_and_those_of_read_scopes_are_closed() -> None:
+    p = Program(0)
+    outside, data = handle(p, "team/next"), handle(p, "data")
+    for op in (c.StageBegin(outside.view, 0o40777), EmptyTrash(((outside.view, 1),))):
+        with refused(errors.Stale):
+            p.do(op)
+    for pin in (c.PinView(outside.view, below=True), c.PinView(0)):
+        with refused(errors.Stale):
+            p.do(pin)
+    mkdir = c.Mkdir(p.world.at("team/me"), b"new", 0o777)
+    for op in (
+        c.StageBegin(handle(p, "team/me").view, 0o40777, data, b"new"),
+        c.Atomic((mkdir,), data),
+    ):
+        with refused(errors.PermissionDenied):
+            p.do(op)
+
+
+def test_a_pin_of_an_ancestor_shows_the_scopes_and_is_released_as_a_whole() -> None:
+    p = Program(0)
+    pins_before, closed = p.survey.pins(), handle(p, "team/me/closed/view")
+    pinned = p.do(c.PinView(0, below=True))
+    p.read(GetAttr(p.world.at("team/me/f"), pinned.version))
+    for error, at in (
+        (errors.NotFound, p.world.at("team/absent/me")),
+        (errors.VersionNotPinned, p.world.at("team/../team/me")),
+        (errors.VersionNotPinned, handle(p, "team/next")),
+        (errors.VersionNotPinned, closed),
+    ):
+        with refused(error):
+            p.read(GetAttr(at, pinned.version))
+    p.do(c.UnpinView(0, pinned.version, pinned.pin, below=True))
+    assert p.survey.pins() == pins_before
+
+
+def test_only_tokens_and_root_hold_writes() -> None:
+    p = Program(0)
+    root = handle(p, "team/me")
+    granted = p.do(c.DelegateWrites(root, 1))
+    for op in (
+        c.DelegateWrites(root, 1),
+        c.Replay(root, granted.token, 1, ()),
+        c.ReturnWrites(root, granted.token),
+    ):
+        with refused(errors.NotPermitted):
+            p.world.do(op, USER)
+    step = c.Step(1, c.Create(root, b"new", 0o644), c.NewInode(granted.first_inode, 0, 0, 1, 1))
+    [made] = p.do(c.Replay(root, granted.token, 1, (step,))).values
+    assert (made.attr.uid, made.attr.gid) == (USER.uid, USER.gid)
+
+
+def test_a_token_finds_and_lists_its_own_scopes() -> None:
+    p = Program(0)
+    grant = p.world.neighbour[0].grant
+    assert grant is not None
+    assert p.read(FindScopes(grant.scopes)).places == (b"", b"")
+    assert {one.path for one in p.read(ListViews()).rows} >= set(
+        map(joined, p.world.paths.values())
+    )
+
+
+def test_a_token_reads_the_origin_of_its_own_clone_of_a_snapshot_scope() -> None:
+    p = Program(0)
+    shown = p.read(GetSnapshot("shown"))
+    p.do(Clone(At(), p.world.at("team/me"), b"mine", "shown"))
+    p.world.do(SnapshotDelete("shown"))
+    p.read(GetAttr(At(shown.view, shown.inode, (b"f",)), shown.version))
+    with refused(errors.VersionNotPinned):
+        p.read(GetAttr(At(shown.view, shown.inode, (b"..",)), shown.version))
+
+
+def test_a_merge_takes_only_a_snapshot_of_its_token_as_a_base() -> None:
+    p = Program(0)
+    p.do(Clone(p.world.at("data/d"), p.world.at("team/me"), b"mine"))
+    p.do(snapshot(p, "team/me/mine", "ours"))
+    p.world.do(snapshot(p, "data/d", "theirs"), USER)
+    with refused(errors.NotPermitted):
+        p.do(c.Merge("ours", "theirs", (), (), DAY_NS))
+
+
+def test_the_feed_keeps_the_events_of_a_scope_after_its_rollback() -> None:
+    p = Program(0)
+    op = snapshot(p, "team/me", "before")
+    p.do(op)
+    cursor = p.twins.full.machine.version
+    p.do(c.Mkdir(p.world.at("team/me"), b"new", 0o777))
+    p.do(Rollback(p.world.at("team"), b"me", op.name, op.path, DAY_NS))
+    assert [one.name for one in p.read(ReadEvents(cursor)).events] == [b"new"]
+
+
+def test_the_path_of_a_lookup_cannot_lead_through_the_outside() -> None:
+    p = Program(0)
+    with refused(errors.Stale):
+        p.read(Lookup(handle(p, "team/me"), b"absent", path=p.world.at("s/../team/me")))
+
+
+def test_replies_show_no_right_to_write_outside_the_write_scopes() -> None:
+    p = Program(0)
+    for below, access in (("team/me/d", os.W_OK), ("data/d", 0), ("", 0)):
+        page = p.read(ScanDir(p.world.at(below)))
+        assert {one.access & os.W_OK for one in (page, *page.entries)} == {access}
+    p.read(Access(p.world.at("team/me/f"), os.W_OK))
+    with refused(errors.PermissionDenied):
+        p.read(Access(p.world.at("data/f"), os.W_OK))
+
+
+def test_only_readable_files_show_their_hashes() -> None:
+    p = Program(0)
+    me, at, digest = p.world.at("team/me"), p.world.at("team/me/hashed"), bytes(32)
+    p.world.do(c.Publish(me, b"hashed", c.PublishMode.CREATE, 0, 1, 0, inline(b"x"), sha256=digest))
+    for uid, mode, shown in ((UID, 0, digest), (0, 0o604, digest), (0, 0o600, b"")):
+        p.world.do(c.SetAttr(at, uid=uid, mode=mode))
+        assert p.read(GetAttr(at)).attr.sha256 == shown
+    p.world.do(c.SetXattr(at, ACCESS_LIST, access_list((2, 0, UID), (4, 4, -1), others=4)))
+    assert not p.read(GetAttr(at)).attr.sha256
+
+
+def access_list(*entries: tuple[int, int, int], others: int) -> bytes:
+    """Return a list with these (tag, permissions, id) between the owner and the mask."""
+    every = (1, 7, -1), *entries, (16, 7, -1), (32, others, -1)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in every)
+
+
+def test_modes_restrict_a_token_as_posix_says() -> None:
+    p = Program(0)
+    me, at = p.world.at("team/me"), p.world.at("team/me/d")
+    p.world.do(c.SetAttr(p.world.at("team/me/f"), gid=OTHER_UID))
+    p.do(c.SetAttr(p.world.at("team/me/f"), gid=OTHER_UID))
+    op = snapshot(p, "team/me", "before")
+    p.do(op)
+    p.world.do(c.SetAttr(at, uid=OTHER_UID, gid=OTHER_UID, mode=0o744))
+    assert not any(one.attr for one in p.read(ReadDir(at, plus=True)).entries)
+    with refused(errors.PermissionDenied):
+        p.read(GetUsage(at))
+    with refused(errors.NotPermitted):
+        p.do(Rollback(At(path=me.path[:-1]), b"me", op.name, op.path, DAY_NS))
+    split = access_list((4, 0, -1), (8, os.W_OK, 50), (8, os.X_OK, UID), others=0)
+    p.world.do(c.SetXattr(at, ACCESS_LIST, split))
+    with refused(errors.PermissionDenied):
+        p.do(c.Create(at, b"new", 0o666))
