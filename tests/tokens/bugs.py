@@ -22,7 +22,6 @@ from unittest.mock import patch
 import pytest
 from tests.tokens import test_found, test_rules
 from tests.tokens.program import BY_NAME, KINDS, Program
-from tests.tokens.world import built
 
 import nokv.state
 from nokv.state.scopes import needs
@@ -73,8 +72,12 @@ def run(finder: str) -> None:
         Program(int(seed), [BY_NAME[kind]] if kind in BY_NAME else []).run(STEPS)
 
 
+run_once = cache(run)
+
+
 def finds(finder: str, bug: Bug) -> bool:
-    built(0), built(1)
+    """Whether a program fails with the bug. Without the bug, it must pass."""
+    run_once(finder)
     with bug.planted():
         try:
             run(finder)
@@ -211,7 +214,8 @@ def search() -> int:
     known = {
         name: finder
         for name, finder in finders().items()
-        if name in bugs() and (finder.startswith(REDUNDANT) or finds(finder, bugs()[name]))
+        if name in bugs() and (finder in EXAMPLES or not finder.startswith("test_"))
+        if finder.startswith(REDUNDANT) or finds(finder, bugs()[name])
     }
     for name in bugs().keys() - known.keys():
         if example := next((one for one in EXAMPLES if finds(one, bugs()[name])), None):

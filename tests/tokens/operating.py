@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
+from msgspec import structs
 from tests.tokens.drawing import Draw
 from tests.tokens.survey import Area
 from tests.tokens.twins import ROOT, Refused
 from tests.tokens.world import DAY_NS, USER, Path, entry, joined
 
 from nokv.types import commands as c
-from nokv.types.reads import GetAttr
+from nokv.types.reads import GetAttr, GetDrops
 from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import At, Scope
 from nokv.types.views import (
@@ -68,6 +70,11 @@ class Operator:
             del self.survey.paths[one]
         return scopes
 
+    def _look(self) -> None:
+        """Let the survey note the views of the scopes, which are about to be replaced again."""
+        self.survey.forget()
+        self.survey.nodes(Area.WRITE)
+
     def _snapshot(self, path: Path) -> str:
         name = self.draw.label()
         self.do(SnapshotCreate(At(path=path), name, joined(path), DAY_NS))
@@ -91,8 +98,7 @@ class Operator:
         inner = [at for at in before.values() if at != path]
         if inner and self.draw.chance(2):
             self.draw.one((self.rename, self.roll_back, self.accept))(self.draw.one(inner))
-            self.survey.forget()
-            self.survey.nodes(Area.WRITE)  # notes the views that are about to be replaced
+            self._look()
         self.do(Rollback(*entry(path), name, joined(path), DAY_NS))
         self.survey.paths |= before
 
@@ -115,6 +121,7 @@ class Operator:
         old = self.do(c.StageSwap(view, stage, *entry(path), c.StageMode.REPLACE, trash=True))
         nested = self._ended({one: at for one, at in self._below(path).items() if at != path})
         if self.draw.chance(2):
+            self._look()
             entry_id = old.replaced.view, old.replaced.trash
             self.do(RestoreTrash(*entry_id, *entry(path), exchange=True))
             self.survey.paths |= nested
@@ -157,7 +164,22 @@ class Operator:
             self.world.secret((*directory, b"old"))
 
     def reap(self, _path: Path) -> None:
-        self.do(c.Reap(1000), ROOT, 0)
+        """Reap and collect, so that ended views disappear. Each shard has its own drop queue."""
+        twins = self.world.twins
+        for _ in range(3):
+            self.do(c.Reap(1000), ROOT, 0)
+            twins.now_ns += 1000
+            for shard in (twins.full, twins.bare):
+                machine = shard.machine
+                known = filter(None, (machine.marks_of(one) for one, _ in machine.live_sessions()))
+                marks = (
+                    structs.replace(one, number=one.number + 1, floor=machine.version)
+                    for one in known
+                )
+                shard.apply([twins.command(ROOT, 0, c.SessionMarks(tuple(marks)))], twins.now_ns)
+                reply: Any = machine.read(ROOT, GetDrops(0, 1000, 0))[1]
+                done = c.Collected(tuple((one.drop, one.through) for one in reply.drops))
+                shard.apply([twins.command(ROOT, 0, done)], twins.now_ns)
 
     def flatten(self, _path: Path) -> None:
         views = [node.view for node in self.survey.roots(Area.WRITE, Area.READ)]

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from functools import cache
-
 import pytest
-from tests.tokens.bugs import BUGS, bugs, finders, finds, run
+from tests.tokens.bugs import BUGS, bugs, finders, finds
 
 HINT = "search again: python -m tests.tokens.bugs"
-passes = cache(run)
 
 
 @pytest.mark.planted("tokens", "all checks are listed")
@@ -19,5 +16,4 @@ def test_each_check_has_a_bug() -> None:
 @pytest.mark.planted("tokens", "name", keep=4)
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug(name: str) -> None:
-    passes(BUGS[name])
     assert finds(BUGS[name], bugs()[name]), HINT

@@ -347,12 +347,12 @@ def test_views_outside_are_unknown_and_those_of_read_scopes_are_closed() -> None
         with refused(errors.Stale):
             p.do(pin)
     mkdir = c.Mkdir(p.world.at("team/me"), b"new", 0o777)
-    for op in (
+    for other in (
         c.StageBegin(handle(p, "team/me").view, 0o40777, data, b"new"),
         c.Atomic((mkdir,), data),
     ):
         with refused(errors.PermissionDenied):
-            p.do(op)
+            p.do(other)
 
 
 def test_a_pin_of_an_ancestor_shows_the_scopes_and_is_released_as_a_whole() -> None:
