@@ -62,6 +62,10 @@ REMEDIES: Final[dict[Remedy | None, str]] = {
 }
 """Words for remedies whose own texts name functions of the SDK, which an agent cannot call."""
 
+READ_ONLY_HINT: Final = (
+    "use a token made with --write; one of nokv mcp token also needs a server with --root"
+)
+
 
 def make_server(
     verbs: Verbs[AsyncClient] | None, *, write: bool = False, root: str = "/"
@@ -99,7 +103,7 @@ def make_server(
             verb = found.get(called.name)
             if verb is None:
                 message = f"{called.name} needs permission to write"
-                hint = "use a token made with --write" if write else "start nokv mcp with --write"
+                hint = READ_ONLY_HINT if write else "start nokv mcp with --write"
                 raise InvalidArgument(message, hint=hint)
             request: Any = context.request
             text = await _answer(verbs or request.user.verbs, verb, given)

@@ -97,7 +97,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         print(made.secret, flush=True)
     if not is_enforced:
         text = "a program on this machine can connect without its token, and then has all rights"
-        output.warn(text, "set [auth] required = true in each node.toml, or use TLS")
+        output.warn(text, "use TLS; or at least set [auth] required = true in each node.toml")
     for path in options.write:
         await _warn_if_closed(fs, path, made.info)
     return 0
