@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import os
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,10 +21,14 @@ from nokv.client.connect import Connecting
 from nokv.errors import Forbidden, NokvError, NotFound, NotReady, TokenRefused
 from nokv.local.cluster import LocalCluster, probe
 from nokv.local.folder import ClusterFolder
+from nokv.wire.address import parse_address
 from nokv.wire.connection import RpcConnection
+from nokv.wire.framing import frame
 from nokv.wire.rpc import PROTOCOL, Hello, Role
 from nokv.wire.secret import hello_with
 from nokv.wire.tls import client_context
+from nokv_replication import frames
+from nokv_replication.errors import HandshakeRefused
 
 pytestmark = pytest.mark.cluster
 
@@ -288,3 +293,25 @@ def test_a_restore_revokes_all_tokens(
             nokv("ls", "/w", token=again.out.strip())
         finally:
             restored.stop()
+
+
+@pytest.mark.long
+@pytest.mark.allow_logs("password")
+def test_without_tls_the_peer_port_needs_the_password() -> None:
+    async def use(found: LocalCluster) -> None:
+        async with connect(found.addresses, token=found.folder.token) as fs:
+            await fs.shards.mkdir("/v", await fs.shards.add())
+            await fs.write_bytes("/v/f", b"1")
+            assert await fs.read("/v/f") == b"1"
+
+    with LocalCluster.start(settings={"auth.required": True}) as found:
+        found.add_node({"auth.required": True})
+        asyncio.run(use(found))
+        cluster_id = found.status(1)["cluster"]
+        hello = frames.encode(
+            frames.Hello(frames.FORMAT, cluster_id, 99, 1, b"", 1, machine_format=99)
+        )
+        with socket.create_connection(parse_address(found.members[0].peer_address), 60) as peer:
+            peer.sendall(frame(hello))
+            with pytest.raises(HandshakeRefused):
+                frames.decode_hello(peer.makefile("rb").read()[4:])

@@ -84,7 +84,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._waiter: asyncio.Future[Answer] | None = None
 
     async def exchange(self, head: str, data: Data = b"", rest: Rest = None) -> Answer:
-        waiter = self._waiter = asyncio.get_running_loop().create_future()
+        waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._waiter = waiter
         self.transport.write(head.encode())
         if data:
             self.transport.write(data)

@@ -1,6 +1,7 @@
 """One TCP connection between two nodes: TLS, frames and the handshake."""
 
 import asyncio
+import hmac
 import logging
 import socket
 import struct
@@ -31,6 +32,7 @@ class ConnectionOwner(Protocol):
     """The network that owns a `Connection`, as the connection calls it."""
 
     tls: PeerTls | None
+    password: bytes
     pass_on: Callable[[int, bytes], bool | None]
 
     @property
@@ -200,6 +202,8 @@ class Connection(asyncio.Protocol):
         if self.peer is not None:
             self._network.deliver(self, data)
             return
+        if self.dialed is None:
+            data = _without_password(data, self._network.password)
         greeting = self._network.endpoint.greet(data)
         tls = self._network.tls
         if tls is not None and self._certified not in {None, tls.certified_as(greeting.node)}:
@@ -257,7 +261,8 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------------ bytes out
 
     def _say_hello(self) -> None:
-        self.write(self._network.endpoint.hello(self.epoch, self.purpose))
+        network = self._network
+        self.write(network.endpoint.hello(self.epoch, self.purpose) + network.password)
 
     def write(self, frame: bytes) -> None:
         """Send one frame; a peer that does not read loses the connection."""
@@ -305,6 +310,15 @@ class Connection(asyncio.Protocol):
         self.settled.set()
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _without_password(frame: bytes, password: bytes) -> bytes:
+    """Return the hello in a dialer's first frame. Raises HandshakeRefused."""
+    length = max(0, len(frame) - len(password))
+    if not hmac.compare_digest(frame[length:], password):
+        message = "the hello lacks the cluster's password: all nodes or none must require it"
+        raise HandshakeRefused(message)
+    return frame[:length]
 
 
 def tune(sock: socket.socket) -> None:

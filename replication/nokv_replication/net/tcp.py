@@ -86,6 +86,8 @@ class TcpNetwork:
         """
         self.node = node
         self.tls = tls
+        self.password = b""
+        """Follows the hello of a node that dials. It keeps out other accounts of this machine."""
         for address in (*filter(None, [listen]), *addresses.values()):
             self._check(address)
         self._listen = listen

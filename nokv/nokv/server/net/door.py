@@ -172,6 +172,8 @@ class Doors:
         self._data_dir = data_dir
         self._cluster = cluster
         self._names = ServerNames() if tls else None
+        self.password_bytes = 0
+        """Length of what follows a peer's hello. The shard's process checks it."""
 
     def pass_client_on(self, shard: int, fd: int, first: bytes) -> bool:
         """Pass a client's connection on. Return whether the shard has a process here."""
@@ -196,7 +198,8 @@ class Doors:
     def _named(self, first: bytes) -> int | None:
         try:
             for hello in FrameParser(HELLO_MAX_BYTES).feed(first):
-                return shard_of_group(self._cluster, decode_hello(hello).cluster)
+                group = decode_hello(hello[: len(hello) - self.password_bytes]).cluster
+                return shard_of_group(self._cluster, group)
         except (TooLarge, ReplicationError):  # shard 0 refuses it
             return 0
         return None

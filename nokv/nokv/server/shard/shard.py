@@ -8,6 +8,7 @@ recovers it.
 from __future__ import annotations
 
 import asyncio
+import hmac
 import importlib.metadata
 import logging
 import os
@@ -173,6 +174,7 @@ class Shard:
                 tls=None if self.tls is None else self.tls.peers(shard),
             )
             self.network.overriding = {node: peers[node] for node in overriding}
+            self.network.password = self._password()
             self.group: Final = Group(
                 identity=replication_identity(self.identity, shard),
                 addresses=founders,
@@ -207,11 +209,7 @@ class Shard:
         self.rpc: Final = self._make_rpc()
         self.service.not_ready = self.not_ready
         if not shard:
-            cluster = self.identity.cluster.cluster
-            doors = Doors(data_dir, cluster, tls=self.tls is not None, start_signer=start_signer)
-            self.network.pass_on = doors.pass_peer_on
-            self.rpc.pass_on = doors.pass_client_on
-            self.rpc.refusal = partial(refusal, data_dir)
+            self._open_doors(data_dir, start_signer)
         self.hosting: Final = (
             None
             if shard
@@ -229,6 +227,21 @@ class Shard:
         self._taking: set[asyncio.Task[None]] = set()
         self._rounds = 0
         self._timers: list[asyncio.TimerHandle] = []
+
+    def _password(self) -> bytes:
+        """Return what peers must send if the node requires tokens, and has no TLS to check them."""
+        if not self.config.auth.required or self.tls is not None:
+            return b""
+        return hmac.digest(self.identity.cluster.worker_token.encode(), b"peers", "sha256")
+
+    def _open_doors(self, data_dir: Path, start_signer: Callable[[], None]) -> None:
+        """Pass connections on to the node's other processes."""
+        cluster = self.identity.cluster.cluster
+        doors = Doors(data_dir, cluster, tls=self.tls is not None, start_signer=start_signer)
+        doors.password_bytes = len(self.network.password)
+        self.network.pass_on = doors.pass_peer_on
+        self.rpc.pass_on = doors.pass_client_on
+        self.rpc.refusal = partial(refusal, data_dir)
 
     def _make_rpc(self) -> RpcServer:
         config, shard = self.config, self.number

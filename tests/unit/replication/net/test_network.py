@@ -71,6 +71,23 @@ def test_two_nodes_exchange_frames(either: Path | None, uv: bool) -> None:
     run(scenario, either, uv)
 
 
+@pytest.mark.allow_logs("password")
+@pytest.mark.parametrize("wrong", [b"", b"wrong password"])
+def test_a_dialer_needs_the_password(wrong: bytes) -> None:
+    async def scenario(net: Net) -> None:
+        second = await net.start(2, ())
+        net.networks[2].password = b"right password"
+        first = await net.start(1, ())
+        net.networks[1].password = wrong
+        net.networks[1].set_peers({2: net.addresses[2]})
+        await net.until_rejected(2)
+        assert ("connected", 1) not in second.said
+        net.networks[1].password = b"right password"
+        await asyncio.gather(first.until("connected", 2), second.until("connected", 1))
+
+    run(scenario, None)
+
+
 @pytest.mark.usefixtures("the_larger_dials")
 def test_the_larger_id_dials_when_nobody_came(either: Path | None) -> None:
     async def scenario(net: Net) -> None:
