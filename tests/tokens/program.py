@@ -28,6 +28,8 @@ from nokv.types.tokens import FindScopes
 from nokv.types.values import At, Marks
 
 STEPS = 120
+NODES_MAX = 600
+"""A program ends when its scopes have grown to this, because clones of clones double a tree."""
 
 
 class Watch:
@@ -69,6 +71,8 @@ class Program:
         try:
             self._check_scopes()
             for _ in range(steps):
+                if len(self.survey.nodes(Area.WRITE)) > NODES_MAX:
+                    break
                 if d.chance(25):
                     self._operate()
                 else:

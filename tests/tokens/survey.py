@@ -17,9 +17,6 @@ from nokv.state.store.records import Snapshot, decode_snapshot
 from nokv.types.reads import DirEntry, ReadDir
 from nokv.types.values import ROOT_INODE, At, FileType, Scope, ScopeKind
 
-NODES_MAX = 600
-"""A walk ends here, because clones of clones double a tree."""
-
 
 class Area(Enum):
     WRITE = 1
@@ -79,7 +76,7 @@ class Survey:
         """Return a directory and everything below it, now or at a pinned version."""
         found = [Node(view, inode, FileType.DIRECTORY, (), None)]
         for node in found:
-            if node.file_type == FileType.DIRECTORY and len(found) < NODES_MAX:
+            if node.is_directory:
                 found += [
                     Node(one.view, one.inode, one.file_type, (*node.path, one.name), node)
                     for one in self._listing(node.view, node.inode, version)

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
+from msgspec.structs import replace
 from tests.tokens.program import Program
 from tests.tokens.twins import Refused
-from tests.tokens.world import DAY_NS, joined
+from tests.tokens.world import DAY_NS, MARK, joined
 
-from nokv.errors import Stale
+from nokv.errors import NokvError, Stale
 from nokv.state.check.invariants import check
+from nokv.state.reads import paging
+from nokv.state.reads.merging import LISTED_MAX
 from nokv.types import commands as c
-from nokv.types.diffs import History, HolderKind
-from nokv.types.reads import GetAttr
+from nokv.types.diffs import Diff, History, HolderKind
+from nokv.types.merges import ListNodes
+from nokv.types.reads import GetAttr, ReadDir
 from nokv.types.trash import ListTrash, RestoreTrash, Trash
 from nokv.types.values import At
 from nokv.types.views import (
     Clone,
+    Compare,
     GetSnapshot,
     Rollback,
     SnapshotCreate,
@@ -41,6 +48,35 @@ def test_a_directory_of_a_clone_is_converted() -> None:
     p.do(Clone(p.world.at("team/me"), p.world.at("team/copy"), b"clone"))
     p.do(WorkspaceConvert(p.world.at("team/copy/clone/d"), b"e"))
     check(p.twins.full.store)
+
+
+def test_the_cursor_of_a_snapshot_is_no_later_name_of_its_directory() -> None:
+    p = Program(0)
+    shown = p.read(GetSnapshot("shown"))
+    with p.twins.only_full():
+        names = tuple(b"%b-%d" % (MARK.encode(), number) for number in range(LISTED_MAX + 1))
+        p.world.do(c.BulkCreate(p.world.at("plain/part"), names, 0o666))
+    at = At(shown.view, shown.inode)
+    assert p.read(ReadDir(at, limit=1, at_version=shown.version)).after == b"d"
+    assert not p.read(ListNodes(at, shown.version, shown.inode)).after
+    with patch.object(paging, "PAGE_MAX", 2), pytest.raises(NokvError, match="too many names"):
+        p.twins.full.machine.read(p.caller, ReadDir(at, limit=1, at_version=shown.version))
+
+
+def test_the_cursor_of_a_comparison_is_no_name_in_a_closed_directory() -> None:
+    p = Program(0)
+    p.world.do(WorkspaceCreate(p.world.at("team/me"), b"first", 0o777))
+    p.world.do(WorkspaceCreate(p.world.at("team/me/closed"), MARK.encode() * 3, 0o777))
+    p.survey.forget()
+    for name in ("old", "new"):
+        p.do(SnapshotCreate(p.world.at("team/me"), name, joined(p.world.path("team/me"))))
+    reply = p.read(Compare("old", "new", limit=1))
+    while reply.more:
+        reply = p.read(Compare("old", "new", reply.after, limit=1))
+    old = p.read(GetSnapshot("old"))
+    ask = Diff(At(old.view, old.inode), At(old.view, old.inode), old.version, limit=1)
+    while (page := p.read(ask)).more:
+        ask = replace(ask, after=page.after)
 
 
 def test_foreign_pins_do_not_exist() -> None:

@@ -335,6 +335,7 @@ def _outside(w: World) -> None:
     view = w.twins.ask(GetAttr(w.at("rival"))).attr.view
     w.hidden.append((view, w.do(c.StageBegin(view, 0o40777), rival, session).attr.inode))
     w.do(c.PinView(view), rival, session)
+    w.secret(w.path(f"plain/part/{MARK}"))
     w.snapshot("plain/part", "later", MARK)
     w.snapshot("origin/part", "origins", MARK)
     w.snapshot("s", "siblings", MARK)

@@ -12,6 +12,7 @@ from nokv.state.store.records import Snapshot
 from nokv.state.store.txn import Txn
 from nokv.state.views.snapshots import need_snapshot
 from nokv.types.diffs import Diff, DiffKind
+from nokv.types.limits import PAGE_MAX
 from nokv.types.values import At, Caller
 from nokv.types.views import Compare, Compared
 
@@ -35,7 +36,9 @@ def compare(txn: Txn, caller: Caller, request: Compare) -> Compared:
         message = "a cursor that no reply contained"
         raise InvalidArgument(message)
     versions = since.version, until.version
-    page = diff(txn, Caller(), Diff(*pairs[place], *versions, after, limit=request.limit))
+    # A short page can end at the name of a view, which may lie in a closed directory.
+    limit = request.limit if caller.grant is None else PAGE_MAX
+    page = diff(txn, Caller(), Diff(*pairs[place], *versions, after, limit=limit))
     if any(row.kind != DiffKind.ENTERED for row in page.rows):
         return Compared(changed=True)
     if page.more:

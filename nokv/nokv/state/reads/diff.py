@@ -58,7 +58,8 @@ def diff(txn: Txn, caller: Caller, request: Diff) -> DiffReply:
     pages = _Page(left, right)
     left_over, after, present = request.limit * SKIPS, request.after, txn.counters.version
     for cursor, examine in pages.candidates(*start):
-        if left_over <= 0:
+        # The cursor of a view has its name, which may lie in a directory that is closed to a token.
+        if left_over <= 0 and (caller.grant is None or not after.startswith(_GRAFT)):
             return DiffReply(tuple(pages.rows), more=True, after=after, version=present)
         rows = len(pages.rows)
         try:

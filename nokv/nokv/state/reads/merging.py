@@ -19,9 +19,8 @@ from nokv.state.arguments import check_at
 from nokv.state.context import is_directory, load_usage, view_of
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
+from nokv.state.reads.paging import page_of_entries
 from nokv.state.store import keys
-from nokv.state.store.branches import page_at
-from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.pinned import Shard
 from nokv.state.store.records import Cloned, Snapshot, Usage, body_of, decode_dentry
@@ -294,7 +293,9 @@ def list_nodes(txn: Txn, caller: Caller, request: ListNodes) -> NodesReply:
     if side.place(request.directory) is None:
         return NodesReply(())
     page.need_open(request.directory)
-    rows, cut = page_at(txn.present, Family.DENTRY, prefix, request.after, LISTED_MAX, side.version)
+    rows, cut = page_of_entries(
+        txn.present, caller, prefix, request.after, LISTED_MAX, side.version
+    )
     entries = [decode_dentry(body_of(value)) for _, value in rows]
     count = page.add_each([one.inode if one.view is None else 0 for one in entries])
     last = cut if count == len(rows) else rows[count - 1][0]

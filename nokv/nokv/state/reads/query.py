@@ -48,10 +48,11 @@ from nokv.state.reads import (
 )
 from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
+from nokv.state.reads.paging import page_of_entries
 from nokv.state.scopes import needs, replies
 from nokv.state.scopes.guard import Guard, outside
 from nokv.state.store import keys
-from nokv.state.store.branches import PRESENT, page_at
+from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.naming import told, told_at
 from nokv.state.store.pinned import Source, shard_of
@@ -247,8 +248,8 @@ def _read_dir(source: Source, caller: Caller, request: ReadDir) -> DirPage:
     found = resolve_parent(source, caller, READER, request.at)
     need(found.inode, caller, R)
     prefix = keys.inode(found.view, found.ino)
-    version = source.at_version
-    rows, cut = page_at(shard_of(source), _DENTRY, prefix, request.after, request.limit, version)
+    shard, version = shard_of(source), source.at_version
+    rows, cut = page_of_entries(shard, caller, prefix, request.after, request.limit, version)
     hidden = NAME if reserved_in(source, found.view, found.ino) is not None else b""
     is_closed = caller.grant is not None and not may(found.inode, caller, X)
     holes = Holes(source) if request.plus and not is_closed else None
