@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from nokv.objects.port import OBJECT_BYTES_MAX, Data
@@ -91,7 +91,8 @@ class _Connection(asyncio.BufferedProtocol):
             self.transport.write(data)
         try:
             if rest is not None:
-                await asyncio.wait([waiter, rest], return_when=asyncio.FIRST_COMPLETED)
+                both: list[asyncio.Future[Any]] = [waiter, rest]
+                await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
                 if not waiter.done():
                     self.transport.write(rest.result())
             return await waiter

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import wraps
 from itertools import starmap
@@ -35,6 +35,7 @@ from nokv.types.commands import Op, Predicate
 from nokv.types.reads import (
     PRESENT,
     AttrReply,
+    DirEntry,
     DirPage,
     GetAttr,
     GetUsage,
@@ -46,7 +47,7 @@ from nokv.types.reads import (
 )
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
-from nokv.types.values import At, text_of
+from nokv.types.values import ROOT_INODE, At, Attr, text_of
 from nokv.types.views import GetSnapshot, SnapshotReply
 from nokv.wire.codec import expect
 from nokv.wire.rpc import Consistency, Query
@@ -197,12 +198,12 @@ async def with_placed(core: Core, options: Options, value: T) -> T:
     """
     if not core.router.sharded or options.at_version != PRESENT:
         return value
-    views = [value.attr.view] if isinstance(value, AttrReply) else []
-    if isinstance(value, DirPage):
-        views = [entry.view for entry in value.entries]
-    if not any(views) or shard_of(*views):
+    named = (value.attr,) if isinstance(value, AttrReply) else ()
+    inodes: Sequence[Attr | DirEntry] = value.entries if isinstance(value, DirPage) else named
+    views = [one.view for one in inodes if one.view and one.inode == ROOT_INODE]
+    if not views or shard_of(*views):
         return value
-    placed = await core.shards.placed()
+    placed = await core.shards.placed(views)
     if isinstance(value, AttrReply) and value.attr.view in placed:
         with suppress(*HALF_DONE):
             found = await ask(core, options, GetAttr(At(value.attr.view)), AttrReply)

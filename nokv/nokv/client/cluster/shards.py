@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
@@ -168,11 +168,15 @@ class Shards:
         self._cores[number] = made
         self._cores[0].router.sharded = True
 
-    async def placed(self) -> dict[int, Placed]:
-        """Return the placed directories by number, as they were at most a second ago."""
+    async def placed(self, seen: Iterable[int] = ()) -> dict[int, Placed]:
+        """Return the placed directories by number, as they were at most a second ago.
+
+        Ask again if one of the views in `seen` is not among them: it may have been placed since.
+        """
         first = self._cores[0]
         now_ns = first.clock_ns()
-        if first.router.sharded and self._placed_ns < now_ns - REMEMBER_S * 1e9:
+        is_old = self._placed_ns < now_ns - REMEMBER_S * 1e9 or not self._placed.keys() >= set(seen)
+        if first.router.sharded and is_old:
             found = await first.read(ListPlaced(), PlacedReply)
             self._placed, self._placed_ns = {one.number: one for one in found.placed}, now_ns
             self._numbers = [one.number for one in found.shards]
