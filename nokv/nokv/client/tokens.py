@@ -132,6 +132,7 @@ class Tokens(Part):
             message = f"a token must have 1 to {SCOPES_MAX} scopes, got {count}"
             raise InvalidArgument(message, hint="name workspaces to write or read, or snapshots")
         await self._check_format()
+        await self._check_name(name)  # before a placed directory is converted
         core, options = self._core, self._options._replace(caller=Caller())
         scopes = [await _scope_at(core, options, kind, path) for kind, path in paths]
         scopes += [await _scope_of_snapshot(core, options, one) for one in names]
@@ -191,6 +192,12 @@ class Tokens(Part):
         if not await self._core.speaks(TOKEN_FORMAT):
             message = "this cluster is too old for tokens"
             raise NotSupported(message, hint="upgrade all nodes")
+
+    async def _check_name(self, name: str) -> None:
+        async for page in token_pages(self._core):
+            if any(one.name == name and not one.has_ended(page.cluster_ns) for one in page.rows):
+                hint = f"choose another name, or revoke it: nokv token revoke {name}"
+                raise AlreadyExists("token {!r} already exists", name, hint=hint)
 
     async def _cluster_ns(self) -> int:
         return (await self._core.router.leader_status(self._options.deadline_s)).cluster_ns

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from nokv.errors import InvalidArgument
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import Context, need_inode, view_of
+from nokv.state.ops.collect import live_sessions_of
 from nokv.state.ops.remove import find_entry, need_directory
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.snapshot_clone import need_reachable
@@ -36,6 +37,7 @@ from nokv.state.views.lifecycle import (
     plan_copy,
 )
 from nokv.state.views.snapshots import is_over, snapshots_of
+from nokv.state.views.touched import is_inside
 from nokv.types.events import EventKind
 from nokv.types.limits import PAGE_MAX
 from nokv.types.tokens import FindScopes, MakeScope, ScopeMade, ScopesReply
@@ -93,7 +95,8 @@ def make_scope(ctx: Context, op: MakeScope) -> ScopeMade:
     """Return the number by which tokens refer to a view."""
     found = resolve_parent(ctx.txn, ctx.caller, 0, op.at)
     view = found.view
-    if ctx.counters.shard and (view, found.inode.parent) == (ROOT_VIEW, ROOT_INODE):
+    is_tree = ctx.counters.shard and (view, found.inode.parent) == (ROOT_VIEW, ROOT_INODE)
+    if is_tree and not _has_open_files(ctx.txn, found.ino):
         view = _convert(ctx, view, found.ino)
     if found.ino != view_of(ctx.txn, view).root or not way_to(ctx.txn, view):
         hint = "choose a directory in it" if found.ino == ROOT_INODE and not view else ""
@@ -102,6 +105,13 @@ def make_scope(ctx: Context, op: MakeScope) -> ScopeMade:
     scope = view_of(ctx.txn, view).scope or view
     _assign(ctx, scope, view)
     return ScopeMade(scope)
+
+
+def _has_open_files(txn: Txn, tree: int) -> bool:
+    """Whether a session leases a file in a placed directory, which a conversion makes stale."""
+    below = {0: False, tree: True}
+    leases = (one for _, session in live_sessions_of(txn) for one in session.leases)
+    return any(not one.view and is_inside(txn, ROOT_VIEW, one.inode, below) for one in leases)
 
 
 def _assign(ctx: Context, scope: int, view: int) -> None:

@@ -9,9 +9,10 @@ from nokv import errors
 from nokv.state.check.invariants import check
 from nokv.types import commands as c
 from nokv.types.reads import GetAttr, ReadDir
+from nokv.types.shards import MakeTree
 from nokv.types.tokens import FindScopes, MakeScope, id_of
 from nokv.types.trash import RestoreTrash, Trash
-from nokv.types.values import At, Caller, Grant, Scope, ScopeKind
+from nokv.types.values import At, Caller, Grant, Lease, Marks, Scope, ScopeKind
 from nokv.types.views import CloneFirst, Rollback, SnapshotCreate, WorkspaceConvert, WorkspaceCreate
 
 DAY_NS = 86_400 * 10**9
@@ -100,3 +101,15 @@ def test_a_scope_is_inactive_in_the_trash_and_does_not_pass_to_a_new_directory()
     assert (world.place(), world.names("")) == (b"", [])
     with pytest.raises(errors.Stale):
         world.do(c.Mkdir(At(root.view, root.inode), b"x", 0o755))
+
+
+def test_a_placed_directory_with_an_open_file_is_not_converted():
+    shard = Shard(number=1)
+    shard.do(MakeTree(5, 0o755, 0, 0))
+    file = shard.create("5/log")
+    version = shard.machine.version
+    for number, leases in enumerate([(Lease(0, file.inode, 1, version),), ()], 1):
+        shard.do(c.SessionMarks((Marks(shard.session, number, 0, 1, leases),)), session=0)
+        if leases:
+            assert shard.fails(MakeScope(at("5"))) is errors.InvalidArgument
+    assert shard.do(MakeScope(at("5"))).number == shard.stat("5").view
