@@ -116,6 +116,10 @@ async def test_private_workspaces_and_their_copies_expire() -> None:
         assert await remove() == [f"token-{label}"]
         running.cluster_ns += TOKEN_KEEP_NS
         running.internal(ExpireSnapshots(1))
+        cited = f"/.nokv/token-{label}/cite-1000"
+        await operator.publish(cited, {"kept": b"1"})
+        assert await remove() == [f"token-{label}"]
+        await operator.unlink(f"{cited}/kept")
         assert await remove() == []
 
 

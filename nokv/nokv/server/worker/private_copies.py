@@ -1,7 +1,8 @@
 """Removes what has expired in `/.nokv`: private copies, and the private workspaces of tokens.
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
-workspace expires a week after its token; or with it, if it has only empty directories.
+workspace expires a week after its token; or with it, if it has only empty directories. One
+with citations remains, because these are kept for good.
 The snapshots that the token has made there expire after that week, even if they are held.
 """
 
@@ -30,6 +31,7 @@ log = logging.getLogger("nokv.worker")
 RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
+CITED: Final = re.compile(rb"cite-\d+")
 TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
 IN_PRIVATE: Final = re.compile(rb"/\.nokv(?:/%b)?/%b(?:/|\Z)" % (SHARD.pattern, TOKEN.pattern))
 
@@ -119,13 +121,26 @@ async def _ended(
                 yield one
         elif labels is not None and entry.view and (token := TOKEN.fullmatch(entry.name)):
             label, root = token[1].decode(), At(entry.view, entry.inode)
-            if label not in labels or (labels[label] and await _is_unused(fs, root)):
+            if label in labels:
+                is_over = labels[label] and await _is_unused(fs, root)
+            else:
+                is_over = not await _has_citations(fs, root)
+            if is_over:
                 yield _Found(below, at(path), entry.name)
             async for runs in _directories(fs, root):
                 if USER.fullmatch(runs.name):
                     inside = f"{below}/{decode_name(runs.name)}"
                     async for one in _copies(fs, inside, runs, snapshot_of(label, "")):
                         yield one
+
+
+async def _has_citations(fs: AsyncClient, root: At) -> bool:
+    async for entry in _directories(fs, root):
+        if CITED.fullmatch(entry.name):
+            usage = GetUsage(At(entry.view, entry.inode))
+            if (await ask(fs.core, fs.core.options, usage, UsageReply)).entries:
+                return True
+    return False
 
 
 async def _is_unused(fs: AsyncClient, root: At) -> bool:
