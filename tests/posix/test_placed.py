@@ -10,6 +10,7 @@ from tests.posix.conftest import Namespace
 
 from nokv.client import connect
 from nokv.local.cluster import LocalCluster
+from nokv.types.shards import shard_of
 
 pytestmark = [pytest.mark.fuse, pytest.mark.cluster, pytest.mark.mount]
 
@@ -18,7 +19,12 @@ def test_programs_work_in_a_placed_directory(tmp_path: Path) -> None:
     async def place(cluster: LocalCluster) -> None:
         async with connect(cluster.addresses, token=cluster.folder.token) as fs:
             await fs.mkdir("/data")
-            await fs.shards.mkdir("/data/v", await fs.shards.add())
+            shard = await fs.shards.add()
+            async with connect(cluster.addresses) as other:
+                await other.core.shards.placed()  # it remembers this list for a second
+                await fs.shards.mkdir("/data/v", shard)
+                attr = await other.lstat("/data/v")
+                assert shard_of(attr.view, attr.inode) == shard
 
     with LocalCluster.start(1) as cluster:
         asyncio.run(place(cluster))

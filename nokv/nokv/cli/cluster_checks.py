@@ -272,12 +272,30 @@ async def _with_token(fs: AsyncClient, own: TokenInfo, tell: Tell) -> None:
         if scope.place:
             tell(Finding("ok", f"{scope.kind} scope", output.shown(scope.place)))
         else:
-            advice = "if you need it, ask the cluster's operator for another token"
-            tell(Finding("warning", f"{scope.kind} scope", "it was removed", advice))
+            advice = "if you need it, ask the operator to restore it, or for another token"
+            text = "it was removed, or is in the trash"
+            tell(Finding("warning", f"{scope.kind} scope", text, advice))
     started_s = time.perf_counter()
     await fs.session_id()
     took_ms = (time.perf_counter() - started_s) * 1e3
     tell(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
+    tell(await _store_with_token(fs, f"/.nokv/token-{own.label}/doctor-{os.urandom(8).hex()}"))
+
+
+async def _store_with_token(fs: AsyncClient, path: str) -> Finding:
+    """Write, read and remove a file that is too large to lie in the metadata."""
+    data = os.urandom(fs.volume.inline_max + 1)
+    try:
+        async with asyncio.timeout(STORE_S):
+            await fs.write_bytes(path, data)
+            await fs.read_bytes(path)
+            await fs.unlink(path)
+    except NokvError as error:
+        return Finding("failure", "store", error.message, error.hint)
+    except TimeoutError:
+        advice = "ask the operator to run nokv doctor on a node"
+        return Finding("failure", "store", f"it did not answer within {STORE_S:g} s", advice)
+    return Finding("ok", "store", "a file was written and read without keys")
 
 
 def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Finding]:

@@ -132,7 +132,7 @@ class ShardSet(Part):
         try:
             core = await self._core.shards.core(number)
             status = await core.router.leader_status(self._options.deadline_s)
-            if root:  # a confined client cannot name the shard's root
+            if root or core.caller.token:  # a confined client cannot name the shard's root
                 entries = (await core.read(StatFs(), StatFsReply)).files
             else:
                 entries = (await core.read(GetUsage(At()), UsageReply)).entries

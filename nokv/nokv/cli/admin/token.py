@@ -109,7 +109,13 @@ async def _warn_if_closed(fs: AsyncClient, path: str, info: TokenInfo) -> None:
     shift = 6 if attr.uid == info.uid else 3 if attr.gid in (info.gid, *info.groups) else 0
     if not attr.acls and attr.mode >> shift & 0o3 != 0o3:
         text = f"uid {info.uid} may not create files in {output.shown(path)}"
-        output.warn(text, f"give it to that user: nokv chown -R {info.uid} {quoted(path)}")
+        hint = f"give it to that user: nokv chown -R {info.uid} {quoted(path)}"
+        if any(one.kind == "clone" for one in (await fs.log(path)).entries):
+            hint = (
+                "give its origin to that user or a shared group, and clone it again; a chown in"
+                " the clone works too, but a merge would carry it into the origin"
+            )
+        output.warn(text, hint)
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -159,7 +165,7 @@ def _given(info: TokenInfo) -> list[ScopeInfo]:
 
 
 def _scope(scope: ScopeInfo) -> str:
-    return f"{scope.kind} {output.shown(scope.place) or '(removed)'}"
+    return f"{scope.kind} {output.shown(scope.place) or '(removed, or in the trash)'}"
 
 
 def _user(info: TokenInfo) -> str:

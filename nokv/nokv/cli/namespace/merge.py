@@ -214,6 +214,8 @@ def _conflict_line(one: Conflict) -> str:
         "absent" if number is None else f"generation {number}" if number else "present"
         for number in (one.ours, one.theirs)
     )
+    if one.kind == "changed twice" and one.ours == one.theirs:
+        theirs += ", with another owner, mode or attribute"
     if one.their_path not in {None, one.path}:
         theirs += f" at {output.shown(one.their_path or '.')}"
     head = f"resolved by {one.resolution}" if one.resolution else "conflict"

@@ -228,7 +228,7 @@ class Service:
         if hello.role != Role.CLIENT:
             token = cluster.worker_token.encode()
             if not hmac.compare_digest(hello.token, token):
-                message = "the cluster's token is wrong: it is that of another cluster"
+                message = "the token is wrong: it is mistyped, or that of another cluster"
                 hint = (
                     "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
                     " or DIR/node-1/node.toml after nokv up --dir DIR; to reach the cluster of"
