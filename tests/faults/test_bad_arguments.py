@@ -218,8 +218,9 @@ def test_lists_over_their_limits() -> None:
         assert caught.value.code != NokvError.code
     op, predicates = c.Mkdir(at(), b"x", 0o755), (c.Exists(at("d")),) * (PREDICATES_MAX + 1)
     assert shard.fails(op, predicates=predicates) is TooLarge
-    groups = Caller(1000, 100, tuple(range(65)))
-    assert shard.fails(c.Mkdir(at(), b"x", 0o755), groups) is InvalidArgument
+    for one, count in ((shard, 1025), (Shard(state_format=12), 65)):
+        groups = Caller(1000, 100, tuple(range(count)))
+        assert one.fails(c.Mkdir(at(), b"x", 0o755), groups) is InvalidArgument
     assert untouched(shard) == before
     assert sum(map(len, names)) < COMMAND_BYTES_MAX  # it was the count that was refused
 

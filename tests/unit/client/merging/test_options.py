@@ -19,7 +19,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.commands import RaiseFormat
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, MERGE_STEPS_MAX
 
 needs_git = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
@@ -257,7 +257,7 @@ def test_an_older_cluster_refuses_and_its_clones_merge_after_the_upgrade() -> No
             with pytest.raises(NotSupported):
                 await old.fs.clone(REPO, "/w/kept", keep_base=True)
             assert await old.fs.snapshots.list() == ()
-            old.cluster.internal(RaiseFormat(MERGE_FORMAT))
+            old.cluster.internal(RaiseFormat(STATE_FORMAT))
             async with old.seen_by() as new:
                 await new.merge()
             assert await old.files() == "b=2"
