@@ -103,7 +103,9 @@ def test_the_configurations_of_the_manual(nokv_cluster: LocalCluster, tmp_path: 
     server = StdioServerParameters(command=own["command"], args=own["args"], env=home)
     asyncio.run(list_root(server))
 
-    first, second = re.findall(r"^    nokv (mcp (?:token|--listen).*)$", page, re.MULTILINE)
+    # tests/cluster/test_token_mcp.py sends the cluster's tokens instead.
+    [first] = re.findall(r"`nokv (mcp token create [^`]*)`", page)
+    [second] = re.findall(r"^    nokv (mcp --listen.*)$", page, re.MULTILINE)
     create = ["nokv", *first.split()]
     token = subprocess.run(create, env=home, stdout=subprocess.PIPE, check=True).stdout.decode()
     listen = ["nokv", *second.replace(":7110", ":0").split()]
