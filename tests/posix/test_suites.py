@@ -144,7 +144,9 @@ def test_fsx(
 def test_stress_ng(mount: Namespace, name: str) -> None:
     folder = mount.directory / f"stress-ng-{name}"
     mount.shell(f"mkdir {folder}")
-    workers = 1 if name in {"link", "symlink"} else 2  # each needs half a minute to clean up
+    # A worker for links needs half a minute to clean up. Those of chattr delete each other's open
+    # file, whose flags then cannot be set.
+    workers = 1 if name in {"link", "symlink", "chattr"} else 2
     options = (f"--{name}", workers, f"--{name}-ops", *STRESSORS[name].split(), "-t", STRESS_S)
     output = check(mount, "env", "-C", folder, "stress-ng", "--verify", "--metrics-brief", *options)
     assert "skipping" not in output

@@ -23,7 +23,7 @@ from nokv.client.cluster.core import ClientConfig
 from nokv.client.sync import Client
 from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
-from nokv.mounts import KEEPER_XATTR
+from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.types.formats import RELEASED_FORMATS
 from nokv_fuse.process.workspace import SESSION_S
 
@@ -34,11 +34,20 @@ pytestmark = pytest.mark.fuse
 RUN: Final = f"{' '.join(NOKV)} run"
 
 KILL: Final = f"""{sys.executable} -SE -c '
-import os, sys
-process = int(os.getxattr(sys.argv[1], "{KEEPER_XATTR}"))
+import os, select, signal, sys
+server = int(os.getxattr(sys.argv[1], "{PROCESS_XATTR}"))
+keeper = int(os.getxattr(sys.argv[1], "{KEEPER_XATTR}"))
+ends = os.pidfd_open(server), os.pidfd_open(keeper)
 os.mkdir(sys.argv[2])
-os.kill(process, 9)' $M"""
-"""Makes a directory, and kills the mount at once, while it has the delegation."""
+os.kill(keeper, signal.SIGSTOP)
+os.kill(server, signal.SIGKILL)
+os.kill(keeper, signal.SIGKILL)
+for ended in ends:
+    select.select([ended], [], [])' $M"""
+"""Makes a directory, and kills the mount at once, while it has the delegation.
+
+The server dies first: one that outlives its keeper may still commit.
+"""
 
 PATIENT: Final = """
 from nokv_fuse.writeback import journal
@@ -228,16 +237,14 @@ def test_a_killed_mount(namespace: Namespace, fs: Client, patient: str) -> None:
     assert umount(namespace).returncode == 0, "it had no delegation"
 
     mount(namespace, "/killed", env=patient)
-    namespace.shell("mkdir $M/lost")
-    namespace.signal(signal.SIGKILL)
+    namespace.shell(f"{KILL} $M/lost")
     done = mount(namespace, "/killed")
     assert (done.returncode, "waiting" in done.stderr, "--force" in done.stderr) == (2, True, True)
 
     fs.rename("/killed", "/killed-2")
     assert mount(namespace, "/killed-2", "--force", env=patient).returncode == 0
     fs.rename("/killed-2", "/killed-3")
-    namespace.shell("mkdir $M/lost")
-    namespace.signal(signal.SIGKILL)
+    namespace.shell(f"{KILL} $M/lost-too")
     done = umount(namespace)
     assert (done.returncode, "incomplete" in done.stderr) == (1, True)
 
