@@ -103,9 +103,9 @@ async def run(bench: Bench) -> list[Line]:
             (tree / f"{number:06}").write_bytes(small)
         large = os.urandom(MIB) * bench.scaled(LARGE_MIB)
         async with nokv.connect(cluster.addresses, token=cluster.folder.token) as operator:
-            await operator.workspaces.create("/work")
-            await operator.chown("/work", 1000, 1000)
-            made = await operator.tokens.create("bench", write="/work", user=1000)
+            await operator.workspaces.create("/agent")
+            await operator.chown("/agent", 1000, 1000)
+            made = await operator.tokens.create("bench", write="/agent", user=1000)
         config, user = nokv.ClientConfig(cache_bytes=0), Caller(1000, 1000)
         async with (
             nokv.connect(cluster.addresses, config=config, token=made.secret, cache_dir="") as ours,
@@ -114,7 +114,7 @@ async def run(bench: Bench) -> list[Line]:
             sides = {NOKV: ours, KEYS: theirs}
             for line in lines:
                 for turn, side in in_turns(sides, bench.repeats):
-                    top = f"/work/{side}-{turn}"
+                    top = f"/agent/{side}-{turn}"
                     await sides[side].mkdir(top, exist_ok=True)
                     work = Work(top, large, small, max(4, bench.scaled(FILES)), tree)
                     start_s = time.perf_counter()

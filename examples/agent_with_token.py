@@ -26,7 +26,7 @@ from nokv.errors import NokvError
 with nokv.connect_sync() as fs:
     print(f"agent: I am uid {{os.getuid()}}, and I see", fs.listdir("{TOP}"))
     rows = fs.read("{TOP}/data/rows.txt").splitlines()
-    fs.write_bytes("{TOP}/work/sorted.txt", b"\\n".join(sorted(rows)))
+    fs.write_bytes("{TOP}/results/sorted.txt", b"\\n".join(sorted(rows)))
     for attempt in (lambda: fs.read("{TOP}/payroll.txt"), lambda: fs.unlink("{TOP}/data/rows.txt")):
         try:
             attempt()
@@ -49,20 +49,20 @@ def main() -> None:
         rows = b"\n".join(b"row %d" % (number * 7919 % 10_000) for number in range(10_000))
         fs.publish(TOP, {"payroll.txt": b"secret", "data/rows.txt": rows})
         fs.workspaces.convert(f"{TOP}/data")
-        fs.workspaces.create(f"{TOP}/work")
-        fs.chmod(f"{TOP}/work", 0o777)
-        scopes = "--write", f"{TOP}/work", "--read", f"{TOP}/data"
+        fs.workspaces.create(f"{TOP}/results")
+        fs.chmod(f"{TOP}/results", 0o777)
+        scopes = "--write", f"{TOP}/results", "--read", f"{TOP}/data"
         token = operate("token", "create", "sorter", *scopes, "--user", "1000", "--expires", "1h")
         try:
             inherited = {"NOKV_CLUSTER", "NOKV_TLS_CA"} & os.environ.keys()
             environment = {name: os.environ[name] for name in inherited} | {"NOKV_TOKEN": token}
             other = {} if os.geteuid() else {"user": NOBODY, "group": NOBODY, "extra_groups": ()}
-            with fs.watch(f"{TOP}/work") as changes:
+            with fs.watch(f"{TOP}/results") as changes:
                 agent = [sys.executable, "-c", AGENT]
                 subprocess.run(agent, env=environment, cwd="/", check=True, **other)
                 change = next(iter(changes))
             print(f"operator: {change.path} was written by {change.by}")
-            assert fs.read(f"{TOP}/work/sorted.txt").splitlines() == sorted(rows.splitlines())
+            assert fs.read(f"{TOP}/results/sorted.txt").splitlines() == sorted(rows.splitlines())
         finally:
             operate("token", "revoke", "sorter")
     try:

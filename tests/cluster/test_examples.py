@@ -45,7 +45,7 @@ def test_an_agent_runs_as_another_user_with_only_a_token(nokv_cluster: LocalClus
     assert "[auth] required" in done.stderr
     speakers = sorted(line.partition(":")[0] for line in done.stdout.splitlines())
     assert speakers == ["agent"] * 3 + ["operator"] * 2
-    assert "['data', 'work']" in done.stdout
+    assert "['data', 'results']" in done.stdout
 
 
 @pytest.mark.long

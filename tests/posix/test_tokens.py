@@ -53,9 +53,9 @@ def top(operator: nokv.Client, namespace: Namespace, check_log) -> str:
     operator.chmod(f"{top}/data/list", 0o744)
     operator.chown(f"{top}/data/own", UID, UID)
     operator.workspaces.convert(f"{top}/data")
-    operator.workspaces.create(f"{top}/work")
-    operator.chown(f"{top}/work", UID, UID)
-    made = operator.tokens.create(top[1:], write=f"{top}/work", read=f"{top}/data", user=UID)
+    operator.workspaces.create(f"{top}/results")
+    operator.chown(f"{top}/results", UID, UID)
+    made = operator.tokens.create(top[1:], write=f"{top}/results", read=f"{top}/data", user=UID)
     namespace.shell(f"echo {made.secret} > /mnt/token; mkdir -m 777 /mnt/home")
     namespace.set_variable("NOKV_TOKEN_FILE", "/mnt/token")
     return top
@@ -67,31 +67,31 @@ def top(operator: nokv.Client, namespace: Namespace, check_log) -> str:
 def test_a_mount_shows_only_the_scopes(namespace, top, operator, options, binding) -> None:
     namespace.mount(*options)
     found = namespace.shell(f"cd $M; ls -A . .{top}; df . > /dev/null")
-    assert found.split() == [".:", top[1:], f".{top}:", "data", "work"]
+    assert found.split() == [".:", top[1:], f".{top}:", "data", "results"]
     if binding == "direct":  # pyfuse3 cannot list names without their attributes
         assert namespace.shell(f"ls $M{top}/data/list") == "f\n"
-    namespace.shell(as_user(UID, f"cd $M{top}/work; {GIT}"))
+    namespace.shell(as_user(UID, f"cd $M{top}/results; {GIT}"))
     for refused in (
         "cat secret",
         "mkdir new",
-        "mv work other",
+        "mv results other",
         "exec 3>> data/own",
         "touch data/new",
         "cat data/list/f",
     ):
         assert namespace.run("sh", "-ec", f"cd $M{top}; {refused}").returncode, refused
-    namespace.shell(f"cd $M{top}; cp data/own work/by-root")
-    assert operator.stat(f"{top}/work/by-root").uid == UID
-    assert namespace.run("sh", "-ec", as_user(OTHER, f"touch $M{top}/work/x")).returncode
+    namespace.shell(f"cd $M{top}; cp data/own results/by-root")
+    assert operator.stat(f"{top}/results/by-root").uid == UID
+    assert namespace.run("sh", "-ec", as_user(OTHER, f"touch $M{top}/results/x")).returncode
     namespace.unmount()
 
 
 @pytest.mark.mount
 def test_a_mount_writes_back(namespace, top, operator) -> None:
-    namespace.mount("--write-back", "--subdir", f"{top}/work")
+    namespace.mount("--write-back", "--subdir", f"{top}/results")
     namespace.shell(as_user(UID, f"cd $M; {GIT}"))
     namespace.unmount()
-    assert operator.read(f"{top}/work/repo/closed") == b"open\n"
+    assert operator.read(f"{top}/results/repo/closed") == b"open\n"
 
 
 @pytest.mark.skipif(RELEASE < (6, 9), reason="the kernel cannot resend requests")
@@ -102,11 +102,11 @@ def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:
     other = operator.tokens.create(f"{top[1:]}-other", read=f"{top}/data", user=UID)
     found = namespace.shell(f"""
         cd /mnt; NOKV_TOKEN_FILE=token {COMMAND} mount --daemon --log {namespace.log} $M >&2
-        echo {other.secret} > token; exec 3< $M{top}/data/own 4> $M{top}/work/new; echo 1 >&4
+        echo {other.secret} > token; exec 3< $M{top}/data/own 4> $M{top}/results/new; echo 1 >&4
         {COMMAND} mount --reload $M >&2; cat <&3 >&4; ls $M{top}""")
-    assert found.split() == ["data", "work"]
+    assert found.split() == ["data", "results"]
     namespace.unmount()
-    assert operator.read(f"{top}/work/new") == b"1\n" + b"2" * 10_000
+    assert operator.read(f"{top}/results/new") == b"1\n" + b"2" * 10_000
 
 
 @pytest.mark.mount
@@ -114,7 +114,7 @@ def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:
 def test_a_revoked_mount_refuses_and_can_be_unmounted(namespace, top, operator) -> None:
     namespace.mount()
     operator.tokens.revoke(top[1:])
-    namespace.shell(f"while touch $M{top}/work/x; do :; done; ! cat $M{top}/data/own", 20)
+    namespace.shell(f"while touch $M{top}/results/x; do :; done; ! cat $M{top}/data/own", 20)
     namespace.unmount()
 
 
@@ -130,8 +130,8 @@ def test_a_user_mounts_and_runs_privately(namespace, top, operator, binding, uid
         mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse""")
     mount = f"{COMMAND} mount --daemon --log /mnt/home/log --binding {binding} $M"
     run = f"{COMMAND} run --write-back --accept-if-ok -- sh -ec {shlex.quote(GIT)}"
-    script = f"{mount}; cd $M{top}/work; mkdir a b; (cd a; {GIT}); cd b; {run}"
+    script = f"{mount}; cd $M{top}/results; mkdir a b; (cd a; {GIT}); cd b; {run}"
     namespace.shell(as_user(uid, script))
     assert namespace.run("ls", str(namespace.directory)).returncode
     namespace.shell(as_user(uid, f"{COMMAND} umount $M"))
-    assert [operator.stat(f"{top}/work/{one}/repo/big").uid for one in "ab"] == [UID, UID]
+    assert [operator.stat(f"{top}/results/{one}/repo/big").uid for one in "ab"] == [UID, UID]
