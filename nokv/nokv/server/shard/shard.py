@@ -42,6 +42,7 @@ from nokv.server.datadir import (
     state_path,
 )
 from nokv.server.net.door import Door, Doors, Port, report
+from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.tokens import Tokens
 from nokv.server.shard.backups import BackupImages
@@ -54,7 +55,7 @@ from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Membership, PeerNetwork, configured_members
 from nokv.server.shard.service import NO_SPACE, Service, Space
 from nokv.server.shard.sessions import SessionAges
-from nokv.server.shard.token_reads import FirstShard, read_here
+from nokv.server.shard.token_reads import read_here
 from nokv.server.shard.watches import Watches
 from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.machine import StateMachine
@@ -245,10 +246,10 @@ class Shard:
 
     def _make_rpc(self) -> RpcServer:
         config, shard = self.config, self.number
-        self._first = FirstShard(
-            config.rpc.listen, self.identity, lambda: self.tls and self.tls.client
+        self._own_node = OwnNode(
+            config.rpc.listen, self.identity, lambda: self.tls and self.tls.client, "nokv shard"
         )
-        ask = self._first.read if shard else partial(read_here, self.group, self.port)
+        ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
         self.tokens = Tokens(ask, self.now_s)
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.requires_auth = config.auth.required
@@ -399,7 +400,7 @@ class Shard:
             self._loop.remove_reader(self._channel_end.fileno())
         self.port.hold_until = None
         self.backups.close_all()
-        await self._first.close()
+        await self._own_node.close()
         await self.driver.close()
         self.kv.close()
         os.close(self._lock_fd)

@@ -26,14 +26,13 @@ from nokv.server import logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import SIGNER_FOLDER, NodeFile, read_identity
 from nokv.server.net.door import Door, Port
+from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.tokens import Tokens
 from nokv.server.process import ProcessSpec, die_with_parent
-from nokv.server.signer.node import OwnNode
 from nokv.server.signer.service import SignerService
 from nokv.server.signer.store import SignerStore
 from nokv.server.tls import CurrentTls
-from nokv.types.tokens import GetTokens, TokensReply
 from nokv.wire.rpc import SIGNER
 
 log = logging.getLogger("nokv.signer")
@@ -48,8 +47,8 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
         loop.add_signal_handler(number, stop.set)
     volume = identity.cluster.volume
     store = SignerStore(open_plain(volume), volume.volume, config.worker.grace_ms / 1000)
-    node = OwnNode(config.rpc.listen, identity, tls.client)
-    tokens = Tokens(lambda ids: node.read(0, GetTokens(ids), TokensReply), time.monotonic)
+    node = OwnNode(config.rpc.listen, identity, tls.client, "nokv signer")
+    tokens = Tokens(node.tokens, time.monotonic)
     service = SignerService(config, identity, store, node)
     server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens)
     taking: set[asyncio.Task[None]] = set()

@@ -24,8 +24,8 @@ from nokv.objects.layout import VOLUME_OBJECT, ObjectName, format_name, parse_na
 from nokv.objects.tickets import Sealer, covered
 from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
+from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import Call
-from nokv.server.signer.node import OwnNode
 from nokv.server.signer.store import SignerStore
 from nokv.server.signer.uploads import Uploads
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES, TICKETS_MAX, UINT63_MAX

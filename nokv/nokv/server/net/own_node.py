@@ -1,4 +1,4 @@
-"""The signer's connections to the shard processes of its own node."""
+"""The connections of a process to the shard processes of its own node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from nokv.server.datadir import NodeFile
+from nokv.server.net.tokens import TRUST_S
 from nokv.types.reads import Read
+from nokv.types.tokens import GetTokens, TokensReply
 from nokv.types.values import Caller
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
@@ -23,21 +25,25 @@ class OwnNode:
     """Connects to a shard at its first use, with the cluster's token. Methods raise NokvError."""
 
     def __init__(
-        self, address: str, identity: NodeFile, tls: Callable[[], ssl.SSLContext | None]
+        self, address: str, identity: NodeFile, tls: Callable[[], ssl.SSLContext | None], agent: str
     ) -> None:
         cluster = identity.cluster
         token = cluster.worker_token.encode()
-        self._hello = Hello(PROTOCOL, cluster.cluster, "", Role.WORKER, token, "nokv signer")
+        self._hello = Hello(PROTOCOL, cluster.cluster, "", Role.WORKER, token, agent)
         self._address = address
         self._tls = tls
         self._connections: dict[int, RpcConnection] = {}
         self._opening: dict[int, asyncio.Lock] = {}
 
-    async def read(self, shard: int, request: Read, kind: type[V]) -> V:
+    async def read(self, shard: int, request: Read, kind: type[V], timeout_s: float = CALL_S) -> V:
         """Run a linearizable read."""
         connection = await self._connection(shard)
-        reply = await connection.call(Query(Caller(), request), timeout_s=CALL_S)
+        reply = await connection.call(Query(Caller(), request), timeout_s=timeout_s)
         return expect(expect(reply, QueryReply).value, kind)
+
+    async def tokens(self, ids: tuple[int, ...]) -> TokensReply:
+        """Read tokens from shard 0 (`nokv.server.net.tokens.Ask`)."""
+        return await self.read(0, GetTokens(ids), TokensReply, TRUST_S)
 
     async def leads(self, shard: int) -> bool:
         """Return whether this node leads a shard."""
