@@ -29,6 +29,7 @@ from nokv.errors import (
     Stale,
     Unavailable,
 )
+from nokv.objects.tasks import retrieve_error
 from nokv.types.events import EventKind
 from nokv.types.values import At
 from nokv.types.watch import (
@@ -288,7 +289,7 @@ class Watch:
                 self._give_up(failed)
             work = self.open() if failed is None else self._connect(failed)
             self._connecting = asyncio.create_task(work)
-            self._connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
+            self._connecting.add_done_callback(retrieve_error)
         task, now = self._connecting, asyncio.get_running_loop().time()
         await asyncio.wait([task], timeout=None if end is None else end - now)
         if not task.done() or self._closed:

@@ -38,6 +38,7 @@ from nokv.objects.port import (
     check_name,
     check_prefix,
 )
+from nokv.objects.tasks import retrieve_error
 from nokv.objects.threads import Threads
 
 P = ParamSpec("P")
@@ -115,7 +116,7 @@ class LocalStore:
             # thread has it, wait for the remaining calls: the caller may delete the object next.
             if not done.cancel() and not rename.acquire(blocking=False):
                 await asyncio.wait([waiter])
-            waiter.add_done_callback(_consume)
+            waiter.add_done_callback(retrieve_error)
             raise
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
@@ -484,9 +485,3 @@ def _sync(file: int) -> None:
         fcntl.fcntl(file, fcntl.F_FULLFSYNC)
     else:
         os.fsync(file)
-
-
-def _consume(waiter: asyncio.Future[None]) -> None:
-    """Retrieve the outcome of an abandoned put, so that asyncio does not log it."""
-    if not waiter.cancelled():
-        waiter.exception()

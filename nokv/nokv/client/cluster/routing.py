@@ -77,7 +77,7 @@ STATUS_PAUSE_S: Final = 0.1
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 1.0
 
-_PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
+PASSING = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 """Errors of a read that may succeed at another node or a little later."""
 
 _REFUSALS = (Overloaded, WrongCluster, NotReady, Forbidden)
@@ -607,7 +607,7 @@ class Router:
             left_s = max(0.001, end - loop.time())
             try:
                 return await connection.call(body, timeout_s=min(left_s, READ_ATTEMPT_S))
-            except _PASSING as error:
+            except PASSING as error:
                 self.doubt(connection, error)
                 pause = backoff_s(attempt, self._rng)
                 if loop.time() + pause >= end:
@@ -680,7 +680,7 @@ class Router:
         if connection is not None:
             try:
                 reply = await connection.call(query, timeout_s=min(timeout_s, READ_ATTEMPT_S))
-            except _PASSING as error:
+            except PASSING as error:
                 return await self._query_again(query, timeout_s, node, connection, error)
             if isinstance(reply, QueryReply):
                 return reply
@@ -714,7 +714,7 @@ class Router:
                         connection = await self.connection(node)
                     left_s = max(0.001, end - loop.time())
                     reply = await connection.call(query, timeout_s=min(left_s, READ_ATTEMPT_S))
-                except _PASSING as passed:
+                except PASSING as passed:
                     reasons[node.address] = passed.message
                     self._rest(node)
                 except TimeoutError:

@@ -16,18 +16,15 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from nokv.client.cluster.nodes import Node
-from nokv.client.cluster.routing import READ_ATTEMPT_S, Router
+from nokv.client.cluster.routing import PASSING, READ_ATTEMPT_S, Router
 from nokv.errors import (
-    DeadlineExceeded,
     Forbidden,
     NotLeader,
-    NotReady,
     ObjectCorrupt,
     ObjectStoreDenied,
     ObjectStoreError,
     ObjectStoreUnavailable,
     Overloaded,
-    Unavailable,
 )
 from nokv.objects.addresses import is_protected
 from nokv.objects.http import Answer, HttpClient
@@ -35,6 +32,7 @@ from nokv.objects.layout import sums_of
 from nokv.objects.port import LIST_NAMES_MAX, Data
 from nokv.objects.read import Part
 from nokv.objects.retry import RetryingStore
+from nokv.objects.tasks import retrieve_error
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
@@ -63,7 +61,6 @@ RECHECK_S: Final = 5.0
 """While the node carries the bytes, that check is repeated this often."""
 
 _BUSY: Final = frozenset({408, 409, 429, 503})
-_PASSING: Final = (Unavailable, DeadlineExceeded, NotReady, Overloaded, NotLeader)
 
 
 class SignerLink:
@@ -89,13 +86,13 @@ class SignerLink:
                 connection = None
                 if self._opening is None or self._opening.done():
                     self._opening = asyncio.create_task(self._open())
-                    self._opening.add_done_callback(_consume)
+                    self._opening.add_done_callback(retrieve_error)
                 connection = await asyncio.shield(self._opening)
             if self._watching is None:
                 self._heard_s = time.monotonic()
                 self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)
             reply = await connection.call(body, timeout_s=timeout_s)
-        except _PASSING as error:
+        except PASSING as error:
             self._router.check_token()
             if isinstance(error, NotLeader) and connection is not None and not connection.closed:
                 self._needs_leader = True
@@ -253,7 +250,7 @@ class SignedStore:
         is_idle = self._checking is None or self._checking.done()
         if not self._is_direct and is_idle and time.monotonic() >= self._check_due_s:
             self._checking = asyncio.create_task(self.open())
-            self._checking.add_done_callback(_consume)
+            self._checking.add_done_callback(retrieve_error)
         return self._is_direct
 
     async def delete(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
@@ -308,9 +305,3 @@ def _needs_keys() -> Forbidden:
     return Forbidden(
         "a token cannot use the object store itself", hint="ask the cluster's operator"
     )
-
-
-def _consume(task: asyncio.Task[object]) -> None:
-    """Mark a task's error as retrieved, because its callers may be gone."""
-    if not task.cancelled():
-        task.exception()

@@ -22,6 +22,7 @@ from nokv.objects.memory import MemoryStore
 from nokv.objects.port import Data
 from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import S3Store
+from nokv.objects.tasks import retrieve_error
 from nokv.objects.volume import await_volume
 from nokv.types.limits import SUM_BYTES
 from nokv.types.values import StoredObject
@@ -79,7 +80,7 @@ class SignerStore:
         is_idle = self._opening is None or self._opening.done()
         if is_idle and time.monotonic() >= self._due_s:
             self._opening = asyncio.create_task(self._probe())
-            self._opening.add_done_callback(_consume)
+            self._opening.add_done_callback(retrieve_error)
         if self._verdict is None:
             assert self._opening is not None
             await asyncio.shield(self._opening)
@@ -177,7 +178,7 @@ class SignerStore:
             self._slots.release()
         else:
             self._storing[name] = asyncio.create_task(self._create(name, data))
-            self._storing[name].add_done_callback(_consume)
+            self._storing[name].add_done_callback(retrieve_error)
         await asyncio.shield(self._storing[name])
 
     async def _create(self, name: str, data: bytes) -> None:
@@ -208,9 +209,3 @@ class SignerStore:
         await self._store.put(name, data)
         self._takes_conditions = False
         return None
-
-
-def _consume(task: asyncio.Task[None]) -> None:
-    """Mark a task's error as retrieved, because its callers may be gone."""
-    if not task.cancelled():
-        task.exception()

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from nokv.errors import NokvError, QuotaExceeded, SessionExpired, UnknownSession, UploadRefused
 from nokv.objects.layout import ObjectName
+from nokv.objects.tasks import retrieve_error
 from nokv.types.limits import SUM_BYTES, TOKENS_MAX
 from nokv.types.reads import ListSessions, SessionReply, SessionsReply
 
@@ -104,7 +105,7 @@ class Uploads:
         """Return a session as it is now, with its published ranges from the lowest upload on."""
         if key not in account.asked:
             task = asyncio.create_task(self._settle(account, key))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            task.add_done_callback(retrieve_error)
             account.asked[key] = set(), task
         waiting, task = account.asked[key]
         waiting.update(uploads)
