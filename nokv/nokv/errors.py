@@ -552,6 +552,13 @@ class ObjectMissing(ObjectStoreError):
     code = 81
 
 
+class ImportedObjectChanged(ObjectMissing):
+    """An object was changed or deleted in its bucket after a file was imported from it."""
+
+    code = 91
+    default_hint = "bring the directory up to date: nokv import --refresh"
+
+
 class ObjectCorrupt(ObjectStoreError):
     """An object does not match its checksum; none of its data was returned."""
 

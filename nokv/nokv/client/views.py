@@ -132,6 +132,16 @@ async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[Sn
         after = page.rows[-1].name if page.rows else after
 
 
+async def view_pages(core: Core, options: Options) -> AsyncIterator[tuple[ViewReply, ...]]:
+    """Yield the views of one shard, in pages."""
+    more, after = True, 0
+    while more:
+        page = await query(core, options, ListViews(after), ViewsReply)
+        yield page.rows
+        more = page.more and bool(page.rows)
+        after = page.rows[-1].view if page.rows else after
+
+
 @asynccontextmanager
 async def claiming(core: Core, options: Options, name: str) -> AsyncIterator[bool]:
     """Keep other clients from giving a snapshot this name. Yield whether any shard has it.

@@ -35,13 +35,17 @@ REGION_TIMEOUT_S = 5.0
 class AwsSettings:
     """The settings for requests to S3. All methods may block.
 
+    Args:
+        profile: replaces AWS_PROFILE and the keys in the environment, unless it is empty.
+
     Raises:
-        ObjectStoreDenied: AWS_PROFILE names a profile that does not exist.
+        ObjectStoreDenied: the profile does not exist.
         ObjectStoreError: a file of the settings cannot be read.
     """
 
-    def __init__(self) -> None:
-        self._session = _session()
+    def __init__(self, profile: str = "") -> None:
+        self._profile = profile
+        self._session = _session(profile)
         self._last: S3Credential | None = None
         self.must_search = False
         """Whether `credentials` must ask their source again instead of botocore's cache."""
@@ -57,15 +61,15 @@ class AwsSettings:
         """URL of the server that the AWS tools use for S3; "" for AWS itself."""
         if self._session.get_config_variable("ignore_configured_endpoint_urls"):
             return ""
+        found = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+        return (found or self.own_endpoint).strip()
+
+    @property
+    def own_endpoint(self) -> str:
+        """URL of the server that the profile names for S3; "" if it names none."""
         profile = self._session.get_scoped_config()
         services = self._session.full_config.get("services", {}).get(profile.get("services"), {})
-        found: str = (
-            os.environ.get("AWS_ENDPOINT_URL_S3")
-            or os.environ.get("AWS_ENDPOINT_URL")
-            or services.get("s3", {}).get("endpoint_url")
-            or profile.get("endpoint_url")
-            or ""
-        )
+        found: str = services.get("s3", {}).get("endpoint_url") or profile.get("endpoint_url") or ""
         return found.strip()
 
     @property
@@ -102,7 +106,7 @@ class AwsSettings:
 
     def _find_credentials(self, now: datetime) -> S3Credential:
         if self.must_search:
-            self._session = _session()
+            self._session = _session(self._profile)
         found = self._session.get_credentials()
         if found is None:
             raise ObjectStoreDenied("there are no AWS credentials")
@@ -118,6 +122,10 @@ class AwsSettings:
             "token": _clean(frozen.token, "session token") or None,
             "expires_at": expiry and expiry.astimezone(UTC),  # obstore refuses dateutil's zones
         }
+
+    def s3_client(self, **arguments: object) -> _Untyped:
+        """Return a client of botocore for S3, with these arguments of `create_client`."""
+        return self._session.create_client("s3", **arguments)
 
     def region_of(self, bucket_url: str) -> str:
         """Return the region that AWS names in a header of each answer; "" without that header.
@@ -149,15 +157,16 @@ def _clean(value: str | None, name: str) -> str:
     return text
 
 
-def _session() -> _Untyped:
+def _session(profile: str) -> _Untyped:
     import botocore.exceptions
     import botocore.session
 
-    session = botocore.session.Session()
+    session = botocore.session.Session(profile=profile or None)
     try:
         session.get_scoped_config()
     except botocore.exceptions.ProfileNotFound as error:
-        raise ObjectStoreDenied(str(error), hint="correct AWS_PROFILE") from error
+        hint = "add it to ~/.aws/config on this machine" if profile else "correct AWS_PROFILE"
+        raise ObjectStoreDenied(str(error), hint=hint) from error
     except botocore.exceptions.BotoCoreError as error:
         raise ObjectStoreError(f"the AWS settings cannot be read: {error}") from error
     return session

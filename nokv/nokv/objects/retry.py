@@ -90,16 +90,80 @@ class _Line:
         """When the last attempt succeeded, by the clock of the event loop."""
 
 
-class RetryingStore:
-    """Wraps an `ObjectStore` and retries its operations.
+class Retries:
+    """Runs the operations on one store, and repeats them.
 
     Args:
-        store: the wrapped store.
         policy: the limits.
         outcomes: counts the attempts; several stores may share it.
         rng: random numbers for the jitter.
         sleep: waits for a number of seconds.
     """
+
+    def __init__(
+        self,
+        policy: RetryPolicy | None = None,
+        outcomes: Outcomes | None = None,
+        *,
+        rng: random.Random | None = None,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._policy = policy or RetryPolicy()
+        self._outcomes = outcomes or Outcomes()
+        self._rng = rng or random.Random()
+        self._sleep = sleep
+        self._lines: defaultdict[Operation, _Line] = defaultdict(_Line)
+
+    async def run(
+        self, operation: Operation, name: str, call: Callable[[], Awaitable[T]], n_bytes: int = 0
+    ) -> T:
+        """Return the result of `call`, which moves `n_bytes`, at most BLOCK_BYTES."""
+        policy, line = self._policy, self._lines[operation]
+        clock = asyncio.get_running_loop().time
+        start_s = clock()
+        end_s = start_s + policy.deadline_s
+        took_s = 0.0
+        attempt = 0
+        while True:
+            attempt += 1
+            self._outcomes.attempts += 1
+            waiting_s = clock()
+            await line.room.acquire(n_bytes)
+            # Waiting does not count while others succeed: the line is slow, but the store is there.
+            end_s += max(0.0, line.moved_s - waiting_s)
+            begun_s = clock()
+            limit_s = max(policy.attempt_deadline_s, 2 * took_s, 2 * line.took_s)
+            try:
+                async with asyncio.timeout_at(min(end_s, begun_s + limit_s)):
+                    result = await call()
+                line.moved_s = clock()
+                self._outcomes.error = ""
+                if line.moved_s - begun_s < policy.attempt_deadline_s / 2:
+                    line.room.resize(line.room.limit_bytes + n_bytes)
+                return result
+            except ObjectStoreError as error:
+                self._outcomes.failed(error)
+                if not isinstance(error, ObjectStoreUnavailable):
+                    raise
+                failure = error
+            except TimeoutError as error:
+                failure = ObjectStoreUnavailable(f"{operation} {name}: no answer in time")
+                failure.__cause__ = error
+                self._outcomes.failed(failure)
+                line.room.resize(BLOCK_BYTES)
+            finally:
+                took_s = line.took_s = clock() - begun_s
+                line.room.release(n_bytes)
+            pause_s = policy.pause_s(attempt, self._rng)
+            is_last = operation not in UNTIL_DEADLINE and attempt == policy.attempts
+            if is_last or clock() + pause_s >= end_s:
+                message = f"{failure.message}; tried for {max(1.0, clock() - start_s):.0f} s"
+                raise ObjectStoreUnavailable(message, hint=failure.hint) from failure
+            await self._sleep(pause_s)
+
+
+class RetryingStore:
+    """Wraps an `ObjectStore` and retries its operations. Further arguments: see `Retries`."""
 
     def __init__(
         self,
@@ -111,11 +175,7 @@ class RetryingStore:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self.inner = store
-        self._policy = policy or RetryPolicy()
-        self._outcomes = outcomes or Outcomes()
-        self._rng = rng or random.Random()
-        self._sleep = sleep
-        self._lines: defaultdict[Operation, _Line] = defaultdict(_Line)
+        self._retry = Retries(policy, outcomes, rng=rng, sleep=sleep).run
 
     async def put(self, name: str, data: Data) -> None:
         """Store an object."""
@@ -167,49 +227,3 @@ class RetryingStore:
     async def close(self) -> None:
         """Close the wrapped store."""
         await self.inner.close()
-
-    async def _retry(
-        self, operation: Operation, name: str, call: Callable[[], Awaitable[T]], n_bytes: int = 0
-    ) -> T:
-        policy, line = self._policy, self._lines[operation]
-        clock = asyncio.get_running_loop().time
-        start_s = clock()
-        end_s = start_s + policy.deadline_s
-        took_s = 0.0
-        attempt = 0
-        while True:
-            attempt += 1
-            self._outcomes.attempts += 1
-            waiting_s = clock()
-            await line.room.acquire(n_bytes)
-            # Waiting does not count while others succeed: the line is slow, but the store is there.
-            end_s += max(0.0, line.moved_s - waiting_s)
-            begun_s = clock()
-            limit_s = max(policy.attempt_deadline_s, 2 * took_s, 2 * line.took_s)
-            try:
-                async with asyncio.timeout_at(min(end_s, begun_s + limit_s)):
-                    result = await call()
-                line.moved_s = clock()
-                self._outcomes.error = ""
-                if line.moved_s - begun_s < policy.attempt_deadline_s / 2:
-                    line.room.resize(line.room.limit_bytes + n_bytes)
-                return result
-            except ObjectStoreError as error:
-                self._outcomes.failed(error)
-                if not isinstance(error, ObjectStoreUnavailable):
-                    raise
-                failure = error
-            except TimeoutError as error:
-                failure = ObjectStoreUnavailable(f"{operation} {name}: no answer in time")
-                failure.__cause__ = error
-                self._outcomes.failed(failure)
-                line.room.resize(BLOCK_BYTES)
-            finally:
-                took_s = line.took_s = clock() - begun_s
-                line.room.release(n_bytes)
-            pause_s = policy.pause_s(attempt, self._rng)
-            is_last = operation not in UNTIL_DEADLINE and attempt == policy.attempts
-            if is_last or clock() + pause_s >= end_s:
-                message = f"{failure.message}; tried for {max(1.0, clock() - start_s):.0f} s"
-                raise ObjectStoreUnavailable(message, hint=failure.hint) from failure
-            await self._sleep(pause_s)

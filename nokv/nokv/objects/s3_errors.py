@@ -92,10 +92,15 @@ def _element(body: str, name: str) -> str:
 
 def typed_error(operation: str, name: str, bucket: str, error: Exception) -> ObjectStoreError:
     """Return the `ObjectStoreError` for an error of obstore."""
-    where = f"{operation} {name}"
     answer = answer_in(error)
     if not answer.status:
-        return _without_answer(where, error)
+        return _without_answer(f"{operation} {name}", error)
+    return refusal(operation, name, bucket, answer)
+
+
+def refusal(operation: str, name: str, bucket: str, answer: Answer) -> ObjectStoreError:
+    """Return the `ObjectStoreError` for a server's answer."""
+    where = f"{operation} {name}"
     status, code = answer.status, answer.code
     if code == "NoSuchBucket":
         return ObjectStoreError(

@@ -15,6 +15,7 @@ from nokv.state.ops import (
     copy,
     create,
     delegate,
+    import_objects,
     internal,
     merge,
     merge_steps,
@@ -109,6 +110,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
     **scope.HANDLERS,
+    **import_objects.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {
@@ -134,6 +136,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **merge_steps.CHECKS,
     **tokens.CHECKS,
     **scope.CHECKS,
+    **import_objects.CHECKS,
 }
 
 

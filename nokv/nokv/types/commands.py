@@ -25,6 +25,7 @@ from nokv.types.shards import (
     Place,
     RemoveShard,
 )
+from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.tokens import CreateToken, MakeScope, RevokeToken
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, RestoreTrash, Trash
 from nokv.types.values import At, Caller, ChunkMap, Marks, Strict, Volume
@@ -347,6 +348,7 @@ InnerOp = (
     | Trash
     | RestoreTrash
     | CloneFirst
+    | Import
 )
 
 
@@ -736,6 +738,9 @@ Op = (
     | MakeScope
     | CreateToken
     | RevokeToken
+    | Import
+    | AddSource
+    | RemoveSource
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -773,6 +778,8 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     MakeScope,
     CreateToken,
     RevokeToken,
+    AddSource,
+    RemoveSource,
 )
 """Accepted only from clients that have the cluster's token."""
 

@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 17
+STATE_FORMAT: Final = 18
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -48,6 +48,9 @@ MERGE_FORMAT: Final = 16
 
 TOKEN_FORMAT: Final = 17
 """From this format on, there are tokens, and a directory can become a workspace."""
+
+FOREIGN_FORMAT: Final = 18
+"""From this format on, files can consist of foreign objects."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

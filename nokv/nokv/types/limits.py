@@ -213,6 +213,15 @@ SNAPSHOTS_PER_TOKEN_MAX = 512
 VIEW_DEPTH_MAX = 64
 """Origins below a clone of a clone of a clone."""
 
+SOURCES_MAX = 1024
+"""Sources of imports in a volume."""
+
+KEY_BYTES_MAX = 1024
+"""The key of a foreign object, as in S3."""
+
+IMPORT_BYTES_MAX = 32 * 1024 * 1024
+"""Chunk records that one command imports. An object of 5 TiB fits if its key has 200 bytes."""
+
 SESSION_TTL_NS_MIN = 1_000_000_000
 """The shortest time to live of a session. The SDK needs at least 5 s."""
 

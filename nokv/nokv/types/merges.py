@@ -193,6 +193,8 @@ class Node(Lenient, frozen=True):
     """Names below a directory, at any depth."""
     grafts: int
     """Views below a directory."""
+    imported: bytes = b""
+    """Identifies the foreign object that its contents were imported from; empty after a write."""
 
 
 class NodesReply(Lenient, frozen=True, tag=45):

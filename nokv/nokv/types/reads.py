@@ -7,7 +7,7 @@ from typing import Annotated
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
-from nokv.types.formats import since
+from nokv.types.formats import FOREIGN_FORMAT, since
 from nokv.types.gc import (
     GetPendingDrops,
     GetWaiting,
@@ -28,6 +28,7 @@ from nokv.types.merges import (
     SidesReply,
 )
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
+from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
 from nokv.types.tokens import FindScopes, GetTokens, ListTokens, ScopesReply, TokensReply
 from nokv.types.trash import ListTrash, TrashPage
 from nokv.types.values import At, Attr, Lenient, StoredChunk, Strict
@@ -69,6 +70,8 @@ class Lookup(Strict, frozen=True, tag=2):
     path: Annotated[At | None, since(3)] = None
     """Another address of the directory, by which the caller found it earlier. If it leads elsewhere
     now, an absent name is Stale. With `map_bytes`, the reply has no map then."""
+    foreign: Annotated[bool, since(FOREIGN_FORMAT)] = False
+    """As for BodyMap. Without it, the reply omits a map with foreign extents."""
 
 
 class ReadLink(Strict, frozen=True, tag=3):
@@ -116,6 +119,9 @@ class BodyMap(Strict, frozen=True, tag=5):
     """With `session`: the body of a lease, as of `lease_version`; 0 reads the current body."""
     lease_version: int = 0
     """With `body`: the version of the lease. A session may have several leases for one body."""
+    foreign: Annotated[bool, since(FOREIGN_FORMAT)] = False
+    """The client can read foreign extents. A released one would take them for other bytes, so
+    without this they are NotSupported."""
 
 
 class BodyMaps(Strict, frozen=True, tag=59):
@@ -124,6 +130,8 @@ class BodyMaps(Strict, frozen=True, tag=59):
     files: tuple[At, ...]
     """1 to MAPS_MAX."""
     at_version: int = PRESENT
+    foreign: Annotated[bool, since(FOREIGN_FORMAT)] = False
+    """As for BodyMap."""
 
 
 class GetXattr(Strict, frozen=True, tag=6):
@@ -277,6 +285,8 @@ Read = (
     | GetTokens
     | ListTokens
     | FindScopes
+    | ListSources
+    | FindForeign
 )
 
 OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens)
@@ -620,4 +630,6 @@ ReadValue = (
     | LogReply
     | TokensReply
     | ScopesReply
+    | SourcesReply
+    | ForeignReply
 )

@@ -21,6 +21,10 @@ DEFAULT_LIST = b"system.posix_acl_default"
 ROOT_VIEW = 0
 ROOT_INODE = 1
 
+INLINE = -1
+FOREIGN = -2
+"""As `StoredExtent.object`: the bytes are in the record, or in a foreign object."""
+
 
 class Strict(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """Base of everything that is stored, replicated or sent to a server."""
@@ -211,13 +215,14 @@ class StoredExtent(Strict, frozen=True):
     offset: int
     length: int
     object: int
-    """Index in the chunk's objects, or -1 if the bytes are inline."""
+    """Index in the chunk's objects, or INLINE, or FOREIGN."""
     object_offset: int
     born: int
     """Version at which this hold of the object began, which may differ from the record's version.
     """
     data: bytes = b""
-    """The inline bytes. For an object in a reply to a token: the seal of its `Ticket`."""
+    """The inline bytes, or the encoded `ForeignObject`. For an object in a reply to a token: the
+    seal of its `Ticket`."""
 
 
 class StoredChunk(Strict, frozen=True):
@@ -225,6 +230,16 @@ class StoredChunk(Strict, frozen=True):
 
     objects: tuple[StoredObject, ...]
     extents: tuple[StoredExtent, ...]
+
+    @property
+    def has_foreign(self) -> bool:
+        """Whether some of its bytes are in a foreign object."""
+        return FOREIGN in [one.object for one in self.extents]
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether the record itself contains all its bytes."""
+        return not self.objects and not self.has_foreign
 
 
 class Lease(Strict, frozen=True):

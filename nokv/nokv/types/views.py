@@ -308,6 +308,8 @@ class ViewReply(Lenient, frozen=True):
     """The present path of its origin; empty: none."""
     identity: tuple[int, int] = (0, 0)
     """As in SnapshotReply."""
+    cloned_view: int = -1
+    """The view in the identity of the directory that it can be merged with; -1: none."""
 
     @property
     def path_text(self) -> str:

@@ -1,7 +1,8 @@
 """Build, overlay and cut chunk records, with pure functions over `StoredChunk`.
 
 Extents are ascending and disjoint; gaps between them read as zeros. Each extent carries the version
-at which its hold of the object began, also after it is cut.
+at which its hold of the object began, also after it is cut. A foreign extent has no entry in
+`objects` and no hold, so the collector never learns of its object.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from itertools import islice
 from operator import attrgetter
 
 from nokv.types.limits import CHUNK_BYTES
-from nokv.types.values import ChunkMap, StoredChunk, StoredExtent, StoredObject
+from nokv.types.values import INLINE, ChunkMap, StoredChunk, StoredExtent, StoredObject
 
 ObjectName = tuple[int, int, int, int, int]
 Hold = tuple[StoredObject, int]
@@ -44,10 +45,11 @@ def slice_extent(extent: StoredExtent, start: int, end: int) -> StoredExtent:
     assert 0 <= skip < extent.length, "a slice begins inside its extent"
     assert start < end <= extent.offset + extent.length, "a slice ends inside its extent"
     length = end - start
-    if extent.object < 0:
+    if extent.object == INLINE:
         data = extent.data[skip : skip + length]
-        return StoredExtent(start, length, -1, 0, extent.born, data)
-    return StoredExtent(start, length, extent.object, extent.object_offset + skip, extent.born, b"")
+        return StoredExtent(start, length, INLINE, 0, extent.born, data)
+    offset = extent.object_offset + skip
+    return StoredExtent(start, length, extent.object, offset, extent.born, extent.data)
 
 
 def outside(extents: Iterable[StoredExtent], start: int, end: int) -> list[StoredExtent]:

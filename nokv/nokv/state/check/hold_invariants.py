@@ -27,7 +27,8 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Present, Txn
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
-from nokv.types.values import StoredChunk
+from nokv.types.sources import decode_foreign
+from nokv.types.values import FOREIGN, StoredChunk
 
 ChunkKey = tuple[int, int, int, int]
 """(view, inode, body, chunk)."""
@@ -119,7 +120,10 @@ def _check_chunk(state: _State, key: ChunkKey, chunk: StoredChunk) -> None:
         assert extent.length > 0, f"chunk {key} has an extent of no bytes"
         end = extent.offset + extent.length
         assert 0 < extent.born <= state.counters.version, f"chunk {key} has an unborn hold"
-        if extent.object < 0:
+        if extent.object == FOREIGN:
+            found = decode_foreign(extent.data)
+            assert extent.object_offset + extent.length <= found.length, f"foreign data of {key}"
+        elif extent.object < 0:
             assert len(extent.data) == extent.length, f"inline data of chunk {key}"
         else:
             length = chunk.objects[extent.object].length

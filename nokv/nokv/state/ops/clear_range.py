@@ -52,6 +52,7 @@ def clear_range(ctx: Context, op: ClearRange) -> Published:
         ctime_ns=now,
         generation=ctx.version,
         sha256=b"",
+        imported=b"",
     )
     ctx.store_inode(view, ino, after)
     directory, name = place_of(ctx, found)

@@ -240,6 +240,7 @@ def write_whole(
         body=number,
         body_born=ctx.version if number else 0,
         sha256=source.sha256,
+        imported=source.imported,
     )
 
 
@@ -298,6 +299,7 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
         body=number,
         body_born=born,
         sha256=b"",
+        imported=b"",
     )
     if ctx.caller.uid:
         after = replace(after, mode=access.clear_privileges(after.mode))

@@ -433,6 +433,7 @@ def _new_body(ctx: Context, op: Publish, view: int, ino: int, inode: Inode) -> I
         body=body,
         body_born=ctx.version if body else 0,
         sha256=op.sha256,
+        imported=b"",
     )
 
 
@@ -486,6 +487,7 @@ def _merge_body(
         body=body,
         body_born=born,
         sha256=b"",
+        imported=b"",
     )
     return after, written
 

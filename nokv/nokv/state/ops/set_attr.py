@@ -134,7 +134,7 @@ def _with_size(ctx: Context, found: Found, inode: Inode, size: int) -> Inode:
     need(found.inode, ctx.caller, W)
     if size != inode.size:
         cut = truncate_body(ctx, found.view, found.ino, inode, size)
-        inode = replace(cut, generation=ctx.version, sha256=b"", mtime_ns=ctx.wall_ns)
+        inode = replace(cut, generation=ctx.version, sha256=b"", imported=b"", mtime_ns=ctx.wall_ns)
     return replace(inode, mode=clear_privileges(inode.mode)) if ctx.caller.uid else inode
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from nokv.errors import BodyGone, InvalidArgument, IsADirectory, Stale
+from nokv.errors import BodyGone, InvalidArgument, IsADirectory, NotSupported, Stale
 from nokv.state.bodies.packs import with_sums
 from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr
 from nokv.state.store import keys
@@ -19,7 +19,7 @@ from nokv.state.tree import access
 from nokv.state.tree.cover import cover_of
 from nokv.state.tree.resolve import resolve
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, SUM_BYTES, UINT63_MAX
-from nokv.types.reads import UNCOUNTED, BodyMap, BodyMapReply, ChunkAt
+from nokv.types.reads import UNCOUNTED, BodyMap, BodyMapReply, ChunkAt, Lookup
 from nokv.types.values import Attr, Caller, Lease, Lenient, StoredChunk
 
 REPLY_BYTES_MAX = 1024 * 1024
@@ -103,13 +103,17 @@ def body_map(source: Source, caller: Caller, request: BodyMap) -> BodyMapReply:
         if cost >= REPLY_BYTES_MAX:
             return BodyMapReply(attr, tuple(chunks), index)
         chunk = with_sums(source, decode_chunk(body_of(value)))
+        if not request.foreign and chunk.has_foreign:
+            message = "{} was imported from a bucket, and this client cannot read such files"
+            raise NotSupported(message, told_at(request.at), hint="upgrade the client")
         chunks.append(ChunkAt(index, chunk))
         cost += _cost(chunk)
     return BodyMapReply(attr, tuple(chunks), 0)
 
 
-def whole_map(source: Source, attr: Attr, limit_bytes: int) -> tuple[ChunkAt, ...] | None:
-    """Return all chunks of a file, or None if their records are larger than `limit_bytes`."""
+def whole_map(source: Source, attr: Attr, request: Lookup) -> tuple[ChunkAt, ...] | None:
+    """Return all chunks of a file, or None if they are too large or the client cannot read them."""
+    limit_bytes = request.map_bytes
     if not attr.body:
         return ()
     start, end = keys.body_range(attr.view, attr.inode, attr.body)
@@ -119,6 +123,8 @@ def whole_map(source: Source, attr: Attr, limit_bytes: int) -> tuple[ChunkAt, ..
         if limit_bytes < 0:
             return None
         chunk = with_sums(source, decode_chunk(body_of(value)))
+        if not request.foreign and chunk.has_foreign:
+            return None
         chunks.append(ChunkAt(keys.chunk_parts(key)[3], chunk))
     return tuple(chunks)
 

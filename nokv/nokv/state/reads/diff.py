@@ -325,7 +325,9 @@ def _equal(left: Inode, right: Inode) -> bool:
     """Whether two inodes of one type, but no directories, certainly have the same contents."""
     if (left.size, left.target, left.rdev) != (right.size, right.target, right.rdev):
         return False
-    return not (is_regular(left) and left.size) or left.sha256 == right.sha256 != b""
+    if not (is_regular(left) and left.size):
+        return True
+    return left.sha256 == right.sha256 != b"" or left.imported == right.imported != b""
 
 
 def _attributes(inode: Inode) -> tuple[object, ...]:

@@ -20,6 +20,7 @@ from nokv.state.store.records import Snapshot, View, decode_view
 from nokv.state.tree.cover import cover_of
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import is_open, need_open
+from nokv.state.views.bases import load_cloned
 from nokv.state.views.lifecycle import depth_of, identity_of, origin_at
 from nokv.state.views.snapshots import is_over, need_snapshot, snapshots_of
 from nokv.types.limits import PAGE_MAX
@@ -152,6 +153,7 @@ def list_views(source: Shard, caller: Caller, request: ListViews) -> ViewsReply:
 def _view_reply(source: Shard, caller: Caller, number: int, v: View) -> ViewReply:
     usage = load_usage(source, number, v.root)
     ended = ended_at(source, number)
+    cloned = None if caller.grant else load_cloned(source, number)
     entered = v.holder is not None and not ended and _shown(source, caller, number, v.holder)
     parent_view, parent, name = v.holder if v.holder is not None and entered else (-1, 0, b"")
     return ViewReply(
@@ -172,6 +174,7 @@ def _view_reply(source: Shard, caller: Caller, number: int, v: View) -> ViewRepl
         path_of(source, number, v.root) if entered else b"",
         b"" if v.origin is None else _origin(source, caller, v.origin, v.root),
         v.identity if ended else identity_of(source, number, v.root),
+        -1 if cloned is None else cloned.identity[0],
     )
 
 

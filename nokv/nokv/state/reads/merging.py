@@ -246,7 +246,7 @@ class _Page:
         return Node(
             *(ino, names, one.mode, one.uid, one.gid, one.flags, acls, xattrs, usage.size_bytes),
             *(one.generation, one.sha256, one.target, one.rdev, one.mtime_ns),
-            *(usage.entries, usage.grafts),
+            *(usage.entries, usage.grafts, one.imported),
         )
 
     def add_each(self, inodes: list[int]) -> int:

@@ -27,7 +27,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import scope, set_acl, set_lock, tokens
+from nokv.state.ops import import_objects, scope, set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota, need_countable
@@ -48,6 +48,7 @@ from nokv.state.reads import (
 )
 from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
+from nokv.state.reads.find_foreign import find_foreign
 from nokv.state.reads.paging import page_of_entries
 from nokv.state.scopes import needs, replies
 from nokv.state.scopes.guard import Guard, outside
@@ -101,6 +102,7 @@ from nokv.types.reads import (
     UsageReply,
     VolumeReply,
 )
+from nokv.types.sources import FindForeign, ListSources
 from nokv.types.tokens import FindScopes
 from nokv.types.values import At, Attr, Caller, FileType, Volume
 from nokv.types.write_back import GetWriteBack
@@ -182,7 +184,7 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
         return AttrReply(attr, moved=moved, hole_bytes=hole_bytes)
     inode = need_inode(source, attr.view, attr.inode)
     access = permissions(inode, caller)
-    chunks = whole_map(source, attr, request.map_bytes) if access & R and not moved else None
+    chunks = whole_map(source, attr, request) if access & R and not moved else None
     return AttrReply(attr, access, chunks, moved, hole_bytes)
 
 
@@ -342,7 +344,8 @@ def _body_maps(txn: Txn, caller: Caller, request: BodyMaps) -> BodyMapsReply:
     size = 0
     for at in request.files:
         try:
-            found = run(txn, caller, BodyMap(at, 0, UINT63_MAX, request.at_version))
+            whole = BodyMap(at, 0, UINT63_MAX, request.at_version, foreign=request.foreign)
+            found = run(txn, caller, whole)
         except NokvError:
             maps.append(None)
             continue
@@ -411,5 +414,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **set_lock.READS_IN_SHARD,
     FindScopes: scope.find_scopes,
     **tokens.READS,
+    ListSources: import_objects.list_sources,
+    FindForeign: find_foreign,
 }
 """Reads of the shard as a whole."""

@@ -13,7 +13,7 @@ from typing import Any
 from nokv.errors import Forbidden
 from nokv.state.scopes.guard import Guard
 from nokv.types import commands as c
-from nokv.types import copies, diffs, gc, locks, logs, merges, shards, tokens, trash, views
+from nokv.types import copies, diffs, gc, locks, logs, merges, shards, sources, tokens, trash, views
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, GetDelegation
 from nokv.types.values import At
@@ -120,6 +120,7 @@ NEEDS: dict[type, Need] = {
     copies.Copy: _create,
     copies.CopyRange: _write_target,
     copies.SetQuota: never,
+    sources.Import: never,  # it could name any object of a source, and then read it
     c.Atomic: lambda guard, op: guard.write(op.published),
     c.StageBegin: _stage,
     c.StageSwap: lambda guard, op: guard.write(op.parent),
@@ -202,6 +203,8 @@ NEEDS: dict[type, Need] = {
     r.ListBodies: never,
     r.ListBackups: never,
     r.GetOrigin: never,
+    sources.ListSources: never,
+    sources.FindForeign: never,
     gc.GetPendingDrops: never,
     gc.GetWaiting: never,
     gc.ListWaitingSessions: never,

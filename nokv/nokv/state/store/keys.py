@@ -59,6 +59,7 @@ TOKEN_NAME_PREFIX = b"token-name/"
 TOKEN_END_PREFIX = b"token-end/"
 TOKEN_SESSION_PREFIX = b"token-session/"
 SCOPE_PREFIX = b"scope/"
+SOURCE_PREFIX = b"source/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -225,6 +226,11 @@ def logged(log: int, version: int) -> bytes:
 def log_record(version: int) -> bytes:
     """Return the META key of a record of any log."""
     return LOG_RECORD_PREFIX + pack(version)
+
+
+def source(number: int) -> bytes:
+    """Return the META key of a source."""
+    return SOURCE_PREFIX + pack(number)
 
 
 def token(number: int) -> bytes:

@@ -152,6 +152,9 @@ class Inode(Strict, frozen=True):
     """None if the mode bits express all permissions, which is the usual case."""
     replacement: Annotated[Replacement | None, since(2)] = None
     """For a directory whose contents were replaced."""
+    imported: Annotated[bytes, since(18)] = b""
+    """xxh3-128 of the `ForeignObject` that has exactly its contents, wherever they lie now. Like
+    `sha256`, a copy keeps it and a write clears it."""
 
 
 class Dentry(Strict, frozen=True):

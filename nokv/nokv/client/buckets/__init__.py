@@ -1,0 +1,1 @@
+"""Buckets beside the volume: import from them, refresh, copy, and export to them."""
