@@ -534,6 +534,7 @@ def _view_reply(state: State, caller: Caller, view: View) -> v.ViewReply:
         size_bytes=size,
         path=_path(state, root) if shown else b"",
         identity=state.identity(root),
+        cloned_view=state.origins[view.number].identity[0] if view.number in state.origins else -1,
     )
 
 

@@ -23,7 +23,16 @@ from nokv.types import commands as c
 from nokv.types import copies, delegations, diffs, gc, locks, logs, merges, shards, tokens, trash
 from nokv.types import reads as r
 from nokv.types import views as v
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import STATE_FORMAT
+from nokv.types.sources import (
+    AddSource,
+    FindForeign,
+    Import,
+    ImportedFile,
+    ListSources,
+    RemoveSource,
+    Source,
+)
 from nokv.types.values import At, Lease, Marks, Scope, ScopeKind, Volume
 from nokv.types.write_back import GetWriteBack
 
@@ -34,6 +43,7 @@ READS: tuple[type, ...] = get_args(r.Read)
 INNER: tuple[type, ...] = get_args(c.InnerOp)
 
 _MEMBER = shards.ShardMember(2, "peer", "rpc")
+_SOURCE = Source("", "bucket", "data")
 
 
 def _path(node: Node) -> bytes:
@@ -606,7 +616,7 @@ REFUSED: dict[type, Builder] = {
     c.Swept: lambda d: c.Swept(d.some_session(), 0),
     c.Checkpoint: lambda _: c.Checkpoint(1),
     c.TrimEvents: lambda d: c.TrimEvents(cursor(d), 100),
-    c.RaiseFormat: lambda _: c.RaiseFormat(TOKEN_FORMAT),
+    c.RaiseFormat: lambda _: c.RaiseFormat(STATE_FORMAT),
     c.ReserveNames: lambda _: c.ReserveNames(),
     c.RestoreVolume: lambda _: c.RestoreVolume(2),
     v.ExpireSnapshots: lambda _: v.ExpireSnapshots(100),
@@ -618,6 +628,11 @@ REFUSED: dict[type, Builder] = {
         d.label(), bytes(32), UID, UID, (), tuple(d.world.paths), 0
     ),
     tokens.RevokeToken: lambda _: tokens.RevokeToken("agent"),
+    Import: lambda d: Import(
+        d.address(is_directory), 1, "", (ImportedFile("new", 4, 1, "etag", ""),), 0o666
+    ),
+    AddSource: lambda _: AddSource(_SOURCE),
+    RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
     r.GetDrops: lambda _: r.GetDrops(0, 100, 0),
     r.ListSessions: lambda _: r.ListSessions(0, 100),
     r.GetPending: lambda _: r.GetPending(),
@@ -629,6 +644,8 @@ REFUSED: dict[type, Builder] = {
     gc.ListWaitingSessions: lambda _: gc.ListWaitingSessions(),
     tokens.GetTokens: lambda d: tokens.GetTokens((d.world.caller.token,)),
     tokens.ListTokens: lambda _: tokens.ListTokens(),
+    ListSources: lambda _: ListSources(),
+    FindForeign: lambda d: FindForeign(d.view()),
 }
 """The kinds that never succeed for a token."""
 

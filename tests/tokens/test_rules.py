@@ -23,6 +23,7 @@ from nokv.types.diffs import History, HolderKind
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.locks import LockKind, SetLock, WaitLocks
 from nokv.types.locks import TestLock as AskLock
+from nokv.types.merges import ReadNodes
 from nokv.types.reads import (
     Access,
     BodyMap,
@@ -34,6 +35,7 @@ from nokv.types.reads import (
     ReadEvents,
     ScanDir,
 )
+from nokv.types.sources import Import, ImportedFile
 from nokv.types.tokens import FindScopes
 from nokv.types.trash import EmptyTrash, Trash
 from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks
@@ -452,6 +454,22 @@ def test_only_readable_files_show_their_hashes() -> None:
         assert p.read(GetAttr(at)).attr.sha256 == shown
     p.world.do(c.SetXattr(at, ACCESS_LIST, access_list((2, 0, UID), (4, 4, -1), others=4)))
     assert not p.read(GetAttr(at)).attr.sha256
+
+
+def test_only_readable_files_show_which_object_they_are() -> None:
+    p = Program(0)
+    me, at = p.world.at("team/me"), p.world.at("team/me/imported")
+    p.world.do(Import(me, 1, "", (ImportedFile("imported", 4, 1, "etag", ""),), 0))
+    for mode in (0o604, 0o600):
+        inode = p.world.do(c.SetAttr(at, mode=mode)).attr.inode
+        version = p.do(snapshot(p, "team/me", f"s{mode}")).version
+        [node] = p.read(ReadNodes(handle(p, "team/me"), version, ((inode, b""),))).nodes
+        assert bool(node.imported) == (mode == 0o604)
+
+
+def test_a_clone_does_not_show_the_view_of_its_origin() -> None:
+    p = Program(0)
+    assert {one.cloned_view for one in p.read(ListViews()).rows} == {-1}
 
 
 def access_list(*entries: tuple[int, int, int], others: int) -> bytes:

@@ -15,7 +15,7 @@ from tests.tokens.twins import ROOT, Twins
 
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
 from nokv.types.merges import Refill
 from nokv.types.reads import GetAttr
@@ -180,7 +180,7 @@ def built(shard: int) -> World:
 
 
 def _begin(w: World, shard: int) -> None:
-    w.do(c.RaiseFormat(TOKEN_FORMAT))
+    w.do(c.RaiseFormat(STATE_FORMAT))
     w.do(c.InitVolume(Volume("0" * 32, "memory"), 1, shard=shard))
     w.twins.session = w.open(ROOT, b"operator")
     w.do(c.LeaseUploads(4096))

@@ -26,6 +26,7 @@ from nokv.types import (
     reads,
     results,
     shards,
+    sources,
     tokens,
     trash,
     values,
@@ -37,7 +38,7 @@ from nokv.wire import rpc
 
 MODULES = (
     *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
-    *(merges, logs, tokens, commands, results, reads, rpc),
+    *(merges, logs, tokens, sources, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
 

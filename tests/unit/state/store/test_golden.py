@@ -51,6 +51,7 @@ from nokv.state.store.records import (
 from nokv.state.tree.locks import Hold, LockTable, Wait
 from nokv.types.formats import encode_at, needed_format
 from nokv.types.merges import Region
+from nokv.types.sources import ForeignObject, Source
 from nokv.types.tokens import Token
 from nokv.types.values import Lease, Scope, StoredChunk, StoredExtent, StoredObject, Volume
 
@@ -73,6 +74,7 @@ RECORDS: dict[str, msgspec.Struct] = {
     "inode, replaced": Inode(
         0o040755, 0, 0, 2, 0, 1, 1, 1, 0, replacement=Replacement(0, (0, 5), 9, 5)
     ),
+    "inode, imported": Inode(0o100644, 0, 0, 1, 9, 1, 1, 1, 0, imported=b"\x07" * 16),
     "dentry": Dentry(8, 5),
     "dentry of a graft": Dentry(4, 1, 7, 2),
     "usage": Usage(3, 2**40),
@@ -110,6 +112,8 @@ RECORDS: dict[str, msgspec.Struct] = {
     "chunk": StoredChunk(
         (OBJECT,), (StoredExtent(0, 5, 0, 10, 3), StoredExtent(5, 1, -1, 0, 4, b"x"))
     ),
+    "foreign object": ForeignObject(1, "a/key", 9, "etag", "version", b"seal"),
+    "source": Source("http://e", "bucket", "prefix", "region", "profile", anonymous=True),
     "volume": Volume("0" * 32, "s3", "http://e", "bucket", "prefix", "region"),
 }
 
@@ -144,6 +148,7 @@ KEYS: dict[str, bytes] = {
     "key token end": keys.token_end(8, 2**48 + 1),
     "key token session": keys.token_session(2**48 + 1, 2**32 + 1),
     "key scope": keys.scope(9),
+    "key source": keys.source(9),
     "key trash": keys.TRASH,
     "key reserved": keys.RESERVED,
     "key flatten": keys.flatten(1),
