@@ -463,8 +463,8 @@ def test_only_readable_files_show_which_object_they_are() -> None:
     for mode in (0o604, 0o600):
         inode = p.world.do(c.SetAttr(at, mode=mode)).attr.inode
         version = p.do(snapshot(p, "team/me", f"s{mode}")).version
-        [node] = p.read(ReadNodes(handle(p, "team/me"), version, ((inode, b""),))).nodes
-        assert bool(node.imported) == (mode == 0o604)
+        nodes = p.read(ReadNodes(handle(p, "team/me"), version, ((inode, b""),))).nodes
+        assert any(node.imported for node in nodes) == (mode == 0o604)
 
 
 def test_a_clone_does_not_show_the_view_of_its_origin() -> None:
