@@ -27,6 +27,7 @@ from nokv.client.inner import (
 )
 from nokv.errors import (
     CrossesShard,
+    ImportedObjectChanged,
     InvalidArgument,
     IsADirectory,
     NokvError,
@@ -201,7 +202,9 @@ class Requests:
 
     def read_error(self, error: NokvError, path: str) -> OSError:
         """Return the error for a program whose read has failed. Count and log a damaged file."""
-        if isinstance(error, ObjectCorrupt | ObjectMissing):
+        if isinstance(error, ImportedObjectChanged):
+            _LOG.error("%s cannot be read: %s; %s", path, error.message, error.hint)
+        elif isinstance(error, ObjectCorrupt | ObjectMissing):
             self.core.storage.outcomes.damaged += 1
             _LOG.error("%s is damaged; check the volume: nokv fsck --deep", path)
         return io_error(error)

@@ -42,7 +42,7 @@ class PastBody:
         self._node = node
         self._attr = attr
         self._small = past.chunk(node, attr, 0) if attr.size <= SUM_BYTES else None
-        self.is_inline: Final = self._small is not None and not self._small.objects
+        self.is_inline: Final = self._small is not None and self._small.is_inline
         self.is_closed = False
 
     def inline(self, offset: int, length: int) -> Data:

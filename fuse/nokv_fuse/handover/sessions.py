@@ -103,7 +103,7 @@ def restore_body(core: Core, options: Options, session: Session, row: BodyRow) -
     body = OpenBody(core, options, session, hold)
     body.attr, body.version, body._chunks = attr, row.version, row.chunks
     body._whole = not attr.body or attr.size <= EAGER_CHUNKS * CHUNK_BYTES
-    body.is_inline = body._whole and not any(one.objects for one in row.chunks.values())
+    body.is_inline = body._whole and all(one.is_inline for one in row.chunks.values())
     body.outlives_session = row.outlives_session
     if body.is_inline:
         floors.end(hold)

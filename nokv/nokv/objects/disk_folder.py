@@ -42,7 +42,9 @@ PAGE_BYTES: Final = 4096
 
 ROOM: Final = "room"
 _RECORD: Final = struct.Struct(">5Qd")
-_ENTRY: Final = re.compile(r"[0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}(-[0-9a-f]+)?")
+_ENTRY: Final = re.compile(
+    r"([0-9a-f]{32}(-[0-9a-f]+){5}\.[0-9a-f]{4}|foreign-[0-9a-f]{32})(-[0-9a-f]+)?"
+)
 _FLAGS: Final = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK | getattr(os, "O_NOATIME", 0)
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from nokv.errors import (
     ImportedObjectChanged,
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from obstore import GetOptions
     from obstore.store import S3Store as Obstore
 
+LoadSources = Callable[[], Awaitable[Sequence[Source]]]
+
 
 class SourceBucket(S3Client):
     """The objects of one source."""
@@ -42,9 +45,17 @@ class SourceBucket(S3Client):
         )
         self.source = source
 
-    def url_of(self, key: str) -> str:
+    def name_of(self, key: str) -> str:
         """Return the `s3://` URL of an object. `key` is relative to the prefix."""
         return f"{self.source.url}/{key}"
+
+    def key_of(self, name: str) -> str:
+        """Return an object's key in the bucket."""
+        return self.source.place.key_of(name)
+
+    def url_of(self, name: str) -> str:
+        """Return an object's URL on its server."""
+        return f"{self._url('objects')}/{quote(self.key_of(name))}"
 
     async def get(self, found: ForeignObject, offset: int, length: int) -> Data:
         """Return a range of an object as it was imported.
@@ -61,7 +72,7 @@ class SourceBucket(S3Client):
         return await self._get(found, offset, length, "")
 
     async def _get(self, found: ForeignObject, offset: int, length: int, version: str) -> Data:
-        url, key = self.url_of(found.key), self.source.place.key_of(found.key)
+        url, key = self.name_of(found.key), self.key_of(found.key)
         options: GetOptions = {"if_match": f'"{found.etag}"'}
         if length != found.length:
             options["range"] = (offset, offset + length)
@@ -105,7 +116,7 @@ class Sources:
 
     def __init__(
         self,
-        load: Callable[[], Awaitable[Sequence[Source]]],
+        load: LoadSources,
         retries: Callable[[], Retries] | None = None,
     ) -> None:
         self._load = load
@@ -148,4 +159,4 @@ class Sources:
     def _get(self, found: ForeignObject, offset: int, length: int) -> Awaitable[Data]:
         bucket, retries = self._open[found.source]
         get = partial(bucket.get, found, offset, length)
-        return retries.run("get", bucket.url_of(found.key), get, length) if retries else get()
+        return retries.run("get", bucket.name_of(found.key), get, length) if retries else get()

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from botocore.auth import SIGV4_TIMESTAMP, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
@@ -22,6 +22,7 @@ from botocore.credentials import ReadOnlyCredentials
 
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.aws import AwsSettings
+from nokv.objects.foreign import SourceBucket
 from nokv.objects.http import Answer, HttpClient, Rest
 from nokv.objects.layout import PROBES_PREFIX
 from nokv.objects.port import ObjectStore
@@ -56,10 +57,11 @@ class Presigner:
     Create it in a thread, because it reads the AWS settings.
     """
 
-    def __init__(self, store: S3Store, life_s: int) -> None:
+    def __init__(self, store: S3Store | SourceBucket, life_s: int) -> None:
         self._store = store
+        self.origin: Final = store.origin
         self.life_s: Final = life_s
-        self._settings = AwsSettings()
+        self._settings = AwsSettings(store.profile)
         self.authorities: Final = self._settings.authorities()
         self.guards: Mapping[str, str] = {}
         """Further headers of each PUT, which `probe` has found to be needed."""
@@ -93,11 +95,18 @@ class Presigner:
         return self.sign("PUT", name, headers, age_s)
 
     def sign(
-        self, method: str, name: str, headers: Mapping[str, str], age_s: float = 0.0
+        self,
+        method: str,
+        name: str,
+        headers: Mapping[str, str],
+        age_s: float = 0.0,
+        version: str = "",
     ) -> Address:
         """Return an address whose life began `age_s` ago."""
         auth, url = self._auth, self._store.url_of(name)
         assert auth is not None
+        if version:
+            url += "?versionId=" + quote(version, safe="")
         parts = urlsplit(url)
         host = parts.netloc.removesuffix(":443" if parts.scheme == "https" else ":80")
         signed = {"host": host, **headers}

@@ -8,6 +8,8 @@ SHA-256; many neighbours are fetched together.
 
 A token gets only the bytes for which its maps have tickets. If a fetch contains others, a node
 verifies it and replaces them with zeros: it is *masked*.
+
+Foreign objects are planned and cached in pieces (`pieces`).
 """
 
 from __future__ import annotations
@@ -33,11 +35,21 @@ from nokv.objects.layout import (
     sums_count,
     verify,
 )
+from nokv.objects.pieces import (
+    FRAME_BYTES,
+    GetPiece,
+    Piece,
+    check_frames,
+    frame,
+    framed_bytes,
+    pieces_of,
+    unframe,
+)
 from nokv.objects.port import OBJECT_BYTES_MAX, Data, ObjectStore
 from nokv.objects.tickets import covered, ticket_of
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv.types.tokens import Ticket
-from nokv.types.values import StoredChunk, StoredExtent, StoredObject
+from nokv.types.values import FOREIGN, StoredChunk, StoredExtent, StoredObject
 
 READ_BYTES_MAX = 1024 * 1024 * 1024
 """Maximum size of one `read`. Stream longer ranges."""
@@ -61,12 +73,14 @@ ChunkLookup = Callable[[int, int], Awaitable[Chunks]]
 """Maps (file offset, length in bytes) to the chunk records of that range."""
 
 _Key = tuple[int, int, int, int, int]
+_Wanted = tuple[StoredObject | Piece, int, int, int]
+"""(object, start in it, length, offset in the result)."""
 
 
 class Part(NamedTuple):
     """A range of one object."""
 
-    object: StoredObject
+    object: StoredObject | Piece
     offset: int
     length: int
     tickets: tuple[Ticket, ...] = ()
@@ -91,7 +105,7 @@ GetPart = Callable[[str, Part], Awaitable[Data]]
 class Fetch(NamedTuple):
     """A run of whole sub-blocks of one object."""
 
-    object: StoredObject
+    object: StoredObject | Piece
     first: int
     """Index of the first sub-block."""
     end: int
@@ -113,6 +127,14 @@ class Fetch(NamedTuple):
     def length(self) -> int:
         """Length in bytes."""
         return min(self.end * SUM_BYTES, self.object.length) - self.offset
+
+    @property
+    def on_disk(self) -> tuple[int, int, int]:
+        """The size of its object, its offset and its length in the disk cache."""
+        size = self.object.length
+        if isinstance(self.object, Piece):
+            return framed_bytes(size), self.first * FRAME_BYTES, framed_bytes(self.length)
+        return size, self.offset, self.length
 
 
 class Copy(NamedTuple):
@@ -155,7 +177,7 @@ def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
     """
     assert offset >= 0
     assert length >= 0
-    wanted: list[tuple[StoredObject, int, int, int]] = []  # object, start, length, target
+    wanted: list[_Wanted] = []
     inline: list[tuple[int, bytes]] = []
     sealed: list[StoredChunk] = []
     end = offset + length
@@ -170,6 +192,11 @@ def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
             if start >= stop:
                 continue
             skip = start - base - extent.offset
+            if extent.object == FOREIGN:
+                for piece, at, n_bytes in pieces_of(extent, skip, stop - start):
+                    wanted.append((piece, at, n_bytes, start - offset))
+                    start += n_bytes
+                continue
             if extent.object < 0:
                 inline.append((start - offset, extent.data[skip : skip + stop - start]))
                 continue
@@ -184,7 +211,7 @@ def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
 def _with_tickets(fetches: tuple[Fetch, ...], records: list[StoredChunk]) -> tuple[Fetch, ...]:
     if not records:
         return fetches
-    tickets: dict[StoredObject, list[Ticket]] = {one.object: [] for one in fetches}
+    tickets: dict[StoredObject | Piece, list[Ticket]] = {one.object: [] for one in fetches}
     for record in records:
         lists = [tickets.get(one) for one in record.objects]
         for extent in record.extents:
@@ -257,16 +284,16 @@ def _key(found: StoredObject) -> _Key:
 
 
 def _merge(
-    wanted: list[tuple[StoredObject, int, int, int]],
+    wanted: list[_Wanted],
 ) -> tuple[tuple[Fetch, ...], tuple[Copy, ...]]:
     """Extend the ranges to whole sub-blocks, and merge adjacent ones of the same object."""
     if len(wanted) == 1:
         found, start, length, target = wanted[0]
         fetch = Fetch(found, start // SUM_BYTES, -(-(start + length) // SUM_BYTES))
         return (fetch,), (Copy(0, start - fetch.offset, length, target),)
-    by_object: dict[_Key, list[tuple[StoredObject, int, int, int]]] = {}
+    by_object: dict[_Key | Piece, list[_Wanted]] = {}
     for one in wanted:
-        by_object.setdefault(_key(one[0]), []).append(one)
+        by_object.setdefault(one[0] if isinstance(one[0], Piece) else _key(one[0]), []).append(one)
     fetches: list[Fetch] = []
     copies: list[Copy] = []
     for group in by_object.values():
@@ -297,6 +324,7 @@ class Reader:
         cache: verified sub-blocks, used and filled by all reads.
         disk: the cache on the local disk, between `cache` and the store.
         get_part: replaces the store's `get` for a token.
+        get_piece: reads foreign objects; None: the maps have none.
     """
 
     def __init__(
@@ -311,8 +339,10 @@ class Reader:
         cache: BlockCache | None = None,
         disk: DiskCache | None = None,
         get_part: GetPart | None = None,
+        get_piece: GetPiece | None = None,
     ) -> None:
         self._get_part = get_part
+        self._get_piece = get_piece
         self._store = store
         self._volume = check_volume_id(volume)
         self._shard = shard
@@ -325,8 +355,10 @@ class Reader:
         self._packs: dict[str, asyncio.Event] = {}
         """The packs that are being fetched whole. Each event is set at the end."""
 
-    def name(self, found: StoredObject) -> str:
-        """Return an object's name in the store."""
+    def name(self, found: StoredObject | Piece) -> str:
+        """Return an object's name in the store and the caches."""
+        if isinstance(found, Piece):
+            return found.name(self._volume)
         return format_name(ObjectName(self._volume, self._shard, *_key(found)))
 
     async def read(self, chunks: Chunks, offset: int, length: int) -> bytes:
@@ -484,22 +516,37 @@ class Reader:
         """
         disk, name = self.disk, self.name(fetch.object)
         assert disk is not None
-        check = _check_of(name, fetch)
-        if not await disk.has(name, fetch.offset, fetch.length, check):
-            part = fetch.part
-            data = memoryview(await self._get_range(name, part))
+        size, offset, length = fetch.on_disk
+        if await disk.has(name, offset, length, _check_of(name, fetch)):
+            return
+        data = memoryview(await self._get_range(name, fetch.part))
+        if isinstance(fetch.object, Piece):
+            runs = [(offset, memoryview(frame(name, fetch.first, data)))]
+        else:
             self._check_fetched(name, fetch, data)
-            for start, end in part.runs:
-                run = data[start - part.offset : end - part.offset]
-                write = partial(disk.folder.write, name, fetch.object.length, start, run)
-                if not await disk.in_turn(partial(write, before_s)):
-                    raise disk.folder.no_room()
+            runs = [(start, data[start - offset : end - offset]) for start, end in fetch.part.runs]
+        for start, run in runs:
+            if not await disk.in_turn(partial(disk.folder.write, name, size, start, run, before_s)):
+                raise disk.folder.no_room()
 
     def _check_fetched(self, name: str, fetch: Fetch, data: Data) -> None:
         if self._get_part is None or not fetch.part.is_masked:
-            verify(name, data, fetch.first, fetch.object.sums)
+            _check_of(name, fetch)(data)
+
+    async def _load_piece(self, name: str, fetch: Fetch) -> Data:
+        """Return bytes of a foreign object, from the disk cache or else from its source."""
+        if self.disk is None:
+            return await self._get_range(name, fetch.part)
+        size, offset, length = fetch.on_disk
+        if (kept := await self.disk.get(name, offset, length, _check_of(name, fetch))) is not None:
+            return unframe(kept)
+        data = await self._get_range(name, fetch.part)
+        await self.disk.put(name, size, offset, frame(name, fetch.first, data))
+        return data
 
     async def _get(self, name: str, fetch: Fetch) -> Data:
+        if isinstance(fetch.object, Piece):
+            return await self._load_piece(name, fetch)
         part = fetch.part
         if not part.is_masked:
             return await self._load(name, part, _check_of(name, fetch))
@@ -510,6 +557,7 @@ class Reader:
     async def _load(self, name: str, part: Part, check: Check, *, is_pack: bool = False) -> Data:
         """Return verified bytes of an object, from the disk cache or else from the store."""
         disk, (found, offset, length, _) = self.disk, part
+        assert isinstance(found, StoredObject)
         if disk is not None:
             data = None if name in self._packs else await disk.get(name, offset, length, check)
             if data is None and name in self._packs:
@@ -549,7 +597,10 @@ class Reader:
         async with self._slots:
             await self.budget.acquire(length)
             try:
-                if self._get_part is not None:
+                if isinstance(found, Piece):
+                    assert self._get_piece is not None
+                    data = await self._get_piece(found, offset, length)
+                elif self._get_part is not None:
                     data = await self._get_part(name, part)
                 else:  # without a range, an object that is too long is noticed
                     data = await self._store.get(name, offset, None if whole else length)
@@ -561,6 +612,9 @@ class Reader:
 
 
 def _check_of(name: str, fetch: Fetch) -> Check:
+    """Return the check of a fetch's bytes as the disk cache has them."""
+    if isinstance(fetch.object, Piece):
+        return partial(check_frames, name, fetch.first)
     return partial(verify, name, first_sum=fetch.first, sums=fetch.object.sums)
 
 

@@ -11,6 +11,7 @@ import importlib
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
+from urllib.parse import urlsplit
 
 from nokv.errors import ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.addresses import bucket_url, check_location, is_protected
@@ -67,6 +68,11 @@ class S3Client:
         """The clients for the current region."""
         self._has_worked = False
         """Whether the server has accepted a request."""
+
+    @property
+    def origin(self) -> tuple[str, str]:
+        """Scheme and host of its requests."""
+        return urlsplit(self._url("objects"))[:2]
 
     async def _ask(
         self,

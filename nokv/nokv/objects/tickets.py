@@ -2,7 +2,8 @@
 
 A shard gives a token one for each extent of a map that the token may read. It is a MAC, so the
 signer of any node can check it without the state. It travels in the `data` of its extent, which is
-otherwise empty for an object, so everything that keeps a map keeps its tickets.
+otherwise empty for an object, so everything that keeps a map keeps its tickets. A foreign extent
+has it in its `ForeignObject`.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
+from nokv.types.sources import ForeignObject, decode_foreign, encode_foreign
 from nokv.types.tokens import Ticket
-from nokv.types.values import StoredChunk, StoredExtent, StoredObject
+from nokv.types.values import FOREIGN, StoredChunk, StoredExtent, StoredObject
 
 _SEALED: Final = struct.Struct(">10Q")
 
@@ -25,10 +29,11 @@ class Sealer:
     def __init__(self, secret: str) -> None:
         key = hashlib.sha256(b"nokv tickets\0" + secret.encode()).digest()
         self._mac = hashlib.blake2b(key=key, digest_size=16)
+        self._foreign_mac = hashlib.blake2b(key=key, digest_size=16, person=b"foreign")
 
     def sealed(self, token: int, shard: int, chunk: StoredChunk) -> StoredChunk:
-        """Return a chunk with a ticket in each extent of an object."""
-        if not chunk.objects:
+        """Return a chunk with a ticket in each extent of an object, own or foreign."""
+        if chunk.is_inline:
             return chunk
         extents = list(chunk.extents)
         for index, one in enumerate(extents):
@@ -38,6 +43,10 @@ class Sealer:
                 extents[index] = StoredExtent(
                     one.offset, one.length, one.object, start, one.born, seal
                 )
+            elif one.object == FOREIGN:
+                foreign = decode_foreign(one.data)
+                seal = self._foreign_seal(token, foreign, one.object_offset, one.length)
+                extents[index] = replace(one, data=encode_foreign(replace(foreign, seal=seal)))
         return StoredChunk(chunk.objects, tuple(extents))
 
     def is_valid(self, token: int, shard: int, found: StoredObject, ticket: Ticket) -> bool:
@@ -47,6 +56,16 @@ class Sealer:
         except struct.error:
             return False
         return hmac.compare_digest(seal, ticket.seal)
+
+    def covers(self, token: int, found: ForeignObject, offset: int, length: int) -> bool:
+        """Return whether the seal in a foreign object is the token's ticket for this extent."""
+        seal = self._foreign_seal(token, replace(found, seal=b""), offset, length)
+        return hmac.compare_digest(seal, found.seal)
+
+    def _foreign_seal(self, token: int, found: ForeignObject, offset: int, length: int) -> bytes:
+        mac = self._foreign_mac.copy()
+        mac.update(b"%d %d %d %b" % (token, offset, length, encode_foreign(found)))
+        return mac.digest()
 
     def _seal(self, token: int, shard: int, found: StoredObject, offset: int, length: int) -> bytes:
         # With a length and checksums of its choice, a token could guess other bytes one by one.

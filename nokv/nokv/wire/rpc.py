@@ -14,6 +14,7 @@ from nokv.types.formats import READER_FORMAT, since
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
+from nokv.types.sources import ForeignObject
 from nokv.types.tokens import Ticket
 from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
@@ -274,6 +275,19 @@ class PutObject(Strict, frozen=True, tag=24):
     """Empty: return an address instead, if the store enforces them."""
 
 
+class GetForeign(Strict, frozen=True, tag=25):
+    """Ask a signer for a range of a foreign object. Reply: ObjectReply."""
+
+    object: ForeignObject
+    """With the seal of a ticket."""
+    extent: tuple[int, int]
+    """Offset and length that the ticket covers."""
+    offset: int
+    length: int
+    """At most BLOCK_BYTES."""
+    is_carried: bool = False
+
+
 RequestBody = (
     Hello
     | Propose
@@ -299,6 +313,7 @@ RequestBody = (
     | OpenStore
     | GetObject
     | PutObject
+    | GetForeign
 )
 
 

@@ -26,19 +26,24 @@ from nokv.errors import (
     DeadlineExceeded,
     NotFound,
     NotReady,
+    NotSupported,
     SnapshotGone,
     Stale,
     Unavailable,
     VersionNotPinned,
 )
 from nokv.types.commands import Op, Predicate
+from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.reads import (
     PRESENT,
     AttrReply,
+    BodyMap,
+    BodyMaps,
     DirEntry,
     DirPage,
     GetAttr,
     GetUsage,
+    Lookup,
     Read,
     ReadValue,
     StatFs,
@@ -57,6 +62,8 @@ PLACED_S: Final = 1.0
 
 HALF_DONE: Final = (CrossesShard, NotFound, NotReady, Stale)
 """Errors of a directory that is just being placed on a shard or removed from it."""
+
+_WITH_MAPS: Final = frozenset({BodyMap, BodyMaps, Lookup})
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Awaitable[Any]])
@@ -166,6 +173,8 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
         node = core.router.find_node(node.number)
     if (core.shard or core.router.sharded) and options.at_version == PRESENT:
         read = await core.here(read, options.caller)
+    if type(read) in _WITH_MAPS and core.router.format >= FOREIGN_FORMAT:
+        read = replace(read, foreign=True)
     try:
         reply = await core.router.query(
             Query(options.caller or core.caller, read, options.consistency, options.max_stale_ms),
@@ -176,6 +185,10 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
         if not options.snapshot:
             raise
         raise error.reworded(f"{error.message} in snapshot {options.snapshot!r}") from None
+    except NotSupported:  # the cluster may have been upgraded since this client connected
+        if getattr(read, "foreign", True) or not await core.speaks(FOREIGN_FORMAT):
+            raise
+        return await query_version(core, options, read)
     except VersionNotPinned as error:
         if not options.snapshot:
             raise

@@ -38,11 +38,12 @@ from nokv.objects.read import Reader
 from nokv.objects.retry import RetryingStore
 from nokv.objects.upload import Uploader
 from nokv.types.commands import Op, Predicate
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import FOREIGN_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import GROUPS_MAX, MANY_GROUPS_MAX, SESSION_TTL_NS_DEFAULT
 from nokv.types.locks import Unlock
 from nokv.types.reads import Read, VolumeReply
 from nokv.types.results import Result
+from nokv.types.sources import ListSources, Source, SourcesReply
 from nokv.types.values import At, Caller
 from nokv.wire.codec import expect, failure_of
 from nokv.wire.rpc import Query
@@ -529,8 +530,16 @@ class Core:
                 cache=storage.cache,
                 disk=storage.disk,
                 get_part=storage.get_part(self.router),
+                get_piece=storage.get_piece(self.router, self.sources),
             )
         return self._reader
+
+    async def sources(self) -> tuple[Source, ...]:
+        """Return the sources of the volume's imports. Raises Forbidden for a token."""
+        first = await self.shards.core(0)
+        if not await first.speaks(FOREIGN_FORMAT):
+            return ()
+        return (await first.read(ListSources(), SourcesReply)).sources
 
     async def uploader(self, session: Session) -> Uploader:
         """Return the uploader for `session`, which must be the current one.

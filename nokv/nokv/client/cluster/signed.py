@@ -13,6 +13,7 @@ import logging
 import random
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NoReturn
 
 from nokv.client.cluster.nodes import Node
@@ -29,13 +30,17 @@ from nokv.errors import (
 from nokv.objects.addresses import is_protected
 from nokv.objects.http import Answer, HttpClient
 from nokv.objects.layout import sums_of
+from nokv.objects.pieces import Piece
 from nokv.objects.port import LIST_NAMES_MAX, Data
 from nokv.objects.read import Part
 from nokv.objects.retry import RetryingStore
 from nokv.objects.tasks import retrieve_error
+from nokv.types.sources import decode_foreign
+from nokv.types.values import StoredObject
 from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
+    GetForeign,
     GetObject,
     ObjectReply,
     OpenStore,
@@ -191,6 +196,7 @@ class SignedStore:
         In that case the node verifies the bytes, and sends new checksums with them.
         """
         found, offset, length = part.object, part.offset, part.length
+        assert isinstance(found, StoredObject)
         tickets = tuple(one for one in part.tickets if -one.length < one.offset - offset < length)
         request = self._router.shard, found, offset, length, tickets
         is_carried = part.is_masked or not self._may_go_direct()
@@ -205,6 +211,21 @@ class SignedStore:
             self._is_direct = False
         if part.is_masked and sums_of(reply.data) != reply.sums:
             raise ObjectCorrupt(f"get {name}: the bytes changed on their way from the node")
+        return reply.data
+
+    async def get_piece(self, piece: Piece, offset: int, length: int) -> Data:
+        """Return bytes of a foreign object, as they were imported."""
+        found = decode_foreign(piece.data)
+        request = found, piece.extent, piece.start + offset, length
+        reply = await self._ask(GetForeign(*request, not self._may_go_direct()), CARRY_S)
+        if reply.url:
+            answer = await self._send("GET", found.key, reply)
+            marks = b"/%d\r\n" % found.length, b'"%b"\r\n' % found.etag.lower().encode()
+            if answer and answer.status == 206 and all(one in answer.head for one in marks):
+                return answer.body
+            reply = await self._ask(GetForeign(*request, is_carried=True), CARRY_S)
+        if sums_of(reply.data) != reply.sums:
+            raise ObjectCorrupt(f"get {found.key}: the bytes changed on their way from the node")
         return reply.data
 
     async def put(self, name: str, data: Data) -> None:
@@ -223,7 +244,9 @@ class SignedStore:
         if reply is not None:
             self._is_direct = False
 
-    async def _ask(self, request: GetObject | PutObject, timeout_s: float) -> ObjectReply:
+    async def _ask(
+        self, request: GetObject | GetForeign | PutObject, timeout_s: float
+    ) -> ObjectReply:
         return expect(await self._link.call(request, timeout_s), ObjectReply)
 
     async def _send(
@@ -299,6 +322,11 @@ class RetryingSignedStore(RetryingStore):
     async def get_part(self, name: str, part: Part) -> Data:
         """Return bytes of an object."""
         return await self._retry("get", name, lambda: self.inner.get_part(name, part), part.length)
+
+    async def get_piece(self, piece: Piece, offset: int, length: int) -> Data:
+        """Return bytes of a foreign object."""
+        get = partial(self.inner.get_piece, piece, offset, length)
+        return await self._retry("get", "an imported object", get, length)
 
 
 def _needs_keys() -> Forbidden:

@@ -11,12 +11,15 @@ from nokv.objects.ahead import ReadAhead
 from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
 from nokv.objects.disk import CacheSettings, DiskCache
+from nokv.objects.foreign import LoadSources, Sources
 from nokv.objects.open import open_store
-from nokv.objects.port import ObjectStore
+from nokv.objects.pieces import GetPiece, Piece
+from nokv.objects.port import Data, ObjectStore
 from nokv.objects.read import GetPart
-from nokv.objects.retry import Outcomes, RetryPolicy
+from nokv.objects.retry import Outcomes, Retries, RetryPolicy
 from nokv.objects.volume import await_volume
 from nokv.types.reads import VolumeReply
+from nokv.types.sources import decode_foreign
 
 if TYPE_CHECKING:
     from nokv.client.cluster.signed import RetryingSignedStore
@@ -84,6 +87,18 @@ class Storage:
     def get_part(self, router: Router) -> GetPart | None:
         """Return how a token reads, after `signed_store`; None if the client has a store."""
         return self._signed[router].get_part if router in self._signed else None
+
+    def get_piece(self, router: Router, load: LoadSources) -> GetPiece:
+        """Return how foreign objects are read: as by `get_part`, or with this process's keys."""
+        if router in self._signed:
+            return self._signed[router].get_piece
+
+        sources = Sources(load, lambda: Retries(self.retries))
+
+        async def get(piece: Piece, offset: int, length: int) -> Data:
+            return await sources.get(decode_foreign(piece.data), piece.start + offset, length)
+
+        return get
 
     async def leave(self, router: Router) -> None:
         """Close what `signed_store` has opened."""

@@ -147,7 +147,7 @@ async def read_at(
 
 async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int) -> Data:
     """Read an existing range. Without objects in it, this does not open the object store."""
-    if n_bytes <= INLINE_BYTES_CAP and not any(chunk.objects for chunk in chunks.values()):
+    if n_bytes <= INLINE_BYTES_CAP and all(chunk.is_inline for chunk in chunks.values()):
         return read_inline(chunks, offset, n_bytes)
     reader = await core.reader()
     packed = find_packed(chunks, attr.size, attr.sha256)
@@ -215,7 +215,7 @@ class OpenBody:
             return False
         self.attr, self.version, self._chunks = attr, view.version, view.chunks
         self._whole = not attr.body or attr.size <= EAGER_CHUNKS * CHUNK_BYTES
-        self.is_inline = self._whole and not any(one.objects for one in self._chunks.values())
+        self.is_inline = self._whole and all(one.is_inline for one in self._chunks.values())
         if self.is_inline:
             session.floors.end(self._hold)
         else:

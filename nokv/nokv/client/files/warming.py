@@ -17,6 +17,7 @@ from nokv.client.paths import AnyPath
 from nokv.errors import NokvError, NotFound, ObjectMissing, PermissionDenied
 from nokv.objects.disk import no_cache
 from nokv.objects.disk_folder import on_disk
+from nokv.objects.pieces import Piece
 from nokv.objects.read import Chunks, Fetch, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.tokens import Ticket
@@ -33,7 +34,9 @@ class Wanted(NamedTuple):
     tickets: set[Ticket]
 
 
-def fetches_of(found: StoredObject, units: int, tickets: Iterable[Ticket] = ()) -> Iterator[Fetch]:
+def fetches_of(
+    found: StoredObject | Piece, units: int, tickets: Iterable[Ticket] = ()
+) -> Iterator[Fetch]:
     """Yield the runs of an object's sub-blocks whose bits are set."""
     for is_set, run in groupby(range(units.bit_length()), lambda index: units >> index & 1):
         if is_set:
@@ -54,7 +57,7 @@ async def warm(
     if disk is None:
         raise no_cache()
     limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes
-    wanted: dict[tuple[int, StoredObject], Wanted] = {}
+    wanted: dict[tuple[int, StoredObject | Piece], Wanted] = {}
     count = needed_bytes = 0
     async for path, shard, chunks in _maps(core, files, locate, skip):
         count += 1
@@ -64,7 +67,9 @@ async def warm(
                 tickets.update(fetch.tickets)
                 more = ((1 << fetch.end) - (1 << fetch.first)) & ~units
                 wanted[shard, fetch.object] = Wanted(path, units | more, tickets)
-                needed_bytes += sum(on_disk(one.length) for one in fetches_of(fetch.object, more))
+                needed_bytes += sum(
+                    on_disk(one.on_disk[2]) for one in fetches_of(fetch.object, more)
+                )
         if needed_bytes > limit_bytes:
             break
     await disk.in_turn(partial(disk.folder.check_fit, needed_bytes))
@@ -83,7 +88,8 @@ async def warm(
             await reader.warm(fetch, begun_s)
         except ObjectMissing:  # no error if the file was replaced or removed meanwhile
             _, chunks = await _map_of(core, locate, path)
-            if any(fetch.object in chunk.objects for chunk in chunks.values()):
+            plans = (plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES) for index in chunks)
+            if any(one.object == fetch.object for plan in plans for one in plan.fetches):
                 raise
         return fetch.length
 

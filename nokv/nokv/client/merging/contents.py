@@ -11,7 +11,7 @@ from typing import Final
 from nokv.client.files.bodies import fetch_map, read_at
 from nokv.client.merging.loading import Loader
 from nokv.client.merging.states import Item
-from nokv.errors import NotSupported, PermissionDenied, ResultTooLarge
+from nokv.errors import ImportedObjectChanged, NotSupported, PermissionDenied, ResultTooLarge
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.reads import BytesReply, GetXattr
 from nokv.types.values import StoredChunk
@@ -46,6 +46,8 @@ class Contents:
             return True
         if a.sha256 and b.sha256:
             return a.sha256 == b.sha256
+        if a.imported and b.imported:  # an older object may be gone, so its bytes are not read
+            return a.imported == b.imported
         key = frozenset({(a.inode, a.generation), (b.inode, b.generation)})
         return self._loader.fact(key, lambda: self._have_same_bytes(one, other))
 
@@ -62,7 +64,7 @@ class Contents:
                     for at in range(start, end, BLOCK_BYTES):
                         if await self._read(one, at) != await self._read(other, at):
                             return False
-        except PermissionDenied:  # at worst this causes a conflict
+        except (PermissionDenied, ImportedObjectChanged):  # at worst this causes a conflict
             return False
         return True
 
@@ -106,7 +108,7 @@ class Contents:
 def _layout(chunk: StoredChunk) -> object:
     """Return where a chunk's bytes are stored, without the births of its holds."""
     return [
-        (one.offset, one.length, one.data)
+        (one.offset, one.length, one.object, one.object_offset, one.data)
         if one.object < 0
         else (one.offset, one.length, chunk.objects[one.object], one.object_offset)
         for one in chunk.extents

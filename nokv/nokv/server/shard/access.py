@@ -42,8 +42,9 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.OpenWatch: Sender.TOKEN,
     rpc.GrantWatch: Sender.TOKEN,
     rpc.CloseWatch: Sender.TOKEN,
-    rpc.OpenStore: Sender.TOKEN,  # only the signer answers these three, and only for tokens
+    rpc.OpenStore: Sender.TOKEN,  # only the signer answers these four, and only for tokens
     rpc.GetObject: Sender.TOKEN,
+    rpc.GetForeign: Sender.TOKEN,
     rpc.PutObject: Sender.TOKEN,
     rpc.MakeDigest: Sender.CLIENT,
     rpc.AddMember: Sender.OPERATOR,

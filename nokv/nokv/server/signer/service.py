@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import Final
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from nokv.errors import (
@@ -26,6 +28,7 @@ from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import Call
+from nokv.server.signer.sources import SignerSources
 from nokv.server.signer.store import SignerStore
 from nokv.server.signer.uploads import Uploads
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES, TICKETS_MAX, UINT63_MAX
@@ -33,6 +36,7 @@ from nokv.types.reads import SessionsReply
 from nokv.types.shards import SHARDS_MAX, node_of
 from nokv.wire.rpc import (
     PROTOCOL,
+    GetForeign,
     GetObject,
     Hello,
     HelloReply,
@@ -55,6 +59,8 @@ SWEEP_S: Final = 0.1
 DRAIN_S: Final = 0.002
 """How often a connection with a full send buffer is checked."""
 
+_Request: TypeAlias = OpenStore | GetObject | GetForeign | PutObject
+
 
 class SignerService:
     """The `Handler` of the signer's connections. Only tokens are admitted."""
@@ -66,6 +72,7 @@ class SignerService:
         self._volume = identity.cluster.volume.volume
         self._store = store
         self._node = node
+        self._foreign = SignerSources(node)
         self._sealer = Sealer(identity.cluster.worker_token)
         self._uploads = Uploads(
             lambda shard, request: node.read(shard, request, SessionsReply),
@@ -92,7 +99,7 @@ class SignerService:
     def handle(self, call: Call, body: RequestBody) -> None:
         """Begin to answer a request."""
         assert call.connection.caller is not None, "a connection without a token"
-        if not isinstance(body, OpenStore | GetObject | PutObject):
+        if not isinstance(body, _Request):
             raise BadRequest(f"the signer does not answer {type(body).__name__}")
         work = self._answer(call, call.connection.caller.token, body)
         self._working[call] = task = asyncio.create_task(work)
@@ -111,13 +118,13 @@ class SignerService:
         loop = asyncio.get_running_loop()
         self._sweeper = loop.call_later(SWEEP_S, self._sweep) if self._working else None
 
-    async def _answer(
-        self, call: Call, token: int, body: OpenStore | GetObject | PutObject
-    ) -> None:
+    async def _answer(self, call: Call, token: int, body: _Request) -> None:
         try:
             await self._store.open()
             if isinstance(body, GetObject):
                 await self._get(call, token, body)
+            elif isinstance(body, GetForeign):
+                await self._get_foreign(call, token, body)
             elif isinstance(body, PutObject):
                 call.answer(await self._put(token, body))
             else:
@@ -149,14 +156,34 @@ class SignerService:
         if is_covered and store.gets is not None and not body.is_carried:
             call.answer(ObjectReply(*store.gets.get(name, offset, length)))
             return
-        own = self._budgets.setdefault(token, ByteBudget(CARRIED_BYTES_PER_TOKEN_MAX))
-        n_bytes = length if is_covered else length + 2 * SUM_BYTES
-        async with own.hold(n_bytes), self._budget.hold(n_bytes):
+        async with self._carrying(call, token, length if is_covered else length + 2 * SUM_BYTES):
             if is_covered:
                 call.answer(ObjectReply(data=bytes(await store.get(name, found, offset, length))))
             else:
                 data = bytes(await store.get_masked(name, found, offset, length, runs))
                 call.answer(ObjectReply(data=data, sums=sums_of(data)))
+
+    async def _get_foreign(self, call: Call, token: int, body: GetForeign) -> None:
+        found, offset, length, (start, n_bytes) = body.object, body.offset, body.length, body.extent
+        is_inside = start <= offset and offset + length <= start + n_bytes
+        if not (is_inside and self._sealer.covers(token, found, start, n_bytes)):
+            raise PermissionDenied("this token has no ticket for the bytes")
+        if not 0 < length <= BLOCK_BYTES:
+            raise InvalidArgument(f"a read has 1 to {BLOCK_BYTES} bytes")
+        own = None if body.is_carried else self._store.gets
+        if own and (address := await self._foreign.address(own, found, offset, length)):
+            call.answer(ObjectReply(*address))
+            return
+        async with self._carrying(call, token, length):
+            data = bytes(await self._foreign.sources.get(found, offset, length))
+            call.answer(ObjectReply(data=data, sums=sums_of(data)))
+
+    @asynccontextmanager
+    async def _carrying(self, call: Call, token: int, n_bytes: int) -> AsyncIterator[None]:
+        """Reserve memory for an answer with bytes, until the client has read it."""
+        own = self._budgets.setdefault(token, ByteBudget(CARRIED_BYTES_PER_TOKEN_MAX))
+        async with own.hold(n_bytes), self._budget.hold(n_bytes):
+            yield
             await self._drain(call)
 
     async def _drain(self, call: Call) -> None:
