@@ -26,9 +26,11 @@ import nokv
 from nokv import client, errors
 from nokv.cli import main as cli
 from nokv.client import diff, placing, runs, tokens, trash, views, watch
+from nokv.client.buckets import copying, importing, origins, sources, uses
 from nokv.client.files import file_objects, locks, publish, upload
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
+from nokv.types import sources as source_types
 from nokv.types import trash as trash_types
 from nokv.types import views as view_types
 
@@ -159,6 +161,7 @@ HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
     ("Trash", "fs.trash", trash.TrashCan),
     ("Private copies", "fs.runs", runs.Runs),
     ("Shards", "fs.shards", placing.ShardSet),
+    ("Sources", "fs.sources", sources.Sources),
     ("Tokens", "fs.tokens", tokens.Tokens),
     ("Files open for reading", "reader", file_objects.AsyncReader),
     ("Files open for writing", "writer", file_objects.AsyncWriter),
@@ -180,6 +183,8 @@ VALUES: tuple[type[Any], ...] = (
     *(client.Outcome, client.MergeResult, client.Conflict),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),
+    *(source_types.Source, importing.Imported, importing.Refreshed, copying.Copied),
+    *(origins.Origin, uses.Use),
 )
 """What the methods return, and the configuration of a client."""
 

@@ -97,6 +97,10 @@ COMMANDS: Final = {
     "trash": Command(
         "nokv.cli.namespace.trash", "list, restore and delete what was removed or replaced"
     ),
+    "import": Command(
+        "nokv.cli.namespace.imports", "show the objects of a bucket as files, without copying them"
+    ),
+    "source": Command("nokv.cli.namespace.imports", "list, add and remove the sources of imports"),
     "quota": Command("nokv.cli.namespace.quota", "set, get and clear limits on directories"),
     "watch": Command("nokv.cli.namespace.watch", "stream changes to a directory"),
     "mount": Command(

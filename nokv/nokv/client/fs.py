@@ -20,6 +20,7 @@ from typing import Final, Self, TypeVar
 
 from nokv.client import arguments, copies
 from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
+from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, on_its_shard, on_shard
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.session import Session
@@ -1020,6 +1021,11 @@ class AsyncClient(ReadHandle):
     def tokens(self) -> Tokens:
         """The tokens: create, list, revoke, and the client's own."""
         return Tokens(self._core, self._options)
+
+    @property
+    def sources(self) -> Sources:
+        """Files that lie in other buckets: import_tree, refresh, copy; list, add, remove."""
+        return Sources(self, self._options)
 
     @property
     def snapshots(self) -> Snapshots:

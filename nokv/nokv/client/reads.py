@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from nokv.client.arguments import Encoding, checked, checked_methods
+from nokv.client.buckets.origins import Origin, origins_of
 from nokv.client.cluster.calls import (
     HALF_DONE,
     ask,
@@ -558,6 +559,11 @@ class ReadHandle:
     async def read_text(self, path: AnyPath, encoding: Encoding = "utf-8") -> str:
         """Return the contents of a file as text."""
         return (await self.read(path)).decode(encoding)
+
+    @on_its_shard()
+    async def imported_from(self, path: AnyPath) -> tuple[Origin, ...]:
+        """Return the objects of other buckets that hold bytes of a file; empty if none do."""
+        return await origins_of(self._core, self._options, await self.stat(path))
 
     @on_its_shard()
     async def get_file(

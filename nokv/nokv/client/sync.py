@@ -30,6 +30,7 @@ from operator import attrgetter, methodcaller
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
 
 from nokv.client.arguments import checked, checked_methods
+from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.core import ClientConfig
 from nokv.client.connect import connect, find_cluster
 from nokv.client.fs import AsyncClient
@@ -513,6 +514,7 @@ class SyncReadHandle(Facade[R]):
     # One at a time, because several would need memory for all of them.
     read_many = _in_batches(_sync_iterator(ReadHandle.read_many, 1))
     read_text = _sync(ReadHandle.read_text)
+    imported_from = _sync(ReadHandle.imported_from)
     get_file = _sync(ReadHandle.get_file)
     get_files = _at_once(_sync_iterator(ReadHandle.get_files))
     get_tree = _sync(ReadHandle.get_tree)
@@ -664,6 +666,18 @@ class SyncShardSet(Facade[ShardSet]):
     rmdir = _sync(ShardSet.rmdir)
 
 
+class SyncSources(Facade[Sources]):
+    """Files that lie in other buckets; see `nokv.client.buckets.sources.Sources`."""
+
+    import_tree = _sync(Sources.import_tree)
+    refresh = _sync(Sources.refresh)
+    copy = _sync(Sources.copy)
+    of = _sync(Sources.of)
+    list = _sync(Sources.list)
+    add = _sync(Sources.add)
+    remove = _sync(Sources.remove)
+
+
 class SyncTokens(Facade[Tokens]):
     """The tokens of a volume; see `nokv.client.tokens.Tokens`."""
 
@@ -760,6 +774,11 @@ class Client(SyncReadHandle[AsyncClient]):
     def shards(self) -> SyncShardSet:
         """The shards: list, add, remove, and the directories that are placed on them."""
         return SyncShardSet(self._owner, self._then(attrgetter("shards")))
+
+    @property
+    def sources(self) -> SyncSources:
+        """Files that lie in other buckets: import_tree, refresh, copy; list, add, remove."""
+        return SyncSources(self._owner, self._then(attrgetter("sources")))
 
     @property
     def tokens(self) -> SyncTokens:

@@ -380,16 +380,12 @@ class Workspaces(Part):
         rows, shards = [], self._core.shards
         placed = await shards.placed()
         async for core in shards.answering():
-            more, after = True, 0
-            while more:
-                page = await query(core, self._options, ListViews(after), ViewsReply)
-                for row in page.rows:
+            async for page in view_pages(core, self._options):
+                for row in page:
                     if row.view and row.view not in placed:
                         path = await shards.path_of(core.shard, row.path)
                         origin = await shards.path_of(core.shard, row.origin_path)
                         rows.append(replace(row, path=path, origin_path=origin))
-                more = page.more and bool(page.rows)
-                after = page.rows[-1].view if page.rows else after
         return tuple(rows)
 
     async def own_bytes(self, view: int) -> int:

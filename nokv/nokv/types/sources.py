@@ -11,6 +11,7 @@ import re
 from typing import ClassVar, Final, NamedTuple
 
 import msgspec
+from xxhash import xxh3_128_digest
 
 from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.limits import CHUNK_BYTES, KEY_BYTES_MAX, NAME_BYTES_MAX
@@ -106,6 +107,11 @@ class ForeignObject(Strict, frozen=True, omit_defaults=True):
 
 encode_foreign: Final = msgspec.msgpack.Encoder().encode
 decode_foreign: Final = msgspec.msgpack.Decoder(ForeignObject).decode
+
+
+def digest_of(found: ForeignObject) -> bytes:
+    """Return what a file records of the object that it was imported from."""
+    return xxh3_128_digest(encode_foreign(found))
 
 
 def key_flaw(key: str) -> str:
@@ -211,7 +217,7 @@ class FindForeign(Strict, frozen=True, tag=77):
     """Its present files and its trash, without the views below it. Ignored with `snapshot`."""
     snapshot: str = ""
     after: bytes = b""
-    """Cursor: `after` of the previous page."""
+    """Cursor: `after` of the previous page; or the 8 bytes of a view, to leave out older ones."""
     limit: int = 1024
     """Chunk records to look at, 1 to PAGE_MAX."""
 

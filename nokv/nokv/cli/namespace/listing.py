@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from nokv.cli import output
@@ -25,6 +26,7 @@ from nokv.errors import (
 from nokv.types.shards import shard_of
 
 if TYPE_CHECKING:
+    from nokv.client.buckets.origins import Origin
     from nokv.client.entries import Entry
     from nokv.client.reads import ReadHandle
     from nokv.types.values import Attr
@@ -204,12 +206,21 @@ async def _stat(fs: ReadHandle, options: argparse.Namespace) -> int:
             fields |= output.named("target", await fs.readlink(path))
         if shard_of(attr.view, attr.inode) and isinstance(fs, AsyncClient):
             fields |= output.named("placed", await fs.shards.find(path) or "")
+        origins: Sequence[Origin] = ()
+        if stat.S_ISREG(attr.mode):
+            with suppress(PermissionDenied):
+                origins = await fs.imported_from(path)
         if options.json:
-            output.line(fields)
+            imported = [one._asdict() for one in origins]
+            output.line(fields | {"imported": imported} if imported else fields)
             return
         for key, value in fields.items():
             text = _time(int(value)) if key.endswith("time_ns") else output.shown(str(value))
             print(f"{key.removesuffix('_ns'):>12}  {text}")
+        for origin in origins:
+            known = f"version {origin.version}" if origin.version else f"ETag {origin.etag}"
+            text = f"{origin.url} ({known}): {output.size(origin.bytes)} without checksums"
+            print(f"{'imported':>12}  {output.shown(text)}")
 
     return await each(options.paths, one)
 

@@ -32,6 +32,11 @@ _STILL_MERGED: Final = (
     "a merge of it will not bring them again, and a merge into it will remove them there",
 )
 
+_CURE: Final = (
+    "merge lines with --text, choose a side with --ours PATTERN (the target) or --theirs PATTERN,"
+    " or leave paths out with --ignore PATTERN"
+)
+
 _TARGET: Final = CHANGE.but(follows=True)
 
 
@@ -117,10 +122,12 @@ async def perform(
     options: argparse.Namespace,
     printed: argparse.Namespace,
     say: Callable[[str], None] = print,
+    cure: str = _CURE,
 ) -> int:
     """Run a merge, and print its changes and how to undo it, or its conflicts.
 
-    `printed` names the cluster for printed commands. Return the exit code.
+    `printed` names the cluster for printed commands, and `cure` is the hint for conflicts.
+    Return the exit code.
     """
     is_shown = relative.is_shown(target)  # afterwards, the present directory may be replaced
     try:
@@ -132,11 +139,8 @@ async def perform(
         else:
             for conflict in error.conflicts:
                 say(_conflict_line(conflict))
-        error.hint = (
-            "merge lines with --text, choose a side with --ours PATTERN (the target) or --theirs"
-            " PATTERN, or leave paths out with --ignore PATTERN"
-        )
-        if any(".git" in one.path.split("/") for one in error.conflicts):
+        error.hint = cure
+        if cure == _CURE and any(".git" in one.path.split("/") for one in error.conflicts):
             error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)
         return EXIT_FAILED

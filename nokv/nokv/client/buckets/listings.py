@@ -16,7 +16,8 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.locks import AsyncLock
 from nokv.client.paths import Components, join
-from nokv.errors import NoAttribute
+from nokv.errors import NoAttribute, NotFound
+from nokv.types.locks import LockConflict, LockKind, TestLock
 from nokv.types.reads import BytesReply, GetXattr
 from nokv.types.values import At
 
@@ -60,8 +61,16 @@ class Listing(NamedTuple):
         return join(self.path)
 
     def lock(self, core: Core, options: Options, timeout_s: float | None) -> AsyncLock:
-        """Return the lock that its importer, a refresh or its remover holds."""
+        """Return the lock that an import or a refresh holds."""
         return AsyncLock(core, options, self.at(), shared=False, span=None, timeout_s=timeout_s)
+
+    async def is_locked(self, core: Core, options: Options) -> bool:
+        """Return whether an import or a refresh works on it."""
+        test = TestLock(self.at(), 0, LockKind.FLOCK, 0, write=True)
+        try:
+            return (await ask(await core.shards.core(0), options, test, LockConflict)).held
+        except NotFound:
+            return False
 
 
 def listing_at(path: bytes) -> Listing | None:

@@ -9,9 +9,8 @@ from nokv.client.cluster.core import Core
 from nokv.errors import InvalidArgument
 from nokv.objects.addresses import check_location, with_bucket
 from nokv.objects.aws import AwsSettings
-from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.reads import VolumeReply
-from nokv.types.sources import ListSources, Place, Source, SourcesReply, key_flaw
+from nokv.types.sources import Place, Source, key_flaw
 
 AWS: Final = "aws"
 """As an endpoint: Amazon's own servers."""
@@ -63,7 +62,4 @@ async def locate(core: Core, url: str, endpoint: str, region: str, profile: str)
 
 async def list_sources(core: Core) -> tuple[Source, ...]:
     """Return the volume's sources. Raises Forbidden for a token."""
-    first = await core.shards.core(0)
-    if not await first.speaks(FOREIGN_FORMAT):
-        return ()
-    return (await first.read(ListSources(), SourcesReply)).sources
+    return await core.sources()

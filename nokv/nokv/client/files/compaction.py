@@ -45,7 +45,7 @@ from nokv.types.limits import (
 )
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Published, Result
-from nokv.types.values import At, Attr, StoredChunk
+from nokv.types.values import INLINE, At, Attr, ChunkMap, Extent, StoredChunk
 from nokv.wire.codec import checked
 
 TRIES: Final = 16
@@ -151,14 +151,14 @@ async def _compact(core: Core, options: Options, at: At, start: int, end: int) -
         elif _inline_bytes(chunk) > KEPT_INLINE_BYTES:
             ranges = inline_ranges(chunk)
         if ranges:
-            await _store_again(core, options, view, index, ranges)
+            await store_again(core, options, view, index, ranges)
 
 
 def inline_ranges(chunk: StoredChunk) -> list[Range]:
     """Return the inline bytes of a chunk as few ranges."""
     ranges: list[tuple[int, bytearray]] = []
     for extent in chunk.extents:
-        if extent.object >= 0:
+        if extent.object != INLINE:
             continue
         if ranges and ranges[-1][0] + len(ranges[-1][1]) == extent.offset:
             ranges[-1][1].extend(extent.data)
@@ -178,21 +178,31 @@ def fullest_block(chunk: StoredChunk) -> int | None:
     return block if joined >= JOINED_EXTENTS else None
 
 
-async def _store_again(
-    core: Core, options: Options, view: BodyView, index: int, ranges: Sequence[Range]
-) -> None:
-    """Store ranges of a chunk as they were read.
+async def store_again(
+    core: Core,
+    options: Options,
+    view: BodyView,
+    index: int,
+    ranges: Sequence[Range],
+    *,
+    inline: bool = False,
+) -> Result:
+    """Store ranges of a chunk as they were read; with `inline`, a small file in its record.
 
     The cluster keeps everything that was written since, and refuses what has no effect any more.
     """
     attr = view.attr
     async with uploading(core, options) as upload:
-        chunk = await pack(upload, index, ranges)
+        if inline and attr.size <= core.volume.inline_max:
+            extents = [Extent(start, len(data), data=bytes(data)) for start, data in ranges]
+            chunk = ChunkMap(index, (), tuple(extents))
+        else:
+            chunk = await pack(upload, index, ranges)
         last = chunk.extents[-1]
         size = index * CHUNK_BYTES + last.offset + last.length
         at, mode = At(attr.view, attr.inode), int(PublishMode.FOLD)
         op = Publish(at, b"", mode, 0, size, upload.number, (chunk,), view.version, body=attr.body)
-        await upload.publish(op)
+        return await upload.publish(op)
 
 
 async def _fold_for(core: Core, options: Options, upload: BodyUpload, op: Publish) -> bool:
@@ -220,7 +230,7 @@ async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -
 
 
 def _inline_bytes(chunk: StoredChunk) -> int:
-    return sum(extent.length for extent in chunk.extents if extent.object < 0)
+    return sum(extent.length for extent in chunk.extents if extent.object == INLINE)
 
 
 def _is_crowded(chunk: StoredChunk) -> bool:

@@ -1,9 +1,10 @@
-"""Removes what has expired in `/.nokv`: private copies, and the private workspaces of tokens.
+"""Removes what has expired in `/.nokv`: private copies, workspaces of tokens, imported listings.
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
 workspace expires a week after its token; or with it, if it has only empty directories. One
 with citations remains, because these are kept for good.
 The snapshots that the token has made there expire after that week, even if they are held.
+A listing expires with the directory that was imported from it.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, NamedTuple
 
 from nokv.client import AsyncClient
+from nokv.client.buckets.listings import listing_at
 from nokv.client.cluster.calls import ask, change
 from nokv.client.paths import at, decode_name
 from nokv.client.reserved import snapshot_of
 from nokv.client.tokens import token_pages
+from nokv.client.views import view_pages
 from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
+from nokv.types.shards import shard_of
 from nokv.types.tokens import PRIVATE_PREFIX, id_of, label_of
 from nokv.types.values import At, FileType
 
@@ -31,6 +35,7 @@ log = logging.getLogger("nokv.worker")
 RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
+IMPORTER: Final = re.compile(rb"import-\d+")
 CITED: Final = re.compile(rb"cite-\d+")
 TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
 IN_PRIVATE: Final = re.compile(rb"/\.nokv(?:/%b)?/%b(?:/|\Z)" % (SHARD.pattern, TOKEN.pattern))
@@ -119,6 +124,9 @@ async def _ended(
         elif user := USER.fullmatch(entry.name):
             async for one in _copies(fs, below, entry, snapshot_of(int(user[1]), "")):
                 yield one
+        elif IMPORTER.fullmatch(entry.name):
+            async for one in _listings(fs, below, entry):
+                yield one
         elif labels is not None and entry.view and (token := TOKEN.fullmatch(entry.name)):
             label, root = token[1].decode(), At(entry.view, entry.inode)
             if label in labels:
@@ -162,6 +170,25 @@ async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> As
             await fs.snapshots.get(prefix + name)
         except NotFound:
             yield _Found(f"{path}/{name}", parent, copy.name)
+
+
+async def _listings(fs: AsyncClient, path: str, imports: DirEntry) -> AsyncIterator[_Found]:
+    """Yield the listings in a directory that have no clone, and no import that will make one."""
+    parent, core, idle = At(imports.view, imports.inode), fs.core, {}
+    async for entry in _directories(fs, parent):  # first, because an import clones under its lock
+        listing = listing_at(path.encode() + b"/" + entry.name)
+        if (
+            listing
+            and entry.view != imports.view
+            and not await listing.is_locked(core, core.options)
+        ):
+            idle[entry.view] = entry.name
+    if idle:
+        async for page in view_pages(await core.shards.core(shard_of(*idle)), core.options):
+            for view in page:
+                idle.pop(view.cloned_view, None)
+    for name in idle.values():
+        yield _Found(f"{path}/{name.decode()}", parent, name)
 
 
 async def _directories(fs: AsyncClient, directory: At) -> AsyncIterator[DirEntry]:
