@@ -229,8 +229,9 @@ class ForeignRow(Lenient, frozen=True):
     inode: int
     object: ForeignObject
     path: bytes
-    """Absolute; empty in the trash, and in a removed view. It ends with a slash if only the
-    directory is known, as for a file with several names."""
+    """Absolute in the shard; in a snapshot it begins with the snapshot's path. Empty in the trash,
+    in a view that lies in a trash, and below DEPTH_MAX directories. It ends with a slash if only
+    the directory is known, as for a file with several names."""
     in_trash: bool
 
 
