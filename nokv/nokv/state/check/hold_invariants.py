@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import cast
 
+from xxhash import xxh3_128_digest
+
 from nokv.state.bodies.extents import Hold, holds_of
 from nokv.state.ops.collect import counters_of
 from nokv.state.store import keys
@@ -110,6 +112,21 @@ def _check_bodies(state: _State) -> None:
             last = chunk.extents[-1]
             end = key[3] * CHUNK_BYTES + last.offset + last.length
             assert end <= owner.size, f"chunk {key} ends at {end}, beyond the size {owner.size}"
+            if owner.imported:
+                _check_imported(key, chunk, owner)
+
+
+def _check_imported(key: ChunkKey, chunk: StoredChunk, owner: Inode) -> None:
+    """Check that a chunk has no holes, and foreign bytes only where the file's object has them."""
+    start = key[3] * CHUNK_BYTES
+    n_bytes = sum(extent.length for extent in chunk.extents)
+    assert n_bytes == min(CHUNK_BYTES, owner.size - start), f"holes in the imported chunk {key}"
+    for extent in chunk.extents:
+        if extent.object == FOREIGN:
+            have = xxh3_128_digest(extent.data), decode_foreign(extent.data).length
+            is_in_place = extent.object_offset == start + extent.offset
+            is_recorded = is_in_place and have == (owner.imported, owner.size)
+            assert is_recorded, f"chunk {key} is not the object that its file records"
 
 
 def _check_chunk(state: _State, key: ChunkKey, chunk: StoredChunk) -> None:
