@@ -38,11 +38,13 @@ from nokv.types.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from nokv.types.merges import Bring, Refill
+from nokv.types.sources import AddSource, Import
 from nokv.types.values import FileType
 from nokv.types.write_back import INODES_MAX
 from nokv_model import acls
 from nokv_model.access import FROZEN, check_at, check_name
 from nokv_model.body import WHOLE, check_body, packed
+from nokv_model.importing import check_import, check_source
 from nokv_model.locks import check_lock
 from nokv_model.tree import file_type
 
@@ -172,6 +174,10 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
             _require(0 <= op.inodes <= INODES_MAX, "too many inode numbers")
         case c.ReturnWrites():
             check_at(op.root)
+        case Import():
+            check_import(op)
+        case AddSource():
+            check_source(op.source)
         case c.LeaseUploads():
             _require(1 <= op.count <= UPLOADS_LEASED_MAX, "too many uploads, or none")
         case c.Reap() | c.TrimEvents() | v.ExpireSnapshots() | v.Flatten() | t.ExpireTrash():

@@ -101,7 +101,7 @@ def _set_size(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
         raise InvalidArgument(message)
     access.require(step.caller, before, W)
     if op.size != inode.size:
-        inode.generation, inode.sha256 = step.version, b""
+        inode.generation, inode.sha256, inode.imported = step.version, b"", None
         inode.mtime_ns = step.wall_ns
         kept = _truncated(inode, op.size)
         step.resized(inode)

@@ -1,4 +1,4 @@
-"""The content of a file as runs: the object or the inline bytes of each range."""
+"""The content of a file as runs: the object, foreign object or inline bytes of each range."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from nokv.types.limits import (
     SUM_BYTES,
     TRUNCATE_CHUNKS_MAX,
 )
-from nokv.types.values import ChunkMap, Extent, ObjectPart, StoredChunk
+from nokv.types.sources import ForeignObject, decode_foreign, encode_foreign
+from nokv.types.values import FOREIGN, ChunkMap, Extent, ObjectPart, StoredChunk
 
 
 class ObjectName(NamedTuple):
@@ -37,11 +38,17 @@ class Run(NamedTuple):
     offset: int
     length: int
     object: ObjectName | None
-    """None if the bytes are in `data`."""
+    """None if the bytes are in `data`, or in a foreign object."""
     object_offset: int
     data: bytes
     born: int = 0
     """Version of the command that put the bytes here; 0: the running one."""
+    foreign: ForeignObject | None = None
+
+    @property
+    def recorded(self) -> bytes:
+        """Return what counts as its inline bytes: the data, or the foreign object's description."""
+        return self.data if self.foreign is None else encode_foreign(self.foreign)
 
     @property
     def end(self) -> int:
@@ -53,8 +60,8 @@ class Run(NamedTuple):
         assert self.offset <= start < end <= self.end
         skip = start - self.offset
         data = self.data[skip : skip + end - start]
-        within = self.object_offset + skip * bool(self.object)
-        return Run(start, end - start, self.object, within, data, self.born)
+        within = self.object_offset + skip * bool(self.object or self.foreign)
+        return Run(start, end - start, self.object, within, data, self.born, self.foreign)
 
 
 Content = tuple[Run, ...]
@@ -114,7 +121,7 @@ def fullest(content: Content, chunks: set[int]) -> tuple[int, int]:
     for run in content:
         if run.offset // CHUNK_BYTES in chunks:
             extents[run.offset // CHUNK_BYTES] += 1
-            inline[run.offset // CHUNK_BYTES] += len(run.data)
+            inline[run.offset // CHUNK_BYTES] += len(run.recorded)
     return max(extents.values(), default=0), max(inline.values(), default=0)
 
 
@@ -147,9 +154,9 @@ def restore(content: Content, runs: Content, read: int) -> Content:
 
 
 def _continues(last: Run, run: Run) -> bool:
-    if last.end != run.offset or last.object != run.object:
+    if last.end != run.offset or (last.object, last.foreign) != (run.object, run.foreign):
         return False
-    return run.object is None or last.object_offset + last.length == run.object_offset
+    return bool(run.data) or last.object_offset + last.length == run.object_offset
 
 
 def effective(content: Content) -> Content:
@@ -211,6 +218,9 @@ def runs_of_stored(index: int, chunk: StoredChunk) -> Content:
         start = index * CHUNK_BYTES + extent.offset
         if extent.object == -1:
             runs.append(Run(start, extent.length, None, 0, bytes(extent.data)))
+        elif extent.object == FOREIGN:
+            found = decode_foreign(extent.data)
+            runs.append(Run(start, extent.length, None, extent.object_offset, b"", foreign=found))
         else:
             o = chunk.objects[extent.object]
             name = ObjectName(o.session, o.upload, o.chunk, o.block, o.piece)

@@ -114,10 +114,11 @@ def _fill(step: Step, source: Inode, inode: Inode) -> None:
     chunks = {run.offset // CHUNK_BYTES for run in content}
     holds = {(run.offset // CHUNK_BYTES, run.object) for run in content if run.object is not None}
     merging.holds += len(chunks) + len(holds)
-    merging.inline_bytes += sum(len(run.data) for run in content)
+    merging.inline_bytes += sum(len(run.recorded) for run in content)
     if merging.holds > MERGE_HOLDS_MAX or merging.inline_bytes > COPY_INLINE_BYTES_MAX:
         message = "bodies that one command can't take"
         raise CopyTooLarge(message)
     fresh = tuple(run._replace(born=0) for run in content)
     step.set_content(inode, fresh, body=step.new_body() if content else 0)
     inode.size, inode.sha256, inode.generation = source.size, source.sha256, step.version
+    inode.imported = source.imported

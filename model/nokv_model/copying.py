@@ -50,6 +50,7 @@ def copy(step: Step, op: Copy) -> Published:
     fresh = tuple(run._replace(born=0) for run in content)
     step.set_content(inode, fresh, body=step.new_body() if content else 0)
     inode.size, inode.sha256, inode.generation = size, sha256, step.version
+    inode.imported = source.imported
     step.touch(inode, modified=True)
     step.event(EventKind.PUBLISH, inode, (parent, op.name))
     return Published(inode.number, step.version, size, 0, step.forest.attr(inode))
@@ -75,6 +76,7 @@ def copy_range(step: Step, op: CopyRange) -> Copied:
     if size != inode.size:
         step.resized(inode)
     inode.size, inode.sha256, inode.generation = size, b"", step.version
+    inode.imported = None
     step.touch(inode, modified=True)
     if not access.is_root(step.caller):
         step.clear_privileges(inode)
@@ -100,7 +102,7 @@ def _require_few(content: Content) -> None:
     """Raise CopyTooLarge if the content is too much for one command."""
     chunks = {run.offset // CHUNK_BYTES for run in content}
     holds = {(run.offset // CHUNK_BYTES, run.object) for run in content if run.object is not None}
-    inline = sum(len(run.data) for run in content)
+    inline = sum(len(run.recorded) for run in content)
     few = len(chunks) <= COPY_CHUNKS_MAX and len(holds) <= COPY_HOLDS_MAX
     if not few or inline > COPY_INLINE_BYTES_MAX:
         message = "a body that one command can't take"

@@ -19,6 +19,7 @@ from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
+from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
 from nokv_model import (
@@ -27,6 +28,7 @@ from nokv_model import (
     control,
     copying,
     delegating,
+    importing,
     locking,
     logs,
     merging,
@@ -64,6 +66,9 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Pack: publishing.pack,
     c.PublishPacked: publishing.publish_packed,
     c.ClearRange: publishing.clear_range,
+    Import: importing.import_files,
+    AddSource: importing.add_source,
+    RemoveSource: importing.remove_source,
     SetQuota: quotas.set_quota,
     Copy: copying.copy,
     CopyRange: copying.copy_range,

@@ -34,11 +34,13 @@ from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.logs import RecordKind
 from nokv.types.results import Done, Made, Published
+from nokv.types.sources import ForeignObject
 from nokv.types.values import FileType, InodeFlag
 from nokv_model import access, logs
 from nokv_model.access import FROZEN, R, X
 from nokv_model.body import (
     WHOLE,
+    Content,
     ObjectName,
     clear,
     content_after,
@@ -86,6 +88,22 @@ def publish_packed(step: Step, op: PublishPacked) -> Published:
     return _publish(step, packed(op, step.packs[op.upload]))
 
 
+def publish_foreign(
+    step: Step, op: Publish, parent: Inode, found: ForeignObject, content: Content
+) -> None:
+    """Create or replace a file of `parent` with a whole foreign object."""
+    _, inode, created = _named_target(step, op, parent)
+    if inode.size != op.size:
+        step.resized(inode)
+    step.set_content(inode, content, body=step.new_body() if content else 0)
+    inode.size, inode.sha256, inode.imported = op.size, b"", found
+    inode.generation, inode.mtime_ns = step.version, op.mtime_ns
+    step.touch(inode)
+    if not created and not access.is_root(step.caller):
+        step.clear_privileges(inode)
+    step.event(EventKind.PUBLISH, inode, (parent, op.name))
+
+
 def _publish(step: Step, op: Publish) -> Published:
     parent, inode, created = _target(step, op)
     old_size, before = inode.size, inode.generation
@@ -99,6 +117,7 @@ def _publish(step: Step, op: Publish) -> Published:
     else:
         body = inode.body or (step.new_body() if op.chunks else 0)
         inode.sha256 = b""
+    inode.imported = None
     if inode.size != old_size:
         step.resized(inode)
     step.set_content(inode, content, body=body)
@@ -185,7 +204,7 @@ def clear_range(step: Step, op: ClearRange) -> Published:
     content = clear(inode.content, op.offset, end)
     require_room(content, hit)
     step.set_content(inode, content, body=inode.body)
-    inode.generation, inode.sha256 = step.version, b""
+    inode.generation, inode.sha256, inode.imported = step.version, b"", None
     step.touch(inode, modified=True)
     if op.clear_set_id or not access.is_root(step.caller):
         step.clear_privileges(inode)
@@ -202,7 +221,10 @@ def _target(step: Step, op: Publish) -> tuple[Inode | None, Inode, bool]:
         inode = step.resolver.resolve(op.parent)
         _require_publishable(step, op, inode)
         return None, inode, False
-    parent = step.resolver.parent(op.parent)
+    return _named_target(step, op, step.resolver.parent(op.parent))
+
+
+def _named_target(step: Step, op: Publish, parent: Inode) -> tuple[Inode, Inode, bool]:
     access.require(step.caller, parent, X)
     if op.name in parent.entries:
         inode = step.forest.inodes[parent.entries[op.name]]

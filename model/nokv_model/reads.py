@@ -24,9 +24,19 @@ from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.delegations import GetDelegation
-from nokv.types.limits import CHUNK_BYTES, PAGE_MAX, RANGES_PAGE_MAX, SUM_BYTES
+from nokv.types.limits import (
+    CHUNK_BYTES,
+    FILE_BYTES_MAX,
+    MAPS_MAX,
+    PAGE_MAX,
+    RANGES_PAGE_MAX,
+    SUM_BYTES,
+)
 from nokv.types.logs import FindMerge, ReadLog
+from nokv.types.sources import FindForeign, ListSources, SourcesReply
 from nokv.types.values import (
+    FOREIGN,
+    INLINE,
     ROOT_INODE,
     At,
     Attr,
@@ -43,6 +53,7 @@ from nokv_model.access import R, Resolver, X, check_name
 from nokv_model.arguments import check_xattr_name
 from nokv_model.attributes import list_names
 from nokv_model.body import Content, window
+from nokv_model.finding import find_foreign
 from nokv_model.sessions import Session
 from nokv_model.state import Snapshot, State, View
 from nokv_model.tree import RESERVED, ROOT, Forest, Inode, Key, file_type
@@ -96,6 +107,12 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return write_back.get_write_back(state, caller, read)
         case k.WaitLocks():
             return locking.wait_locks(state, read)
+        case ListSources():
+            return SourcesReply(tuple(one for _, one in sorted(state.sources.items())))
+        case FindForeign():
+            return find_foreign(state, cluster_ns, caller, read)
+        case r.BodyMaps():
+            return _body_maps(state, version, cluster_ns, caller, read)
     at = read.parent if isinstance(read, r.Lookup) else read.at  # type: ignore[union-attr]
     access.check_at(at)
     at_version = getattr(read, "at_version", r.PRESENT)
@@ -105,7 +122,11 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
         return _lookup(state, resolver, read)
     if isinstance(read, r.BodyMap):
         resolver.session = read.session
-        return _body_map(state, resolver, read)
+        reply = _body_map(state, resolver, read)
+        if not read.foreign and any(at.chunk.has_foreign for at in reply.chunks):
+            message = "the client cannot read foreign extents"
+            raise NotSupported(message)
+        return reply
     return _of_forest(state, resolver, read)
 
 
@@ -192,7 +213,8 @@ def _lookup(state: State, resolver: Resolver, read: r.Lookup) -> r.AttrReply:
         return r.AttrReply(forest.attr(inode), moved=moved)
     mask = _permissions(caller, inode)
     chunks = None
-    if mask & R and not moved:
+    is_understood = read.foreign or not any(run.foreign for run in inode.content)
+    if mask & R and not moved and is_understood:
         chunks = stored_chunks(state, inode.content, 0, inode.size)
     return r.AttrReply(forest.attr(inode), mask, chunks, moved, _hole_bytes(inode))
 
@@ -321,8 +343,25 @@ def _body_map(state: State, resolver: Resolver, read: r.BodyMap) -> r.BodyMapRep
     if content is None:
         message = f"body {read.body} is not leased at version {read.lease_version}"
         raise BodyGone(message)
-    chunks = stored_chunks(state, content, read.offset, end)
+    chunks = stored_chunks(state, content, read.offset, end if read.body else min(end, inode.size))
     return r.BodyMapReply(resolver.forest.attr(inode), chunks, 0)
+
+
+def _body_maps(
+    state: State, version: int, cluster_ns: int, caller: Caller, read: r.BodyMaps
+) -> r.BodyMapsReply:
+    if not 1 <= len(read.files) <= MAPS_MAX:
+        message = "no files, or too many"
+        raise InvalidArgument(message)
+    maps: list[r.BodyMapReply | None] = []
+    for at in read.files:
+        whole = r.BodyMap(at, 0, FILE_BYTES_MAX, read.at_version, foreign=read.foreign)
+        try:
+            reply = run(state, version, cluster_ns, caller, whole)
+        except NokvError:
+            reply = None
+        maps.append(reply if isinstance(reply, r.BodyMapReply) else None)
+    return r.BodyMapsReply(tuple(maps))
 
 
 def _nameless(read: r.BodyMap) -> Attr:
@@ -366,10 +405,10 @@ def _stored(state: State, runs: Content, base: int) -> StoredChunk:
         StoredExtent(
             run.offset - base,
             run.length,
-            -1 if run.object is None else names.index(run.object),
+            names.index(run.object) if run.object else FOREIGN if run.foreign else INLINE,
             run.object_offset,
             0,
-            run.data,
+            run.recorded,
         )
         for run in runs
     )

@@ -9,6 +9,7 @@ from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.reads import Event
 from nokv.types.shards import ListedShard
+from nokv.types.sources import Source
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 from nokv_model.body import Content, ObjectName, objects_of
@@ -212,6 +213,8 @@ class State:
     appeared: dict[Key, int] = field(default_factory=dict)
     """The version at which a view first had an inode with this number."""
 
+    sources: dict[int, Source] = field(default_factory=dict)
+
     def copy(self) -> State:
         """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
         return replace(
@@ -235,6 +238,7 @@ class State:
             origins=dict(self.origins),
             undos=dict(self.undos),
             appeared=dict(self.appeared),
+            sources=dict(self.sources),
         )
 
     # ------------------------------------------------------------------ views

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from nokv.errors import VersionNotPinned
 from nokv.types.limits import DEPTH_MAX
 from nokv.types.logs import LogRecord
+from nokv.types.sources import ForeignObject
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, Attr, FileType
 from nokv_model.acls import Acl
 from nokv_model.body import EMPTY, Content
@@ -53,6 +54,8 @@ class Inode:
     rdev: int = 0
     flags: int = 0
     sha256: bytes = b""
+    imported: ForeignObject | None = None
+    """The object that has exactly the file's bytes."""
     target: bytes = b""
     entries: dict[bytes, Key] = field(default_factory=dict)
     """Name -> inode. If that is in another view, it is that view's root, and the entry a graft."""

@@ -14,10 +14,11 @@ import msgspec
 
 from nokv.errors import NokvError, SessionExpired
 from nokv.state import context, dispatch, machine, replay, series
-from nokv.state.bodies import drops, packs
+from nokv.state.bodies import drops, extents, packs
 from nokv.state.context import Context
 from nokv.state.ops import (
     collect,
+    copy,
     merge,
     merge_steps,
     move_to_trash,
@@ -34,6 +35,7 @@ from nokv.state.ops import (
     write_back,
 )
 from nokv.state.ops import session as ops_session
+from nokv.state.reads import find_foreign, query
 from nokv.state.store import keys, txn
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
@@ -49,8 +51,17 @@ from nokv.state.tree import access, acl, resolve, trash
 from nokv.state.views import bases, flatten, flatten_copy, lifecycle
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.limits import CHUNK_BYTES
+from nokv.types.reads import BodyMap
 from nokv.types.shards import MakeTree
-from nokv.types.values import ROOT_INODE, ROOT_VIEW, StoredChunk
+from nokv.types.sources import decode_foreign
+from nokv.types.values import (
+    FOREIGN,
+    ROOT_INODE,
+    ROOT_VIEW,
+    StoredChunk,
+    StoredExtent,
+    StoredObject,
+)
 from nokv.types.views import SnapshotCreate
 
 Replacement = Callable[..., Any]
@@ -580,6 +591,59 @@ def any_token(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
 @plant("write-back", "an incomplete copy is accepted", (rollback, "need_complete"))
 def incomplete_is_accepted(original: Any, *arguments: Any) -> None:
     del original, arguments
+
+
+# ---------------------------------------------------------------- foreign objects
+
+
+def _as_object(extent: StoredExtent) -> StoredObject:
+    found = decode_foreign(extent.data)
+    return StoredObject(found.source, 0, 0, 0, 0, found.length, bytes(8))
+
+
+@plant("foreign", "a foreign extent is a hold, which a write ends", (extents, "holds_of"))
+def foreign_is_held(original: Any, chunk: StoredChunk, since: int = 0) -> Any:
+    held = [e for e in chunk.extents if e.object == FOREIGN and e.born >= since]
+    return original(chunk, since) + list(dict.fromkeys((_as_object(e), e.born) for e in held))
+
+
+@plant("foreign", "the collector gets a removed file's foreign object", (collect, "holds_of"))
+def foreign_is_collected(original: Any, chunk: StoredChunk, since: int = 0) -> Any:
+    return foreign_is_held(original, chunk, since)
+
+
+@plant("foreign", "the rest of a cut foreign extent keeps its offset", (extents, "slice_extent"))
+def foreign_slice_stays(original: Any, extent: StoredExtent, start: int, end: int) -> Any:
+    part = original(extent, start, end)
+    offset = extent.object_offset if extent.object == FOREIGN else part.object_offset
+    return msgspec.structs.replace(part, object_offset=offset)
+
+
+@plant("foreign", "every client gets foreign extents", (query._IN_TREE, BodyMap))
+def foreign_for_everybody(original: Any, source: Any, caller: Any, request: Any) -> Any:
+    return original(source, caller, msgspec.structs.replace(request, foreign=True))
+
+
+@plant("foreign", "a lookup returns foreign extents to every client", (query, "whole_map"))
+def foreign_in_lookups(original: Any, source: Any, attr: Any, request: Any) -> Any:
+    return original(source, attr, msgspec.structs.replace(request, foreign=True))
+
+
+@plant("foreign", "a patched file still records its object", (publish, "_merge_body"))
+def still_imported(original: Any, ctx: Context, op: Any, view: int, ino: int, inode: Any) -> Any:
+    after, written = original(ctx, op, view, ino, inode)
+    return msgspec.structs.replace(after, imported=inode.imported), written
+
+
+@plant("foreign", "a copy does not record the object of its source", (copy, "write_whole"))
+def copy_is_not_imported(original: Any, *arguments: Any, **named: Any) -> Any:
+    return msgspec.structs.replace(original(*arguments, **named), imported=b"")
+
+
+@plant("foreign", "a search for foreign objects skips the trash", (find_foreign, "_place"))
+def trash_is_not_searched(original: Any, *arguments: Any) -> Any:
+    place = original(*arguments)
+    return None if place is None or place[1] else place
 
 
 # ---------------------------------------------------------------- merges

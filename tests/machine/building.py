@@ -43,6 +43,7 @@ from nokv.types.shards import (
     RemoveShard,
     ShardMember,
 )
+from nokv.types.sources import AddSource, Import, ImportedFile, RemoveSource, Source
 from nokv.types.trash import EmptyTrash, KeepTrash, RestoreTrash, Trash
 from nokv.types.values import At, FileType
 from nokv.types.views import (
@@ -285,6 +286,68 @@ def stage_swap(d: Drawing, s: int) -> c.InnerOp:
     return c.StageSwap(*stage, *where, int(mode), d.newer and d.chance(2))
 
 
+# ---------------------------------------------------------------- foreign objects
+
+IMPORTED_NAMES = ("a", "b", "c", "d", "é")
+DIRECTORIES = ("", "", "x/y", "é" * 120 + "/" + "k" * 255)
+BAD_DIRECTORIES = ("/x", "x/", "x//y", "..", "x\n", "k" * 256, "k/" * 511 + "k")
+BAD_FILES = (
+    *({"name": name} for name in ("", ".", "..", "a/b", "a\0", "\x7f", "é" * 128)),
+    *({"etag": etag} for etag in ("", '"e"', "e e", "é", "e" * 257)),
+    *({"version": version} for version in ("v v", "v\n", "v" * 1025)),
+    *({"size": size} for size in (*BAD_SIZES, 2**50)),
+    *({"mtime_ns": time} for time in (-1, 2**63)),
+)
+SOURCES = (
+    Source("", "bucket", ""),
+    Source("", "bucket", "", "eu-west-1", "team"),
+    Source("https://s3.amazonaws.com", "bucket", "", anonymous=True),
+    Source("", "bucket", "data/é"),
+    Source("http://127.0.0.1:1", "bucket", "data"),
+    Source("http://localhost:1", "bucket", "data"),
+)
+"""Three places."""
+BAD_SOURCES = (
+    *(Source(one, "bucket", "") for one in ("host", "ftp://h", "http://u:p@h", "http://h/?q")),
+    *(Source("", one, "") for one in ("", "a/b", "a b")),
+    *(Source("", "bucket", one) for one in ("/a", "a/", "a/../b", "a\n")),
+    Source("", "bucket", "", "a\nb"),
+    Source("", "bucket", "", "", "a\nb"),
+    Source("", "bucket", "", "", "team", anonymous=True),
+)
+
+
+def import_files(d: Drawing, s: int) -> c.InnerOp:
+    """New and existing names. Few objects, so that different files often have the same one."""
+    if not d.imports:
+        return publish_replace(d, s)
+    parent, name = d.entry(s, kind=regular) if d.chance(2) else d.place(s)
+    first = name.decode() if name.isalpha() else "é"
+    names = sorted({first, *d.some(IMPORTED_NAMES, 0, d.one((0, 1, 2)))})
+    files = [
+        ImportedFile(
+            one,
+            d.one((*SIZES, 30, 30, CHUNK_BYTES, 2 * CHUNK_BYTES + 9)),
+            d.one((0, 7, 2**63 - 1)),
+            d.one(("e", "e", "f-2")),
+            d.one(("", "", "v", "v" * 1024)),
+        )
+        for one in d.often((names,), ([], names[::-1], names[:1] * 2))
+    ]
+    if files and d.chance(15):
+        files[-1] = msgspec.structs.replace(files[-1], **d.one(BAD_FILES))
+    source, below = d.often((1, 1, 2**63 - 1), (-1, 2**63)), d.often(DIRECTORIES, BAD_DIRECTORIES)
+    return Import(parent, source, below, tuple(files), d.mode(), d.often(UMASKS, (-1, 0o1000)))
+
+
+def change_sources(d: Drawing, s: int) -> c.Op:
+    if not d.imports:
+        return mkdir(d, s)
+    if d.chance(3):
+        return RemoveSource(d.often([one.place.number for one in SOURCES], (0, -1, 2**63)))
+    return AddSource(d.one(BAD_SOURCES if d.chance(4) else SOURCES))
+
+
 # ---------------------------------------------------------------- views
 
 
@@ -487,6 +550,7 @@ INNER = (
     publish_handle,
     compact,
     clear_range,
+    import_files,
     stage_swap,
 )
 
@@ -495,6 +559,7 @@ TRAFFIC = (
     *(publish_patch, publish_patch, publish_patch, publish_append, publish_replace, truncate),
     *(mkdir, link, rename, rename, unlink),
     publish_packed,
+    import_files,
 )
 """What the machine does besides: mostly what has a history."""
 

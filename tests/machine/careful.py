@@ -8,7 +8,7 @@ from __future__ import annotations
 from random import Random
 
 from tests.machine.drawing import Drawing, Kind, anything, directory, view_root
-from tests.machine.rules import BODY, POPULATION, VOLUME, NamespaceMachine, rule
+from tests.machine.rules import BODY, IMPORTED, POPULATION, VOLUME, NamespaceMachine, rule
 from tests.machine.world import internal
 
 from nokv.types import commands as c
@@ -70,7 +70,7 @@ class CarefulMachine(NamespaceMachine):
             return
         begin = c.InitVolume(VOLUME, 7, 0o777), c.RaiseFormat(STATE_FORMAT)
         self.world.apply([internal(op) for op in begin])
-        for op in (*POPULATION, *CLONED):
+        for op in (*POPULATION, IMPORTED, *CLONED):
             result = self.act(op)
             assert not result.code, result
         self.world.commit()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tests.machine import importing
 from tests.machine.replay import check_replay
 
 from nokv.errors import NokvError
@@ -62,6 +63,7 @@ def compare(world: World) -> None:
         if inode.is_directory and not state.forest.owner_session(inode):
             world.read(CALLER, GetQuota(At(*inode.key)))
             world.read(CALLER, ReadLog(At(*inode.key), 0, MANY))
+    importing.compare(world)
     compare_objects(world)
     check_replay(world.model, _all_events(world))
 
@@ -115,6 +117,7 @@ def _compare_file(world: World, at: At, inode: Inode, version: int) -> None:
         world.read(CALLER, r.ReadLink(at, version))
     elif inode.is_regular:
         world.read(CALLER, r.BodyMap(at, 0, inode.size, version))
+        importing.compare_file(world, at, inode, version)
 
 
 def _compare_xattrs(world: World, at: At, inode: Inode, version: int) -> None:

@@ -77,7 +77,8 @@ class DelegatingWorld(World):
             for one in page.entries:
                 attr, chunks = msgspec.structs.replace(one.attr, version=0), ()
                 if one.file_type == FileType.REGULAR:
-                    chunks = self.ask(r.BodyMap(At(one.view, one.inode), 0, UINT63_MAX)).chunks
+                    whole = r.BodyMap(At(one.view, one.inode), 0, UINT63_MAX, foreign=True)
+                    chunks = self.ask(whole).chunks
                 runs = [run._replace(born=0) for run in content_of(chunks)]
                 is_covered = one.file_type != FileType.DIRECTORY and attr.nlink == 1
                 shown[one.name] = (attr, runs) if is_covered else None

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from nokv.errors import NokvError
 from nokv.types import commands as c
-from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT, TOKEN_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, FOREIGN_FORMAT, MERGE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import (
     ROOT_INODE,
@@ -131,6 +131,15 @@ class Drawing:
     def converts(self) -> bool:
         """Whether the state format has WorkspaceConvert."""
         return self._model.state.format >= TOKEN_FORMAT
+
+    @property
+    def imports(self) -> bool:
+        """Whether the state format has foreign objects."""
+        return self._model.state.format >= FOREIGN_FORMAT
+
+    def foreign(self) -> bool:
+        """Whether a request for maps accepts foreign extents."""
+        return self.imports and self.chance(2)
 
     @property
     def sharded(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+from tests.machine.importing import mark_of
 
 from nokv.types.merges import BASE_PREFIX, FindChanges, ListNodes, Node, ReadNodes, SidesReply
 from nokv.types.values import ROOT_INODE, At
@@ -93,6 +94,7 @@ def _nodes(snapshot: Snapshot | Origin) -> Nodes:
             rdev=one.rdev,
             mtime_ns=one.mtime_ns,
             entries=entries,
+            imported=mark_of(one),
             grafts=len(forest.views_below(one)) - 1 if one.is_directory else 0,
         )
     return nodes

@@ -20,6 +20,7 @@ from nokv.types.limits import CHUNK_BYTES
 from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.results import Result, SessionOpened
 from nokv.types.shards import AddShard, MakeTree, Place, Route
+from nokv.types.sources import FindForeign, Import, ImportedFile
 from nokv.types.trash import ExpireTrash, ListTrash
 from nokv.types.values import At, Caller, ChunkMap, Extent, ObjectPart, Volume
 from nokv.types.views import ExpireSnapshots, Flatten, GetSnapshot, ListSnapshots
@@ -49,6 +50,11 @@ POPULATION: tuple[c.Op, ...] = (
     c.SetXattr(At(path=(b"a",)), b"user.a", b"1"),
 )
 """What half of the examples begin with, so that the first steps find something."""
+
+IMPORTED = Import(
+    At(path=(b"a", b"c")), 1, "x", (ImportedFile("d", CHUNK_BYTES + 20, 7, "e", ""),), 0o666
+)
+"""Follows the population, if the state format allows it."""
 
 SHARDED: tuple[c.Op, ...] = (AddShard(1, building.MEMBERS), Place(At(), b"\xff\xfe", 0o777, 1))
 """What half of the examples in the newest format begin with: an entry for another shard."""
@@ -218,9 +224,10 @@ class NamespaceMachine:
         opened = self.world.apply([_opening(bytes([n]) * 16) for n in range(2)])
         for result in opened:
             self._opened(result)
-        ops = (*(SHARDED if sharded else ()), *(POPULATION if draw.chance(2) else ()))
+        population = (*POPULATION, IMPORTED) if draw.imports else POPULATION
+        ops = (*(SHARDED if sharded else ()), *(population if draw.chance(2) else ()))
         if shard:
-            ops = (MakeTree(1, 0o777, 0, 0), *readdress(POPULATION, _in_tree))
+            ops = (MakeTree(1, 0o777, 0, 0), *readdress(population, _in_tree))
         for op in ops:
             result = self.act(op)
             assert not result.code, result
@@ -352,6 +359,8 @@ class NamespaceMachine:
     publish_append = _command(building.publish_append)
     publish_handle = _command(building.publish_handle)
     publish_packed = _command(building.publish_packed)
+    import_files = _command(building.import_files)
+    change_sources = _command(building.change_sources)
     stage_begin = _command(building.stage_begin)
     stage_swap = _owned(building.stage_swap, _stagers, building.stage_begin)
     stage_drop = _owned(building.stage_drop, _stagers, building.stage_begin)
@@ -431,7 +440,8 @@ class NamespaceMachine:
             at, version = draw.shown(kind=directory)
             map_bytes = draw.one((0, 1 << 30))
             path = None if version else draw.one((None, at, draw.parent()))
-            self.ask(draw, "get_attr", r.Lookup(at, draw.name(), version, map_bytes, path))
+            request = r.Lookup(at, draw.name(), version, map_bytes, path, draw.foreign())
+            self.ask(draw, "get_attr", request)
 
     @rule
     def read_link(self, draw: Drawing) -> None:
@@ -452,10 +462,20 @@ class NamespaceMachine:
         length = draw.one((1, 8, CHUNK_BYTES, 3 * CHUNK_BYTES, 0))
         if draw.chance(3):
             at, session, body, lease = draw.leased()
-            self.ask(draw, "body_map", r.BodyMap(at, offset, length, 0, session, body, lease))
+            request = r.BodyMap(at, offset, length, 0, session, body, lease, draw.foreign())
         else:
             at, version = draw.shown(kind=regular)
-            self.ask(draw, "body_map", r.BodyMap(at, offset, length, version))
+            request = r.BodyMap(at, offset, length, version, foreign=draw.foreign())
+        self.ask(draw, "body_map", request)
+        files = tuple(draw.at(kind=regular) for _ in range(draw.often((1, 3), (0,))))
+        self.ask(draw, "body_map", r.BodyMaps(files, foreign=draw.foreign()))
+
+    @rule
+    def find_foreign(self, draw: Drawing) -> None:
+        if draw.imports:
+            snapshot = draw.snapshot() if draw.chance(2) else ""
+            limit = draw.often((1, 2, 100), (0, 5_000))
+            self.ask(draw, "find_foreign", FindForeign(draw.view(), snapshot, b"", limit))
 
     @rule
     def get_xattr(self, draw: Drawing) -> None:

@@ -31,17 +31,21 @@ FOCUS = {
     " unpin_view lease_uploads open_session expire_session node body_map",
     "packs": "mkdir unlink publish_packed publish_patch truncate copy snapshot_create clone"
     " lease_uploads remove_tree",
+    "foreign": "import_files publish_patch publish_append publish_handle compact clear_range"
+    " truncate copy copy_range lease_uploads link unlink rename mkdir remove_tree trash"
+    " restore_trash snapshot_create clone rollback workspace_create workspace_convert"
+    " remove_view_with_trash stage_begin stage_swap chmod body_map find_foreign",
     "lists": "mkdir create set_list chmod chown access get_attr",
     "shards": "place displace mkdir rename exchange remove_tree clone trash get_attr access",
     "trash": "trash restore_trash empty_trash keep_trash list_trash node mkdir link remove_tree"
     " publish_create workspace_create read_dir",
     "flatten": "clone move_tree trash restore_to_another_view restore_trash empty_trash flatten"
     " remove_view mkdir link unlink rename remove_tree snapshot_create snapshot_delete rollback"
-    " accept publish_patch workspace_convert",
+    " accept publish_patch workspace_convert import_files",
     "merges": "merge undo_merge merge_steps bring_back compare_states read_log clone flatten mkdir"
     " link unlink rename remove_tree trash restore_trash empty_trash rollback snapshot_delete"
     " stage_swap set_xattr publish_create publish_patch workspace_create pin_view remove_view"
-    " workspace_convert",
+    " workspace_convert import_files",
     "convert": "workspace_convert workspace_create clone mkdir link unlink rename set_quota"
     " snapshot_create rollback accept publish_patch stage_swap trash restore_trash pin_view node"
     " read_log get_snapshot chmod",
@@ -83,7 +87,8 @@ def focused(area: str) -> type[NamespaceMachine]:
     kept = set(FOCUS[area].split())
     machine = {"flatten": CarefulMachine, "merges": MergeMachine}.get(area, NamespaceMachine)
     every = machine.rules()
-    assert kept <= set(every), f"no rules: {kept - set(every)}"
+    unknown = kept - set(every) - {build.__name__ for build in building.TRAFFIC}
+    assert not unknown, f"no rules: {unknown}"
     others: dict[str, object] = dict.fromkeys(set(every) - kept)
     builders = tuple(build for build in building.TRAFFIC if build.__name__ in kept)
     changed = {**others, "builders": builders, "outcomes": Outcomes()}

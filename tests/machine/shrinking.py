@@ -18,6 +18,7 @@ from nokv.types import (
     merges,
     reads,
     shards,
+    sources,
     trash,
     values,
     views,
@@ -136,7 +137,8 @@ def play(make: MakeWorld, text: str) -> None:
         logs,
         merges,
         reads,
-        shards,
+        sources,
+        shards,  # its `Place` is the command
         trash,
         values,
         views,

@@ -24,6 +24,7 @@ EXAMPLES = 56
 LMDB_EXAMPLES = 20
 VIEW_EXAMPLES = 5
 CONVERT_EXAMPLES = 10
+FOREIGN_EXAMPLES = 6
 DELEGATING_EXAMPLES = 3
 WRITE_BACK_EXAMPLES = 6
 MERGE_EXAMPLES = 1
@@ -64,6 +65,12 @@ def test_views(seed: int) -> None:
 def test_conversions(seed: int) -> None:
     """Directories with views, links, snapshots and quotas in them become workspaces."""
     run(focused("convert"), _examples(seed, CONVERT_EXAMPLES))
+
+
+@pytest.mark.seeds(1)
+def test_foreign_objects(seed: int) -> None:
+    """Imported files are written, copied, linked and removed, also in views and the trash."""
+    run(focused("foreign"), _examples(seed, FOREIGN_EXAMPLES))
 
 
 @pytest.mark.seeds(1)

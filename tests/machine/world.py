@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing, planning
+from tests.machine import comparing, importing, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -34,13 +34,14 @@ from nokv.state.tree.logs import load_record
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
-from nokv.types.limits import PAGE_MAX
+from nokv.types.limits import FILE_BYTES_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
 from nokv.types.merges import GetSides
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
+from nokv.types.sources import FindForeign
 from nokv.types.trash import EmptyTrash, ExpireTrash
-from nokv.types.values import Attr, Caller, FileType
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
 from nokv.wire.codec import encode_command, result_codec
 from nokv_model.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
@@ -270,6 +271,9 @@ class World:
             known = {one.version for i in self.model.state.forest.inodes.values() for one in i.log}
             if have.records and have.records[0].version not in known:
                 return code  # the record of a deleted directory
+        if not code and isinstance(request, FindForeign):
+            importing.compare_found(self, caller, request, want.rows)
+            return code
         if not code and isinstance(request, r.ReadDir | r.ScanDir) and self._paged(request):
             # Pages are bounded by the names examined: only all of them together are given.
             want = self.model.read(caller, msgspec.structs.replace(request, limit=PAGE_MAX))
@@ -329,6 +333,9 @@ class World:
                     if (obj.session, obj.upload, obj.chunk, obj.block, obj.piece) in named
                 }
                 return self.plain_attr(reply.attr), effective(shown), objects, reply.next_chunk
+            case r.BodyMapsReply():
+                whole = r.BodyMap(At(), 0, FILE_BYTES_MAX)
+                return [one and self._plain_reply(one, whole) for one in reply.maps]
             case DelegationReply():
                 return self.plain_attr(reply.attr), reply.is_held
             case r.EventsReply() if reply.root is not None:
