@@ -181,6 +181,7 @@ VALUES: tuple[type[Any], ...] = (
     *(view_types.ViewReply, diff.Difference, diffs.Seen, diff.Generation, watch.Change),
     *(trash_types.Trashed, trash_types.TrashRow, copies.QuotaReply, placing.ShardInfo, runs.Run),
     *(client.Outcome, client.MergeResult, client.Conflict),
+    *(client.ExportResult, client.Exported),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),
     *(source_types.Source, importing.Imported, importing.Refreshed, copying.Copied),

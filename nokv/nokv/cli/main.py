@@ -56,6 +56,9 @@ COMMANDS: Final = {
     "publish": Command(
         "nokv.cli.namespace.publish", "publish a local directory as one atomic change"
     ),
+    "export": Command(
+        "nokv.cli.namespace.export", "write a directory to a bucket as plain objects"
+    ),
     "ls": Command("nokv.cli.namespace.listing", "list directories"),
     "stat": Command("nokv.cli.namespace.listing", "show all attributes of files and directories"),
     "tree": Command("nokv.cli.namespace.listing", "show everything below a directory as a tree"),

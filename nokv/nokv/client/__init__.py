@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nokv.client.buckets.export_results import Exported, ExportResult
 from nokv.client.cluster.core import ClientConfig
 from nokv.client.connect import connect
 from nokv.client.diff import Difference, Generation
@@ -33,6 +34,8 @@ __all__ = [
     "Conflict",
     "Difference",
     "Entry",
+    "ExportResult",
+    "Exported",
     "FileInfo",
     "Generation",
     "Lineage",

@@ -231,6 +231,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "Names": Rule(lambda value: _text(value) or _each(_text)(value), "a name, or a list of them"),
     "OnError": Rule(callable, "a function that takes an error"),
     "OnInvalid": Rule(callable, "a function that takes a key and a reason"),
+    "OnExported": Rule(callable, "a function that takes an outcome"),
     "OnOutcome": Rule(callable, "a function that takes an outcome"),
     "OnStart": Rule(callable, "a function that takes a number of files and one of bytes"),
     "OnStep": Rule(callable, "a function that takes the name of a step and two numbers"),

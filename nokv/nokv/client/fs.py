@@ -20,6 +20,7 @@ from typing import Final, Self, TypeVar
 
 from nokv.client import arguments, copies
 from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
+from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, on_its_shard, on_shard
 from nokv.client.cluster.core import Core
@@ -902,6 +903,49 @@ class AsyncClient(ReadHandle):
         with reporting(on_outcome) as report:
             tree = CopyTree(shown, at, self, rules, report)
             await tree.run(texts(sources), texts(target)[0], preserve=preserve)
+
+    async def export_tree(
+        self,
+        path: AnyPath,
+        url: str,
+        *,
+        at: str | None = None,
+        delete: bool = False,
+        dry_run: bool = False,
+        endpoint: str = "",
+        region: str = "",
+        profile: str = "",
+        on_start: OnStart | None = None,
+        progress: Progress | None = None,
+        on_outcome: OnExported | None = None,
+    ) -> ExportResult:
+        """Write one version of a directory to a bucket as plain objects, like `nokv export`.
+
+        A further call sends only what differs. [Export](export.md) has the rules.
+
+        Args:
+            path: the directory.
+            url: `s3://BUCKET/PREFIX`; the bucket must exist.
+            at: read the directory in this snapshot.
+            delete: delete the objects of earlier exports whose files no longer exist.
+            dry_run: report the outcomes, and change nothing.
+            endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
+            region: the bucket's region, if its server does not name it.
+            profile: the AWS profile with the credentials; empty: the usual ones.
+            on_start: called with the number of objects to write and their bytes.
+            progress: called with the number of bytes of each piece that was written.
+            on_outcome: called for each key. Without it, the first failure is raised at the end.
+
+        Raises:
+            InvalidArgument: the target overlaps a source, or the volume's own prefix.
+            Forbidden: the client has a token.
+            VersionNotPinned: the session or the snapshot has ended; call it again.
+        """
+        from nokv.client.buckets import export, places  # botocore loads slowly
+
+        wishes = export.Wishes(at, delete, dry_run, on_start, progress, on_outcome)
+        target = await places.locate(self._core, url, endpoint, region, profile)
+        return await export.export(self, self._options, plain_path(path), target, wishes)
 
     # ------------------------------------------------------------ publishing several files
 

@@ -732,6 +732,7 @@ class Client(SyncReadHandle[AsyncClient]):
     put_files = _sync(AsyncClient.put_files)
     put_tree = _sync(AsyncClient.put_tree)
     copy_tree = _sync(AsyncClient.copy_tree)
+    export_tree = _sync(AsyncClient.export_tree)
     append = _sync(AsyncClient.append)
     patch = _sync(AsyncClient.patch)
     publish = _sync(AsyncClient.publish)

@@ -208,6 +208,7 @@ DEFAULTS: dict[str, object] = {
 
 PLAIN = {"close", "open", "acquire", "release", "check", "abort", "arrived", "set_fields"}
 """Without arguments, called by the client itself, or with any names."""
+NEEDS_BUCKET = {(AsyncClient, "export_tree")}
 
 
 def parameters(method: Callable[..., Any]) -> dict[str, inspect.Parameter]:
@@ -349,7 +350,7 @@ def test_the_arguments_of_the_sweep_are_good(
         async with loopback.client(count=1) as (cluster, fs):
             await prepare(fs, tmp_path)
             made = await targets(fs)
-            swept = set()
+            swept = set(NEEDS_BUCKET)
             for name in [(call.owner, call.name) for call in calls(cluster, tmp_path)]:
                 call = next(c for c in calls(cluster, tmp_path) if (c.owner, c.name) == name)
                 swept.add(name)

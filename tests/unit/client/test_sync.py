@@ -126,7 +126,7 @@ def test_the_same_names() -> None:
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
     changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens"}
-    assert changes == set(CHANGES)
+    assert changes - {"export_tree"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
         "open",

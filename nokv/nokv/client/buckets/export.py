@@ -1,0 +1,285 @@
+"""`export_tree`: write a directory to a bucket as plain objects. docs/export.md has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import aclosing, closing
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.client.buckets.export_manifest import (
+    FOLDER,
+    Manifest,
+    Row,
+    Table,
+    object_row,
+    temporary_database,
+)
+from nokv.client.buckets.export_overlap import refuse_overlap
+from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
+from nokv.client.buckets.export_tree import FILLED, LEFT_OUT, Tree, Versions, folders_of, tree_at
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.paths import decode_name
+from nokv.client.trees.outcomes import CONCERNS_ALL
+from nokv.client.trees.walk import OnStart
+from nokv.errors import AlreadyExists, NokvError, NotPermitted, ObjectStoreFull, VersionNotPinned
+from nokv.objects.listing import Lister
+from nokv.objects.target import PART_BYTES, TargetBucket
+from nokv.objects.tasks import all_or_none
+from nokv.objects.upload import Progress
+from nokv.types.sources import Source
+
+SAVE_BYTES: Final = 256 * 1024 * 1024
+"""The manifest is saved after so many bytes, so that a killed run need not send them again."""
+
+_FATAL: Final = (*CONCERNS_ALL, ObjectStoreFull, VersionNotPinned)
+
+
+class Wishes(NamedTuple):
+    """The arguments of `export_tree`."""
+
+    at: str | None
+    delete: bool
+    dry_run: bool
+    on_start: OnStart | None
+    progress: Progress | None
+    on_outcome: OnExported | None
+
+
+async def export(
+    fs: Versions, options: Options, path: bytes, target: Source, wishes: Wishes
+) -> ExportResult:
+    """Make the target show a directory; see `AsyncClient.export_tree`."""
+    core = fs.core
+    await refuse_overlap(core, target)
+    lister = await asyncio.to_thread(Lister, target)
+    await asyncio.to_thread(next, lister.pages(versions=False))  # fail early, and find the region
+    target, run = replace(target, region=lister.region), os.urandom(8).hex()
+    policy, parallel = core.storage.retries, core.config.parallel
+    bucket = await asyncio.to_thread(TargetBucket, target, run, policy, parallel)
+    with closing(bucket), temporary_database() as database:
+        async with tree_at(fs, options, decode_name(path), wishes.at) as tree:
+            work = _Export(core, tree, bucket, database, run, wishes)
+            await tree.walk(target.place, work.wanted, work.report)
+            return await work.run(lister)
+
+
+class _Export:
+    """One run."""
+
+    def __init__(
+        self,
+        core: Core,
+        tree: Tree,
+        bucket: TargetBucket,
+        database: sqlite3.Connection,
+        run: str,
+        wishes: Wishes,
+    ) -> None:
+        self._core, self._tree, self._bucket = core, tree, bucket
+        self._run, self._wishes = run, wishes
+        self._progress = wishes.progress or (lambda _: None)
+        self.wanted: Final = Table(database, "wanted")
+        self._listed = Table(database, "listed")
+        self._missing = Table(database, "missing")
+        """The keys to write, each with the ETag of its previous object."""
+        self._manifest = Manifest(database, bucket, run)
+        self._counts: Counter[str] = Counter()
+        self._failure: OSError | None = None
+        self._unsaved_bytes = 0
+
+    def report(self, outcome: Exported) -> None:
+        """Count an outcome, and pass it to the caller."""
+        self._counts[outcome.state] += 1
+        if outcome.state == "written":
+            self._counts["written_bytes"] += outcome.size
+        if self._wishes.on_outcome is not None:
+            self._wishes.on_outcome(outcome)
+        elif outcome.state == "failed" and self._failure is None:
+            self._failure = outcome.error
+            assert self._failure is not None
+            self._failure.add_note(f"while exporting {self._tree.path_of(outcome.key)!r}")
+
+    async def run(self, lister: Lister) -> ExportResult:
+        """Bring the target up to date with `wanted`."""
+        manifest = self._manifest
+        pages = lister.pages(versions=False)
+        while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            objects = [one for one in page if not manifest.take(one)]
+            self._listed.put(*[object_row(one.key, one.size, one.etag) for one in objects])
+        await manifest.load()
+        await self._each(manifest.rows, lambda row: not self._listed.get(row.key), self._look_up)
+        await self._each(manifest.rows, lambda row: bool(row.run), self._recover)
+        if self._wishes.delete:  # first, because a file may have become a directory
+            await self._each(manifest.rows, self._is_obsolete, self._delete)
+        await self._compare()
+        if not self._wishes.dry_run:
+            await self._send()
+            if manifest.is_changed:
+                await manifest.compact()
+        if self._failure is not None:
+            if more := self._counts["failed"] - 1:
+                self._failure.add_note(f"{more:,} more failed; on_outcome receives each of them")
+            raise self._failure
+        return ExportResult(**self._counts)
+
+    async def _each(
+        self, table: Table, chosen: Callable[[Row], bool], work: Callable[[Row], Awaitable[None]]
+    ) -> None:
+        """Run `work` in parallel for some rows."""
+
+        async def worker(rows: Iterator[Row]) -> None:
+            for row in rows:
+                await work(row)
+
+        async for page in table.pages():
+            rows = filter(chosen, page)
+            async with all_or_none() as tasks:
+                for _ in range(self._core.config.parallel):
+                    tasks.create_task(worker(rows))
+
+    def _fail(self, row: Row, error: Exception) -> None:
+        """Report the error of one key. Raise one that all other keys would meet too."""
+        if isinstance(error, _FATAL) or not isinstance(error, NokvError):
+            raise error
+        self.report(Exported(row.key, "failed", row.size, error))
+
+    async def _look_up(self, row: Row) -> None:
+        """Ask for an object that the listing lacks. MinIO hides `a/b` behind versions of `a`."""
+        if found := await self._bucket.head(row.key):
+            self._listed.put(object_row(row.key, found.size, found.etag))
+
+    async def _recover(self, row: Row) -> None:
+        """Settle a write whose end an earlier run has not recorded. The content remains unknown."""
+        if row.size > PART_BYTES and not self._wishes.dry_run:
+            await self._bucket.abort(row.key)
+        there, etag = self._listed.get(row.key), row.etag
+        if there is not None and there.etag == FOLDER:
+            etag = FOLDER
+        elif there is not None and there.etag != etag:
+            found = await self._bucket.head(row.key)
+            etag = found.etag if found and found.run == row.run else etag
+        if etag:
+            self._manifest.add(Row(row.key, etag=etag))
+        else:
+            self._manifest.remove(row.key)
+
+    def _is_obsolete(self, row: Row) -> bool:
+        if self.wanted.get(row.key) is not None:
+            return False
+        above = filter(None, map(self.wanted.get, folders_of(row.key)))
+        return all(folder.content != LEFT_OUT for folder in above)
+
+    async def _delete(self, row: Row) -> None:
+        there = self._listed.get(row.key)
+        if there is not None and there.etag != row.etag:
+            error = NotPermitted("it was not deleted, because it was overwritten after its export")
+            self.report(Exported(row.key, "skipped", there.size, error))
+        elif there is not None:
+            try:
+                if not self._wishes.dry_run:
+                    await self._bucket.delete(row.key)
+            except NokvError as error:
+                self._fail(there, error)
+                return
+            self._listed.remove(row.key)
+            self.report(Exported(row.key, "deleted", there.size))
+        self._manifest.remove(row.key)
+
+    async def _compare(self) -> None:
+        """Fill `_missing`, and report all other keys."""
+        count = n_bytes = 0
+        async for page in self.wanted.pages():
+            for row in page:
+                if row.content in (FILLED, LEFT_OUT):
+                    continue
+                there, known = self._listed.get(row.key), self._manifest.rows.get(row.key)
+                if there and (there.etag == FOLDER or known == there._replace(content=row.content)):
+                    self.report(Exported(row.key, "unchanged", row.size))
+                elif error := self._obstacle(row.key, there, known):
+                    self.report(Exported(row.key, "failed", row.size, error))
+                elif self._wishes.dry_run:
+                    self.report(Exported(row.key, "written", row.size))
+                else:
+                    self._missing.put(row._replace(etag=known.etag if known else ""))
+                    count, n_bytes = count + 1, n_bytes + row.size
+        if self._wishes.on_start is not None and not self._wishes.dry_run:
+            self._wishes.on_start(count, n_bytes)
+
+    def _obstacle(self, key: str, there: Row | None, known: Row | None) -> OSError | None:
+        """Return why a key must not be written.
+
+        Some servers hide or refuse keys below an object, and no import could use both.
+        """
+        if there is not None and known is not None:
+            return None
+        above = (folder[:-1] for folder in folders_of(key))
+        other = key if there else next(filter(self._listed.get, above), "")
+        if not other and not key.endswith("/"):
+            other = self._listed.first_in(f"{key}/")
+        if not other:
+            return None
+        url = self._bucket.url_of(other)
+        if self._manifest.rows.get(other) is None:
+            message = f"{url} exists, and no export has written it"
+            return AlreadyExists(message, hint="delete that object, or export to another prefix")
+        message = f"{url} of an earlier export is in the way"
+        return AlreadyExists(message, hint="let the export delete what the directory no longer has")
+
+    async def _send(self) -> None:
+        """Write all keys of `_missing`, each after the manifest has announced it."""
+        slots = asyncio.Semaphore(self._core.config.parallel)
+        budget = self._core.storage.upload_budget
+
+        async def start(row: Row, data: bytes | None) -> None:
+            await slots.acquire()
+            share = min(len(data or b""), budget.limit_bytes)
+            await budget.acquire(share)
+            task = tasks.create_task(self._write(row, data))
+            task.add_done_callback(lambda _: slots.release())
+            task.add_done_callback(lambda _: budget.release(share))
+
+        async with all_or_none() as tasks:
+            async for page in self._missing.pages():
+                self._manifest.add(*[row._replace(content="", run=self._run) for row in page])
+                await self._manifest.save()
+                small = []
+                for row in page:
+                    if row.content == FOLDER or row.size > PART_BYTES:
+                        await start(row, b"" if row.content == FOLDER else None)
+                    else:
+                        small.append(row)
+                async with aclosing(self._tree.read_many(small)) as contents:
+                    async for row, data in contents:
+                        if isinstance(data, bytes):
+                            await start(row, data)
+                        else:
+                            self._fail(row, data)
+
+    async def _write(self, row: Row, data: bytes | None) -> None:
+        """Write one object. Without `data`, stream its file."""
+        try:
+            if data is None:
+                async with self._tree.blocks(row.key) as blocks:
+                    budget = self._core.storage.upload_budget
+                    etag = await self._bucket.put_parts(
+                        row.key, row.size, blocks, budget, self._progress
+                    )
+            else:
+                etag = await self._bucket.put(row.key, data)
+                self._progress(row.size)
+        except NokvError as error:
+            self._fail(row, error)
+            return
+        self._manifest.add(row._replace(etag=FOLDER if row.content == FOLDER else etag))
+        self.report(Exported(row.key, "written", row.size))
+        self._unsaved_bytes += row.size
+        if self._unsaved_bytes >= SAVE_BYTES:
+            self._unsaved_bytes = 0
+            await self._manifest.save()

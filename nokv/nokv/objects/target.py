@@ -1,0 +1,239 @@
+"""Write plain objects below the prefix that an export fills.
+
+obstore stores small objects, because it needs far less processor time. botocore sends all other
+requests: obstore cannot name a folder marker, repeat a single part, or find an interrupted upload.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from botocore.config import Config
+from botocore.exceptions import ClientError, HTTPClientError
+from botocore.exceptions import ConnectionError as NoConnection
+from botocore.handlers import add_expect_header
+
+from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
+from nokv.objects.addresses import BUCKET_MARK, is_protected, without_bucket
+from nokv.objects.aws import AwsSettings
+from nokv.objects.budget import ByteBudget
+from nokv.objects.retry import Retries, RetryPolicy
+from nokv.objects.s3_client import CONNECT_TIMEOUT_S, S3Client
+from nokv.objects.s3_errors import Answer, refusal
+from nokv.objects.tasks import all_or_none
+from nokv.objects.threads import Threads
+from nokv.types.limits import BLOCK_BYTES
+from nokv.types.sources import Source
+
+if TYPE_CHECKING:
+    from obstore.store import S3Store as Obstore
+
+_Untyped: TypeAlias = Any
+"""botocore has no type annotations."""
+
+PART_BYTES: Final = 2 * BLOCK_BYTES
+"""Larger objects are stored in parts of at least this size."""
+PARTS_MAX: Final = 10_000
+TARGET_BYTES_MAX: Final = 5 * 1024**4
+"""The largest object that S3 servers commonly accept."""
+
+MARK: Final = "nokv-export"
+"""The user metadata of an object that names the run which wrote it."""
+
+ATTEMPTS: Final = 8
+ABORT_S: Final = 5.0
+"""How long a failed upload waits for its parts, and for its abort. The next run repeats that."""
+
+
+class Head(NamedTuple):
+    """The properties of an object."""
+
+    size: int
+    etag: str
+    run: str
+    """The run that wrote it; empty if none did."""
+
+
+def part_bytes(size: int) -> int:
+    """Return the size of an object's parts, a multiple of BLOCK_BYTES."""
+    return max(PART_BYTES, -(-size // (PARTS_MAX * BLOCK_BYTES)) * BLOCK_BYTES)
+
+
+class TargetBucket(S3Client):
+    """A prefix to write to. Keys are relative to it, and all methods raise ObjectStoreError.
+
+    Create it in a thread, because it reads the AWS settings.
+
+    Args:
+        target: where it is, with the bucket's region.
+        run: the mark of the objects that it writes.
+        policy: limits the retries of `put`.
+        parallel: maximum number of botocore's requests in flight.
+    """
+
+    def __init__(self, target: Source, run: str, policy: RetryPolicy, parallel: int) -> None:
+        super().__init__(target.bucket, target.endpoint, target.region, target.profile)
+        self._place = target.place
+        self._marked = {MARK: run}
+        self._retries = Retries(policy)
+        self._threads = Threads(parallel, "nokv-export")
+        style = "virtual" if BUCKET_MARK in target.endpoint else "path"
+        config = Config(
+            signature_version="s3v4",
+            connect_timeout=CONNECT_TIMEOUT_S,
+            retries={"mode": "standard", "total_max_attempts": ATTEMPTS},
+            max_pool_connections=parallel,
+            s3={
+                "addressing_style": style if target.endpoint else "auto",
+                "payload_signing_enabled": not is_protected(self._url("objects")),
+            },
+            ignore_configured_endpoint_urls=True,
+            request_checksum_calculation="when_required",  # many servers refuse the others
+            response_checksum_validation="when_required",
+        )
+        self._boto = AwsSettings(target.profile).s3_client(
+            region_name=target.region,
+            endpoint_url=without_bucket(target.endpoint) or None,
+            config=config,
+        )
+        # After `Expect` with an empty body, botocore misreads the connection's next answer.
+        self._boto.meta.events.unregister("before-call.s3", add_expect_header)
+
+    def close(self) -> None:
+        """Close the connections, and end the threads after their present requests."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._boto.close()
+        self._clients = {}
+
+    def url_of(self, key: str) -> str:
+        """Return the `s3://` URL of an object."""
+        return f"{self._place.url}/{key}"
+
+    async def put(self, key: str, data: bytes) -> str:
+        """Store an object or a folder marker with one request, and return its ETag."""
+        if key.endswith("/"):
+            return _etag((await self._call("put_object", key, Body=data))["ETag"])
+
+        async def request(client: Obstore) -> str:
+            stored = await self._obstore.put_async(
+                client, self._place.key_of(key), data, attributes=self._marked, use_multipart=False
+            )
+            return _etag(stored["e_tag"])
+
+        url = self.url_of(key)
+        put = partial(self._ask, "put", url, request)
+        return await self._retries.run("put", url, put, min(len(data), BLOCK_BYTES))
+
+    async def put_parts(
+        self,
+        key: str,
+        size: int,
+        blocks: AsyncIterator[bytes],
+        budget: ByteBudget,
+        progress: Callable[[int], None],
+    ) -> str:
+        """Store an object in parallel parts, and return its ETag.
+
+        `blocks` yields BLOCK_BYTES at a time. A part that exceeds `budget` is sent alone.
+        """
+        created = await self._call("create_multipart_upload", key, Metadata=self._marked)
+        call = partial(self._call, key=key, UploadId=created["UploadId"])
+        step = part_bytes(size)
+        offsets, reading = enumerate(range(0, size, step), 1), asyncio.Lock()
+        share = min(step, budget.limit_bytes)
+        etags: dict[int, str] = {}
+
+        async def send_next() -> bool:
+            async with budget.hold(share):
+                async with reading:
+                    number, offset = next(offsets, (0, 0))
+                    if not number:
+                        return False
+                    count = -(-min(step, size - offset) // BLOCK_BYTES)
+                    data = b"".join([await anext(blocks) for _ in range(count)])
+                etags[number] = (await call("upload_part", PartNumber=number, Body=data))["ETag"]
+            progress(len(data))
+            return True
+
+        async def send() -> None:
+            while await send_next():
+                pass
+
+        try:
+            async with all_or_none() as tasks:
+                for _ in range(min(-(-size // step), budget.limit_bytes // share)):
+                    tasks.create_task(send())
+            parts = [{"PartNumber": number, "ETag": etags[number]} for number in sorted(etags)]
+            done = await call("complete_multipart_upload", MultipartUpload={"Parts": parts})
+        except BaseException:
+            with suppress(OSError):
+                await asyncio.wait_for(call("abort_multipart_upload"), ABORT_S)
+            raise
+        return _etag(done["ETag"])
+
+    async def abort(self, key: str) -> None:
+        """Abort the unfinished uploads to a key, if the server and the credentials allow it."""
+        try:
+            whole = self._place.key_of(key)
+            found = await self._call("list_multipart_uploads", key, "Prefix")
+            for upload in found.get("Uploads", ()):
+                if upload["Key"] == whole:
+                    await self._call("abort_multipart_upload", key, UploadId=upload["UploadId"])
+        except ObjectStoreUnavailable:
+            raise
+        except ObjectStoreError:
+            pass
+
+    async def get(self, key: str) -> bytes:
+        """Return a whole object."""
+        data: bytes = (await self._call("get_object", key))["Body"]
+        return data
+
+    async def head(self, key: str) -> Head | None:
+        """Return an object's properties; None if it does not exist."""
+        try:
+            found = await self._call("head_object", key)
+        except ObjectMissing:
+            return None
+        marks = {name.lower(): value for name, value in found.get("Metadata", {}).items()}
+        return Head(found.get("ContentLength", 0), _etag(found.get("ETag")), marks.get(MARK, ""))
+
+    async def delete(self, key: str) -> None:
+        """Delete an object if it exists."""
+        with suppress(ObjectMissing):
+            await self._call("delete_object", key)
+
+    async def _call(self, method: str, key: str, field: str = "Key", **more: object) -> _Untyped:
+        """Send a request of botocore in a thread. `field` is the argument that takes the key."""
+        arguments = {"Bucket": self.bucket, field: self._place.key_of(key), **more}
+        operation, url = method.partition("_")[0], self.url_of(key)
+
+        def request() -> _Untyped:
+            try:
+                reply = getattr(self._boto, method)(**arguments)
+                return reply | {"Body": reply["Body"].read()} if "Body" in reply else reply
+            except ClientError as error:
+                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+                found = error.response.get("Error", {})
+                answer = Answer(status, found.get("Code") or "", found.get("Message") or "", "")
+                raise refusal(operation, url, self.bucket, answer) from error
+            except (NoConnection, HTTPClientError) as error:
+                raise ObjectStoreUnavailable(f"{operation} {url}: {error}") from error
+            except Exception as error:  # its parser raises classes of its own
+                raise ObjectStoreError(f"{operation} {url}: {error}"[:400]) from error
+
+        sent = self._threads.submit(request)
+        try:
+            return await asyncio.wrap_future(sent)
+        except asyncio.CancelledError:
+            with suppress(OSError):  # a part that arrives after the abort would remain
+                await asyncio.wait_for(asyncio.wrap_future(sent), ABORT_S)
+            raise
+
+
+def _etag(text: str | None) -> str:
+    return (text or "").strip('"')
