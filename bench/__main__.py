@@ -33,6 +33,7 @@ from bench import (
     commands,
     delegations,
     dlio,
+    exports,
     features,
     goals,
     mount,
@@ -84,6 +85,7 @@ GROUPS: Final = {
     "gc": Group(features.collector),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
+    "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {
     "original": [*original.METADATA, *original.BODIES],

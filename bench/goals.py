@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from bench.builds import NOKV, Build
 from bench.commands import ETCD
+from bench.exports import RCLONE
 from bench.juicefs import JUICEFS
 from bench.peers import Line
 from bench.report import number, print_table
@@ -77,6 +78,7 @@ GOALS: Final = (
         "token, publish_tree / read_many, rate",
         *(KEYS, "tokens", dict.fromkeys(("publish-tree", "read-many"), 0.7)),
     ),
+    Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
 )
 
 
