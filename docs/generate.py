@@ -26,8 +26,8 @@ import nokv
 from nokv import client, errors
 from nokv.cli import main as cli
 from nokv.client import diff, placing, runs, tokens, trash, views, watch
-from nokv.client.buckets import copying, importing, origins, sources, uses
-from nokv.client.files import file_objects, locks, publish, upload
+from nokv.client.buckets import copying, importing, sources, uses
+from nokv.client.files import file_objects, locks, origins, publish, upload
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
 from nokv.types import sources as source_types

@@ -1069,7 +1069,7 @@ class AsyncClient(ReadHandle):
     @property
     def sources(self) -> Sources:
         """Files that lie in other buckets: import_tree, refresh, copy; list, add, remove."""
-        return Sources(self, self._options)
+        return Sources(self._core, self._options, self._make_parents)
 
     @property
     def snapshots(self) -> Snapshots:

@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from nokv.client.arguments import Encoding, checked, checked_methods
-from nokv.client.buckets.origins import Origin, origins_of
 from nokv.client.cluster.calls import (
     HALF_DONE,
     ask,
@@ -36,6 +35,7 @@ from nokv.client.files.file_objects import (
     AsyncWriter,
     Opening,
 )
+from nokv.client.files.origins import Origin, origins_of
 from nokv.client.paths import AnyPath, Paths, at, components, decode_name, encode_name, texts
 from nokv.client.trees.get import GetTree
 from nokv.client.trees.outcomes import OnOutcome, reporting

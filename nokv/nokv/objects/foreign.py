@@ -93,6 +93,9 @@ class SourceBucket(S3Client):
                 is_gone = status == 404 or (version and status in (400, 405))
                 if is_gone and code != "NoSuchBucket":
                     raise changed("deleted") from error
+                if "NotPartial" in str(error):
+                    message = f"get {url}: the server does not send ranges of objects"
+                    raise ObjectStoreError(message, hint="copy the files with nokv put") from error
                 raise
             meta = answer.meta
             etag = (meta["e_tag"] or "").removeprefix("W/").strip('"')

@@ -30,6 +30,7 @@ from tests.unit.objects.faults import flip_bit
 import nokv
 from nokv.agent import Verbs
 from nokv.client import AsyncClient, ClientConfig, PinnedView, SnapshotView
+from nokv.client.buckets.sources import Sources
 from nokv.client.files.file_objects import AsyncReader
 from nokv.client.placing import ShardSet
 from nokv.client.readonly import CHANGES
@@ -43,6 +44,7 @@ from nokv.client.sync import (
     SyncShardSet,
     SyncSnapshots,
     SyncSnapshotView,
+    SyncSources,
     SyncTokens,
     SyncTrashCan,
     SyncWorkspaces,
@@ -122,10 +124,11 @@ def test_the_same_names() -> None:
     assert names(TrashCan) == names(SyncTrashCan)
     assert names(ShardSet) == names(SyncShardSet)
     assert names(Tokens) == names(SyncTokens)
+    assert names(Sources) == names(SyncSources)
     assert names(Runs) == names(SyncRuns)
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
-    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens"}
+    changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
     assert changes - {"export_tree"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
@@ -141,6 +144,7 @@ def test_the_same_names() -> None:
         "trash",
         "shards",
         "tokens",
+        "sources",
         "runs",
     }:
         one, other = getattr(AsyncClient, name), getattr(Client, name)

@@ -441,7 +441,7 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "oldest first": (CacheFolder, "_make_room", "sorted(entries)", "sorted(entries)[::-1]"),
     "hits count as use": (disk_folder, "_is_touch_due", "> TOUCH_S", "< 0"),
     "warming counts as use": (CacheFolder, "read", "touch or", ""),
-    "warming evicts": (Reader, "warm", "write, before_s", "write, None"),
+    "warming evicts": (Reader, "warm", "run, before_s", "run, None"),
     "shrinking": (CacheFolder, "_locked", "self._make_room(usage, 0, None)", "pass"),
     "lock": (CacheFolder, "_locked", "LOCK_EX", "LOCK_UN"),
     "checked count": (CacheFolder, "_locked", "== record[_RECORD.size :]", ""),

@@ -26,8 +26,8 @@ from nokv.errors import (
 from nokv.types.shards import shard_of
 
 if TYPE_CHECKING:
-    from nokv.client.buckets.origins import Origin
     from nokv.client.entries import Entry
+    from nokv.client.files.origins import Origin
     from nokv.client.reads import ReadHandle
     from nokv.types.values import Attr
 

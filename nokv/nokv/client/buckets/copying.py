@@ -12,13 +12,13 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from nokv.client.buckets.origins import foreign_extents, windows
 from nokv.client.buckets.uses import Use
 from nokv.client.cluster.calls import ask
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.bodies import BodyView, fetch_map
 from nokv.client.files.compaction import store_again
+from nokv.client.files.origins import foreign_extents, windows
 from nokv.client.paths import child, decode_name
 from nokv.errors import (
     GenerationMismatch,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Awaitable, Callable
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -16,9 +16,10 @@ from nokv.client.buckets.importing import Imported, Refreshed
 from nokv.client.buckets.listings import listing_at, listing_of
 from nokv.client.buckets.places import AWS, locate, own_place, split_url
 from nokv.client.buckets.uses import foreign_uses, view_paths
+from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.merging.merger import Wishes
-from nokv.client.paths import AnyPath, at, join, split
+from nokv.client.paths import AnyPath, Components, at, split
 from nokv.client.reads import OnError, Part, shown_path
 from nokv.client.views import LEASE_S, view_at
 from nokv.errors import (
@@ -40,9 +41,6 @@ from nokv.types.sources import AddSource, RemoveSource, Source
 from nokv.types.values import Caller
 from nokv.wire.rpc import Consistency
 
-if TYPE_CHECKING:
-    from nokv.client.fs import AsyncClient
-
 OnInvalid: TypeAlias = Callable[[str, str], object]
 """Receives the key of an object that cannot be imported, and the reason."""
 
@@ -62,9 +60,11 @@ def _ignore(*_: object) -> None:
 class Sources(Part):
     """Files that lie in other buckets: `fs.sources`. A token cannot use it."""
 
-    def __init__(self, fs: AsyncClient, options: Options) -> None:
-        super().__init__(fs.core, options._replace(consistency=Consistency.LINEARIZABLE))
-        self._fs = fs
+    def __init__(
+        self, core: Core, options: Options, make_parents: Callable[[Components], Awaitable[None]]
+    ) -> None:
+        super().__init__(core, options._replace(consistency=Consistency.LINEARIZABLE))
+        self._make_parents = make_parents
 
     async def import_tree(
         self,
@@ -109,8 +109,8 @@ class Sources(Part):
             if not (is_stored or dry_run):
                 await self._store(source)
             totals = await filler.list(skip_invalid=skip_invalid)
-            if not dry_run and len(parent := split(path)[0]) > len(core.root):
-                await self._fs.mkdir(join(parent), parents=True, exist_ok=True)
+            if not dry_run:
+                await self._make_parents(split(path)[0])
             return totals
 
         if dry_run:
