@@ -36,6 +36,7 @@ from bench import (
     exports,
     features,
     goals,
+    imports,
     mount,
     nodes,
     original,
@@ -85,6 +86,7 @@ GROUPS: Final = {
     "gc": Group(features.collector),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
+    "imports": Group(imports.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {

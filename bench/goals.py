@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from bench.builds import NOKV, Build
 from bench.commands import ETCD
 from bench.exports import RCLONE
+from bench.imports import RAW
 from bench.juicefs import JUICEFS
 from bench.peers import Line
 from bench.report import number, print_table
@@ -78,6 +79,7 @@ GOALS: Final = (
         "token, publish_tree / read_many, rate",
         *(KEYS, "tokens", dict.fromkeys(("publish-tree", "read-many"), 0.7)),
     ),
+    Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
 )
 
