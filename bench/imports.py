@@ -74,7 +74,7 @@ async def run(bench: Bench) -> list[Line]:
         await obstore.put_async(bucket, "large/file", os.urandom(MIB) * size_mib)
         async with nokv.connect(cluster.addresses, token=cluster.folder.token, cache_dir="") as fs:
             await fs.sources.import_tree("s3://raw/large", "/large")
-            sides = {
+            sides: dict[str, Callable[[], Awaitable[object]]] = {
                 NOKV: partial(_read, fs),
                 RAW: partial(_get, bucket),
                 RANGES: partial(_get_ranges, bucket, size_mib * MIB),

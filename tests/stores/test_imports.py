@@ -487,6 +487,8 @@ def test_the_commands(cluster, bucket, monkeypatch, capfd):
     assert command(*words, "--config", config, code=1) == [invalid]
     _, imported, copied = command(*words, "--skip-invalid", "--copy")
     assert (imported["files"], imported["skipped"], copied["copied_files"]) == (5, 1, 4)
+    assert command("import", bucket.url, f"/{bucket.name}", "--copy", code=1) == []
+    assert command("import", bucket.url, f"{bucket.path}2", "--anonymous", code=1) == []
     bucket.change({"tab\there": None, "a": b"FIRST"})
     assert command("import", f"{bucket.url}/d", bucket.path, "--refresh", code=2) == []
     (refreshed,) = command(*words, "--refresh")

@@ -294,7 +294,7 @@ class ShardSet(Part):
                     kept.append(decode_name(entry.name))
             after, more = page.after, page.more
         if kept:
-            message = f"shard {number} keeps copies of cite, run or import in {path}: {', '.join(kept[:5])}"
+            message = f"shard {number} keeps copies or listings in {path}: {', '.join(kept[:5])}"
             hint = f"if nobody needs them, remove them as root: nokv rm -r {quoted(f'{path}/*')}"
             raise NotEmpty(message, hint=hint)
 

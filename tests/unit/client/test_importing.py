@@ -15,7 +15,13 @@ from tests.unit.client import loopback
 
 from nokv.client.buckets import filling
 from nokv.client.merging import merger
-from nokv.errors import ImportedObjectChanged, InvalidArgument, ObjectStoreError, ResultTooLarge
+from nokv.errors import (
+    ImportedObjectChanged,
+    InvalidArgument,
+    MergeConflict,
+    ObjectStoreError,
+    ResultTooLarge,
+)
 from nokv.types.limits import SUM_BYTES
 
 URL = "s3://bucket/p"
@@ -147,6 +153,28 @@ def test_a_file_remains_when_its_object_is_archived(server):
         server.archived = {"d/cold"}
         assert (await fs.sources.refresh("/x", skip_invalid=True)).merge.id == 0
         assert await tree(fs, "/x") == {"d/cold": b"cold"}
+
+    run(test)
+
+
+def test_local_additions_and_deletions_are_no_conflicts(server):
+    async def test(fs):
+        server.objects = dict.fromkeys(("d/e/old", "gone/old", "file", "kept", "edited"), b"old")
+        await fs.sources.import_tree(URL, "/x")
+        await fs.write_bytes("/x/d/e/mine", b"mine")
+        await fs.remove_tree("/x/gone")
+        await fs.unlink("/x/file")
+        for data in (b"new", b"newer"):
+            keys = ("gone/old", f"gone/{len(data)}/new", "file", "kept", "edited")
+            server.objects = dict.fromkeys(keys, data)
+            await fs.sources.refresh("/x")
+            assert await tree(fs, "/x") == {"d/e/mine": b"mine", "kept": data, "edited": data}
+        await fs.append("/x/edited", b"!")
+        server.objects = {"file": b"back", "kept": b"newer"}
+        with pytest.raises(MergeConflict):
+            await fs.sources.refresh("/x")
+        await fs.sources.refresh("/x", theirs="*")
+        assert await tree(fs, "/x") == {"d/e/mine": b"mine"} | server.objects
 
     run(test)
 

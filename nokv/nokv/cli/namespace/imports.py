@@ -15,7 +15,7 @@ from nokv.cli.connection import add_config, set_for_operators, with_client
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace import merge
 from nokv.cli.paths import CREATE, add_path
-from nokv.errors import ConfigError, DataDirectoryError, Forbidden, UsageError
+from nokv.errors import AlreadyExists, ConfigError, DataDirectoryError, Forbidden, UsageError
 
 if TYPE_CHECKING:
     from nokv.client import AsyncClient, MergeResult
@@ -116,22 +116,18 @@ async def _import(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def _check_source(fs: AsyncClient, options: argparse.Namespace) -> None:
     """Refuse a URL or options that an existing directory would ignore."""
-    from nokv.client.buckets.places import split_url
+    from nokv.client.buckets.places import check_access, split_url
 
-    place, source = split_url(options.url), await fs.sources.of(options.path)
-    if source is None:
-        return
-    if place != (source.bucket, source.prefix):
-        message = "{} was imported from {}, not from {}"
-        raise UsageError(message, options.path, source.url, options.url, hint="name that URL")
-    changed = [
-        name
-        for name in ACCESS[1:]
-        if getattr(options, name) not in ("", False, getattr(source, name))
-    ]
-    if changed:
-        message = f"--{changed[0]} differs from that of the source"
-        raise UsageError(message, hint=f"change the source first: nokv source add {source.url}")
+    path, url = options.path, "s3://{}/{}".format(*split_url(options.url)).removesuffix("/")
+    source = await fs.sources.of(path)
+    if source is not None:
+        if url != source.url:
+            message = "{} was imported from {}, not from {}"
+            raise UsageError(message, path, source.url, url, hint="name that URL")
+        check_access(source, **_access(options))
+    elif not options.refresh and url not in (await fs.sources.copy(path, dry_run=True)).urls:
+        message = "{} exists, and has no files that need {}"
+        raise AlreadyExists(message, path, url, hint="to import, choose a path that is free")
 
 
 async def _import_new(fs: AsyncClient, options: argparse.Namespace) -> None:

@@ -59,6 +59,8 @@ class Copied(NamedTuple):
     bytes: int
     failed: int
     """Files and directories that remain foreign because of an error."""
+    urls: tuple[str, ...] = ()
+    """The sources in which these files had bytes."""
     still_foreign: tuple[Use, ...] = ()
     """One file of each snapshot, clone and trash that still needs the bucket."""
 

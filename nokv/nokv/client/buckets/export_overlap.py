@@ -6,7 +6,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from nokv.client.buckets.places import list_sources, own_place
+from nokv.client.buckets.places import own_place
 from nokv.client.cluster.core import Core
 from nokv.errors import Forbidden, InvalidArgument, ObjectStoreError
 from nokv.objects.listing import Lister
@@ -24,7 +24,7 @@ async def refuse_overlap(core: Core, target: Source) -> None:
     if core.caller.token:
         message = "a client with a token cannot export, because it cannot check the sources"
         raise Forbidden(message, hint="export with a client that has no token")
-    others = [(source, "from which files were imported") for source in await list_sources(core)]
+    others = [(source, "from which files were imported") for source in await core.sources()]
     if own := own_place(core.volume):
         others.append((Source(*own, core.volume.region), "where the volume keeps its objects"))
     for other, role in others:

@@ -1,4 +1,4 @@
-"""Find the place that an `s3://` URL names, and the sources that the volume has."""
+"""Find the place that an `s3://` URL names."""
 
 from __future__ import annotations
 
@@ -56,10 +56,26 @@ async def locate(core: Core, url: str, endpoint: str, region: str, profile: str)
         endpoint = ""
     elif endpoint := endpoint or settings.endpoint:
         endpoint = with_bucket(endpoint, bucket) if settings.wants_virtual_hosts else endpoint
+    if "@" in endpoint:
+        message = "an endpoint must not contain a user or a password"
+        raise InvalidArgument(message, hint="keep credentials in an AWS profile")
     check_location(bucket, endpoint)
     return Source(endpoint.rstrip("/"), bucket, prefix, region, profile)
 
 
-async def list_sources(core: Core) -> tuple[Source, ...]:
-    """Return the volume's sources. Raises Forbidden for a token."""
-    return await core.sources()
+def check_access(
+    source: Source, endpoint: str, region: str, profile: str, *, anonymous: bool
+) -> None:
+    """Raise InvalidArgument if a given option differs from a stored source, which others read."""
+    server = source.place._replace(endpoint="" if endpoint.lower() == AWS else endpoint).server
+    for name, is_given, is_same in (
+        ("endpoint", endpoint, server == source.place.server),
+        ("region", region, region == source.region),
+        ("profile", profile, profile == source.profile),
+        ("anonymous", anonymous, source.anonymous),
+    ):
+        if is_given and not is_same:
+            hint = (
+                f"leave it out, or change the source for all readers: nokv source add {source.url}"
+            )
+            raise InvalidArgument(f"the source {source.url} has another --{name}", hint=hint)

@@ -14,7 +14,7 @@ from nokv.client.buckets.copying import Copied, Copier
 from nokv.client.buckets.filling import Filler, Totals, no_objects
 from nokv.client.buckets.importing import Imported, Refreshed
 from nokv.client.buckets.listings import listing_at, listing_of
-from nokv.client.buckets.places import AWS, locate, own_place, split_url
+from nokv.client.buckets.places import AWS, check_access, locate, own_place, split_url
 from nokv.client.buckets.uses import foreign_uses, view_paths
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -157,7 +157,7 @@ class Sources(Part):
             raise NotFound("the source of {} was removed", shown_path(path), hint=hint)
         filler = Filler(source, on_invalid or _ignore, on_step or _ignore)
         message = f"refresh from {source.url}"
-        wishes = Wishes(dry_run, ours, theirs, (), False, replace, message, LEASE_S)  # noqa: FBT003
+        wishes = Wishes(dry_run, ours, theirs, (), False, replace, message, LEASE_S, keeps_own=True)  # noqa: FBT003
         try:
             totals, merged = await importing.refresh(
                 *(self._core, self._options, listing, path, filler),
@@ -207,6 +207,8 @@ class Sources(Part):
             raise errors[0]
         listing, view = await listing_of(core, options, at(path)), await view_at(core, options, top)
         sources = copier.sources | ({listing.source} if listing else set())
+        urls = [one.url for one in await self.list() if one.place.number in copier.sources]
+        copied = copied._replace(urls=tuple(urls))
         if dry_run or not sources:
             return copied
         home = await core.shards.core(shard_of(top.view, top.inode))
@@ -315,16 +317,14 @@ class Sources(Part):
     async def _find(
         self, url: str, endpoint: str, region: str, profile: str, *, anonymous: bool
     ) -> tuple[Source, bool]:
-        """Return a source that has objects, and whether it is stored like that."""
-        wanted = replace(
-            await locate(self._core, url, endpoint, region, profile), anonymous=anonymous
-        )
+        """Return a source that has objects, and whether it is stored."""
+        wanted = await locate(self._core, url, endpoint, region, profile)
         stored = await self._stored(url, (wanted.endpoint or AWS) if endpoint or profile else "")
-        if stored is not None and not (region or profile or anonymous):
-            await self._probe(stored)
-            return stored, True
-        source = await self._probe(wanted)
-        return source, source == stored
+        if stored is None:
+            return await self._probe(replace(wanted, anonymous=anonymous)), False
+        check_access(stored, endpoint, region, profile, anonymous=anonymous)
+        await self._probe(stored)
+        return stored, True
 
     async def _probe(self, source: Source) -> Source:
         """Return a source with its region, and anonymous if it must be. Raises as `add`."""

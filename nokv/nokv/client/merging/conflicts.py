@@ -6,7 +6,7 @@ from typing import Final
 
 from nokv.client.merging.parts import BASE, SIDES, SOURCE, TARGET
 from nokv.client.merging.patterns import Patterns
-from nokv.client.merging.results import Conflict
+from nokv.client.merging.results import REMOVED_AND_CHANGED, Conflict
 from nokv.client.merging.states import States
 from nokv.client.merging.things import Thing
 from nokv.client.paths import Components, decode_name
@@ -18,7 +18,11 @@ _RESOLUTIONS: Final = {None: "", SOURCE: "theirs", TARGET: "ours"}
 class Conflicts:
     """The conflicts that were found. The things must have their names."""
 
-    def __init__(self, states: States, ours: Patterns, theirs: Patterns) -> None:
+    def __init__(
+        self, states: States, ours: Patterns, theirs: Patterns, *, keeps_own: bool
+    ) -> None:
+        self.default_winner: Final = TARGET if keeps_own else None
+        """Wins the conflicts that `Wishes.keeps_own` describes, unless a pattern matches."""
         self._states = states
         self._patterns = ours, theirs
         self._found: dict[tuple[str, Thing, Thing], Conflict] = {}
@@ -50,6 +54,8 @@ class Conflicts:
     def resolve(self, kind: str, thing: Thing) -> int | None:
         """Record a conflict of one thing, and return the side that wins it, or None."""
         side = self.winner(thing)
+        if side is None and kind == REMOVED_AND_CHANGED and thing.items[TARGET] is None:
+            side = self.default_winner
         self.add(kind, thing, side)
         return side
 

@@ -97,6 +97,9 @@ class Wishes(NamedTuple):
     message: str
     keep_s: float
     force: bool = False
+    keeps_own: bool = False
+    """What the target has removed remains removed, and its entries remain in a directory that the
+    source has removed. This is for a refresh, whose bucket loses nothing by it."""
 
 
 async def merge(
@@ -213,7 +216,8 @@ class _Attempt(Part):
         """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
         loader = Loader(self._home, self._options)
         states = States(loader, await match_parts(loader, sides), ignore)
-        things, conflicts = Things(states), Conflicts(states, ours, theirs)
+        things = Things(states)
+        conflicts = Conflicts(states, ours, theirs, keeps_own=self._wishes.keeps_own)
         self._things, self._contents = things.all, Contents(loader)
         comparison = Comparison(things, self._contents, conflicts, text=self._wishes.text)
         await comparison.run()

@@ -97,6 +97,7 @@ class Shaping:
                 continue
             is_decided = directory.forced is not None
             side = directory.forced if is_decided else self._winner(thing)
+            side = self._conflicts.default_winner if side is None else side
             comes_back = side is not None and directory.items[side] is not None
             if is_decided and not comes_back and side is not None and force(thing, side):
                 self._has_moved = True
