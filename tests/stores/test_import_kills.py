@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
+from functools import partial
 from itertools import count
 
 import pytest
 from tests.stores.buckets import Bucket, run, tree, volume_on
-
-from nokv.errors import AlreadyExists
-from nokv.types.commands import ExpireSession
 
 pytestmark = [pytest.mark.cluster, pytest.mark.s3, pytest.mark.timeout(300)]
 
@@ -23,38 +22,39 @@ PROGRAM = """
 import asyncio, os, signal, sys
 import nokv
 from nokv.client.buckets import filling
-from nokv.client.cluster.core import Core
+from nokv.client.cluster.command_stream import CommandStream
 from nokv.client.merging import merger
 
-addresses, action, url, path, step = sys.argv[1:]
-left, submit = int(step), Core.submit
+addresses, token, action, url, path, step = sys.argv[1:]
+left, submit = int(step), CommandStream.submit
 filling.COMMAND_BYTES = 700
 if action == "replace":
     merger.MERGE_STEPS_MAX = 1
 
-def pass_point(session):
+def pass_point():
     global left
     if not left:
-        print(session.id, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
     left -= 1
 
-async def dying(self, session, *arguments, **options):
-    pass_point(session)
-    result = await submit(self, session, *arguments, **options)
-    pass_point(session)
-    return result
+def dying(self, *arguments, **options):
+    pass_point()
+    answer = submit(self, *arguments, **options)
+    answer.add_done_callback(lambda _: pass_point())
+    return answer
 
 async def main():
-    async with nokv.connect(addresses) as fs:
-        Core.submit = dying
+    config = nokv.ClientConfig(session_ttl_s=10)
+    async with nokv.connect(addresses, token=token, config=config) as fs:
+        await fs.session_id()
+        CommandStream.submit = dying
         if action == "import":
             await fs.sources.import_tree(url, path)
         elif action == "copy":
             await fs.sources.copy(path)
         else:
             await fs.sources.refresh(path, replace=True)
-        Core.submit = submit
+        CommandStream.submit = submit
 
 asyncio.run(main())
 """
@@ -66,57 +66,42 @@ def cluster(shared_s3):
         yield made
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.parametrize(
-    ("action", "stride"),
-    [("import", 7), ("import", 1), ("refresh", 1), ("replace", 1), ("copy", 1)],
-)
-def test_a_kill_leaves_the_old_or_the_new_tree(cluster, s3, action, stride):
-    for step in count(stride - 1, stride):
-        bucket = Bucket(s3, versions=action != "import")
-        if not _kill_and_repeat(cluster, bucket, action, step):
+@pytest.mark.long
+@pytest.mark.parametrize("action", ["import", "refresh", "replace", "copy"])
+def test_a_kill_leaves_the_old_or_the_new_tree(cluster, s3, action):
+    is_refresh, buckets = action in ("refresh", "replace"), []
+    possible = [None, OLD] if action == "import" else [OLD, NEW] if is_refresh else [OLD]
+    for step in count():
+        buckets.append(bucket := Bucket(s3, versions=action != "import"))
+        bucket.change(OLD)
+        if action != "import":
+            run(cluster, lambda fs, one=bucket: fs.sources.import_tree(one.url, one.path))
+        if is_refresh:
+            bucket.change(NEW | {"d/gone": None})
+        words = cluster.addresses, cluster.folder.token, action, bucket.url, bucket.path, str(step)
+        code = subprocess.run([sys.executable, "-c", PROGRAM, *words], check=False).returncode
+        assert code in (0, -signal.SIGKILL)
+        assert run(cluster, partial(_shown, bucket)) in possible
+        if not code:
             break
     assert step > 6
 
-    async def listings_end(fs):
-        for name in await fs.listdir("/"):
-            await fs.remove_tree(f"/{name}")
+    async def repeat(fs):
+        for bucket in buckets:
+            if action == "copy":
+                assert (await fs.sources.copy(bucket.path)).still_foreign == ()
+            elif not await fs.exists(bucket.path):
+                await fs.sources.import_tree(bucket.url, bucket.path)
+            await fs.sources.refresh(bucket.path)
+            assert await tree(fs, bucket.path) == (NEW if is_refresh else OLD)
+            bucket.check()
+            await fs.remove_tree(bucket.path)
         async with asyncio.timeout(60):
-            while await fs.listdir(f"/.nokv/import-{os.geteuid()}"):  # noqa: ASYNC110 - the worker's rounds
+            while await fs.listdir(f"/.nokv/import-{os.geteuid()}"):  # noqa: ASYNC110 - a worker
                 await asyncio.sleep(0.1)
 
-    run(cluster, listings_end)
-
-
-def _kill_and_repeat(cluster, bucket, action, step):
-    """Return whether the program was killed, which it is unless it has fewer steps."""
-    x = bucket.path
-    bucket.change(OLD)
-    run(cluster, lambda fs: fs.sources.add(bucket.url))
-    if action != "import":
-        run(cluster, lambda fs: fs.sources.import_tree(bucket.url, x))
-    is_refresh = action in ("refresh", "replace")
-    if is_refresh:
-        bucket.change(NEW | {"d/gone": None})
-    words = [sys.executable, "-c", PROGRAM, cluster.addresses, action, bucket.url, x, str(step)]
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert done.returncode in (0, -9), done.stderr
-
-    async def repeat(fs):
-        if done.returncode:  # instead of waiting for its time to live
-            await fs.core.propose(ExpireSession(int(done.stdout)), (), 10.0)
-        found = await tree(fs, x) if await fs.exists(x) else None
-        assert found in ([None, OLD] if action == "import" else [OLD, NEW] if is_refresh else [OLD])
-        if action == "copy":
-            assert (await fs.sources.copy(x)).still_foreign == ()
-        elif found is None:
-            await fs.sources.import_tree(bucket.url, x)
-        else:
-            with pytest.raises(AlreadyExists):
-                await fs.sources.import_tree(bucket.url, x)
-        await fs.sources.refresh(x)
-        assert await tree(fs, x) == (NEW if is_refresh else OLD)
-
     run(cluster, repeat)
-    bucket.check()
-    return bool(done.returncode)
+
+
+async def _shown(bucket, fs):
+    return await tree(fs, bucket.path) if await fs.exists(bucket.path) else None

@@ -1,7 +1,8 @@
 """Read foreign objects. Nothing here can write or delete one.
 
-A read names the version that was imported, and requires its ETag. It also compares the ETag and
-size in the answer, because some servers ignore conditions.
+A read names the version that was imported, or else requires its ETag. It never does both, because
+SeaweedFS compares with the newest version. It also compares the ETag and size in the answer,
+because some servers ignore conditions.
 """
 
 from __future__ import annotations
@@ -73,11 +74,9 @@ class SourceBucket(S3Client):
 
     async def _get(self, found: ForeignObject, offset: int, length: int, version: str) -> Data:
         url, key = self.name_of(found.key), self.key_of(found.key)
-        options: GetOptions = {"if_match": f'"{found.etag}"'}
+        options: GetOptions = {"version": version} if version else {"if_match": f'"{found.etag}"'}
         if length != found.length:
             options["range"] = (offset, offset + length)
-        if version:
-            options["version"] = version
 
         def changed(how: str) -> ImportedObjectChanged:
             return ImportedObjectChanged(f"{url} was {how} after it was imported")

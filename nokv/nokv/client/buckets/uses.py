@@ -24,8 +24,7 @@ class Use(NamedTuple):
 
     object: ForeignObject
     path: str
-    """Empty in the trash, and in a snapshot of a removed view. It ends with a slash if only the
-    file's directory is known."""
+    """Empty in the trash. It ends with a slash if only the file's directory is known."""
     directory: str
     """The workspace, clone or imported directory that has the file now; empty if none does."""
     snapshot: str

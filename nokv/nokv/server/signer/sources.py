@@ -40,5 +40,7 @@ class SignerSources:
             presigner = await asyncio.to_thread(Presigner, bucket, own.life_s)
             self._presigners[found.source] = bucket, presigner
         await presigner.refresh()
-        headers = {"range": f"bytes={offset}-{offset + length - 1}", "if-match": f'"{found.etag}"'}
+        headers = {"range": f"bytes={offset}-{offset + length - 1}"}
+        if not found.version:
+            headers["if-match"] = f'"{found.etag}"'
         return presigner.sign("GET", found.key, headers, version=found.version)
