@@ -14,7 +14,7 @@ session can no longer publish it (state/DESIGN.md). That is proved if one of the
 - the session is unknown, and its id belongs to this volume or to a restored cluster declared gone.
 
 All this is done for each shard in turn. A tree of another shard that shard 0 does not name is a
-finding too, because nobody can reach it.
+finding too, because nobody can reach it. Foreign objects are checked last, and only read.
 
 The check needs memory for the decoded records of one image. Names are compared in a scratch store
 on disk.
@@ -31,7 +31,7 @@ import struct
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Container, Iterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -40,13 +40,16 @@ from typing import Final, NamedTuple, cast
 import msgspec
 from msgspec.structs import replace
 
+from nokv.admin.foreign_objects import check_foreign
 from nokv.admin.missing_objects import NAME, settle
 from nokv.backup.create import pull_image, release_image
 from nokv.backup.epochs import epochs_of
 from nokv.backup.gone import check_not_gone, stated
 from nokv.backup.replicas import compare
+from nokv.client.buckets.uses import Use
 from nokv.client.cluster.core import Core
 from nokv.errors import (
+    ImportedObjectChanged,
     NotFound,
     NotPermitted,
     ObjectCorrupt,
@@ -73,7 +76,8 @@ from nokv.state.store.records import Session, body_of, decode_chunk, decode_drop
 from nokv.state.store.txn import Present, Txn
 from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
-from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
+from nokv.types.sources import ForeignObject
+from nokv.types.values import FOREIGN, ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
 
 log = logging.getLogger("nokv.check")
 
@@ -85,6 +89,8 @@ HOLD_NS: Final = 7 * 86_400 * 1_000_000_000
 session."""
 FINDINGS_MAX: Final = 1000
 """Maximum number of reported findings of each kind. The counts include all."""
+USES_MAX: Final = 100
+"""Maximum number of reported files and snapshots for each foreign object."""
 READS_AT_ONCE: Final = 8
 _LISTED: Final = struct.Struct(">Q?")
 """Size in the bucket, and whether a record names the object."""
@@ -98,13 +104,15 @@ class Finding(NamedTuple):
     """One problem."""
 
     kind: str
-    """replica, metadata, missing, length, corrupt or leaked."""
+    """replica, metadata, missing, length, corrupt, leaked, imported or source."""
     what: str
     """The object's name, the node or the failed check."""
     detail: str
     shard: int = 0
     paths: tuple[str, ...] = ()
     """The files whose present contents need the object. Snapshots and the trash may need it too."""
+    holders: tuple[str, ...] = ()
+    """The snapshots and the trash that need a foreign object, in words."""
 
 
 class Report(msgspec.Struct):
@@ -139,6 +147,10 @@ class Report(msgspec.Struct):
     """Number of leaked objects that were deleted."""
     uncompared: list[Finding] = msgspec.field(default_factory=list)
     """The nodes whose records could not be compared with those of the others."""
+    foreign: int = 0
+    """Number of foreign objects that files, snapshots and the trash use."""
+    unreachable: list[Finding] = msgspec.field(default_factory=list)
+    """The sources whose objects could not all be checked."""
 
     def add(self, kind: str, what: str, detail: str, shard: int) -> None:
         """Add a finding."""
@@ -168,7 +180,7 @@ async def check_volume(
         ResultTooLarge: the volume has more than RECORDS_MAX records.
         NokvError: an error of `pull_image` or the store.
     """
-    report = Report()
+    report, importing = Report(), list[Core]()
     async for shard in core.shards.every():
         place = folder / str(shard.shard)
         place.mkdir()
@@ -185,6 +197,8 @@ async def check_volume(
                 await check.run(state, deep=deep, repair=repair and not differing)
                 trees = trees_of(state) if shard.shard else []
                 users = await asyncio.to_thread(check.users, state)
+                if await asyncio.to_thread(any, _chunks(_present(state), _has_foreign)):
+                    importing.append(shard)
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
                 async with _image(shard, place / "later", differing) as state:
@@ -197,7 +211,49 @@ async def check_volume(
             listed.close()
         shutil.rmtree(place)
         report.shards += 1
+    if importing:
+        with closing(LmdbKV(folder / "foreign")) as seen:
+            await _check_imports(core, importing, seen, report)
     return report
+
+
+def _has_foreign(value: bytes) -> bool:
+    extents = () if not value or is_whiteout(value) else decode_chunk(body_of(value)).extents
+    return any(one.object == FOREIGN for one in extents)
+
+
+async def _check_imports(core: Core, shards: list[Core], seen: LmdbKV, report: Report) -> None:
+    """Report each foreign object that has changed, and once each source that fails otherwise."""
+    urls = {one.place.number: one.url for one in await core.sources()}
+    changed: dict[ForeignObject, int] = {}  # the index of its finding
+    failed: set[int] = set()
+    async with aclosing(check_foreign(core, shards, seen)) as checked:
+        async for shard, use, is_first, error in checked:
+            report.foreign += is_first
+            found = use.object
+            url = urls.get(found.source, f"{found.source:016x}")
+            if isinstance(error, ImportedObjectChanged):
+                detail = error.message.removeprefix(f"{url}/{found.key} ")
+                report.add("imported", f"{url}/{found.key}", detail, shard)
+                if report.counts["imported"] <= FINDINGS_MAX:
+                    changed[found] = len(report.findings) - 1
+            elif error is not None and found.source not in failed:
+                failed.add(found.source)
+                detail = "; ".join(filter(None, (error.message, error.hint)))
+                if found.source in urls:
+                    report.unreachable.append(Finding("source", url, detail, shard))
+                else:
+                    report.add("source", url, f"needed by {use.holder}: {detail}", shard)
+            if found in changed:
+                report.findings[changed[found]] = _with_use(report.findings[changed[found]], use)
+
+
+def _with_use(finding: Finding, use: Use) -> Finding:
+    if len(finding.paths + finding.holders) >= USES_MAX:
+        return finding
+    if use.path and not use.snapshot:
+        return finding._replace(paths=tuple(sorted({*finding.paths, use.path})))
+    return finding._replace(holders=tuple(sorted({*finding.holders, use.holder})))
 
 
 def trees_of(state: Rows) -> list[int]:

@@ -437,6 +437,8 @@ async def _fsck(fs: AsyncClient, options: argparse.Namespace) -> int:
         _print_report(report, deep=options.deep)
     if report.damaged:
         return EXIT_DAMAGED
+    if report.unreachable:
+        return EXIT_FAILED
     return EXIT_REPAIRED if report.repaired else 0
 
 
@@ -444,14 +446,17 @@ def _report_fields(report: Report) -> dict[str, Any]:
     fields = msgspec.structs.asdict(report)
     fields["findings"] = [finding._asdict() for finding in report.findings]
     fields["uncompared"] = [one._asdict() for one in report.uncompared]
+    fields["unreachable"] = [one._asdict() for one in report.unreachable]
     return {**fields, "damaged": report.damaged}
 
 
 def _print_report(report: Report, *, deep: bool) -> None:
     for finding in report.findings:
         print(f"{_shard(finding.shard)}{finding.kind}: {finding.what}: {finding.detail}")
-        for path in finding.paths:
+        for path in finding.paths + finding.holders:
             print(f"  in {output.shown(path)}")
+    for one in report.unreachable:
+        print(f"source {one.what} was not checked completely: {one.detail}")
     for one in report.uncompared:
         print(f"{_shard(one.shard)}{one.what} was not compared with the others: {one.detail}")
     told = len(report.findings)
@@ -464,6 +469,7 @@ def _print_report(report: Report, *, deep: bool) -> None:
         + (f", {report.read} read and verified" if deep else "")
     )
     for number, what in (
+        (report.foreign, "imported from other buckets, without checksums"),
         (report.waiting, "of abandoned uploads waiting for the collector"),
         (report.in_flight, "of uploads in progress"),
         (report.unjudged, "without a known owner" + ("" if deep else ": check them with --deep")),
@@ -474,4 +480,7 @@ def _print_report(report: Report, *, deep: bool) -> None:
         print(f"{output.plural(report.repaired, 'leaked object')} deleted")
     if report.damaged and report.counts.keys() == {"leaked"}:
         print("leaked objects only take space: delete them with nokv fsck --deep --repair")
-    print("damaged" if report.damaged else "clean" if not report.repaired else "repaired")
+    if "imported" in report.counts:
+        print("bring imported directories up to date with nokv import --refresh")
+    undamaged = "incomplete" if report.unreachable else "repaired" if report.repaired else "clean"
+    print("damaged" if report.damaged else undamaged)

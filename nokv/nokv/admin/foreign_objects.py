@@ -1,0 +1,73 @@
+"""Finds the foreign objects that can no longer be read, for `nokv fsck`.
+
+It reads the first byte of each one. So the rules are those of any read, and unlike a HEAD request
+it notices a missing bucket and an archived object.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from nokv.admin.missing_objects import settle
+from nokv.client.buckets.uses import Use, foreign_uses
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.errors import ImportedObjectChanged, ObjectStoreError
+from nokv.kv.lmdb_store import LmdbKV
+from nokv.objects.ahead import ReadAhead
+from nokv.objects.foreign import Sources
+from nokv.objects.retry import Retries, RetryPolicy
+from nokv.state.store.families import Family
+from nokv.types.merges import UNDO_PREFIX
+from nokv.types.sources import digest_of
+from nokv.types.values import Caller
+
+AT_ONCE: Final = 32
+"""Parallel requests. A source is given up after as many errors, not counting changed objects."""
+
+
+class Checked(NamedTuple):
+    """One use of a foreign object."""
+
+    shard: int
+    use: Use
+    is_first: bool
+    """Whether no earlier use had this object."""
+    error: ObjectStoreError | None
+    """Only of a first use."""
+
+
+def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerator[Checked, None]:
+    """Yield all uses in some shards. `seen` is an empty scratch store.
+
+    It leaves out the snapshots that undo merges, because each refresh leaves one with the objects
+    that it has replaced.
+    """
+    policy = RetryPolicy(deadline_s=core.config.deadline_s)
+    sources, failures = Sources(core.sources, lambda: Retries(policy)), Counter[int]()
+
+    async def check(one: Checked) -> Checked:
+        found = one.use.object
+        try:
+            if one.is_first and failures[found.source] < AT_ONCE:
+                await sources.get(found, 0, 1)
+        except ObjectStoreError as error:
+            failures[found.source] += not isinstance(error, ImportedObjectChanged)
+            return one._replace(error=error)
+        return one
+
+    async def checks() -> AsyncIterator[tuple[int, Callable[[], Awaitable[Checked]]]]:
+        for shard in shards:
+            async for use in foreign_uses(shard, Options(core.config.deadline_s, caller=Caller())):
+                if use.snapshot.startswith(UNDO_PREFIX):
+                    continue
+                key = digest_of(use.object)
+                if is_first := seen.get(Family.META, key) is None:
+                    seen.write(Family.META, [(key, b"")])
+                    settle(seen)
+                yield 0, partial(check, Checked(shard.shard, use, is_first, None))
+
+    return ReadAhead(0).run(checks(), AT_ONCE)
