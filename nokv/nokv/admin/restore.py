@@ -186,7 +186,7 @@ async def restore(
     """
     data_dir = Path(config.data_dir)
     with source.open("rb") as stream:
-        head, _ = verify_stream(stream, name or str(source))
+        head, _, _ = verify_stream(stream, name or str(source))
     await check_volume(store, head.volume.volume)
     make_directory(data_dir)
     locked = lock(data_dir)

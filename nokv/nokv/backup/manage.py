@@ -35,9 +35,10 @@ from nokv.errors import (
     ObjectStoreError,
     UsageError,
 )
-from nokv.kv.image import verify_image
+from nokv.kv.image import ImageInfo, verify_image
 from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
 from nokv.types.reads import BackupRow
+from nokv.types.sources import Source
 
 BACKUPS: Final = "backups/"
 KNOWN_MAX: Final = 8
@@ -198,21 +199,22 @@ async def check_unmarked(store: ObjectStore, where: str, gone: frozenset[str]) -
         raise NotPermitted(message, hint="if it no longer exists, add --gone CLUSTER")
 
 
-def verify_stream(stream: BinaryIO, name: str = "the backup") -> tuple[Head, int]:
-    """Read a whole backup and verify all digests. Return its head and number of records.
+def verify_stream(stream: BinaryIO, name: str = "the backup") -> tuple[Head, int, list[Source]]:
+    """Read a whole backup and verify all digests. Return its head, number of records and sources.
 
     Raises BackupDamaged with its name.
     """
     with naming_damage(stream, name):
         head = read_head(stream)
-        records = sum(_verified(stream, image) for image in head.images)
+        images = [_verified(stream, image) for image in head.images]
         if stream.read(1):
             raise BackupDamaged("there is data after the last image")
-    return head, records
+    sources = [msgspec.msgpack.decode(row, type=Source) for row in images[0].sources]
+    return head, sum(one.records for one in images), sources
 
 
-def _verified(stream: BinaryIO, image: ShardImage) -> int:
+def _verified(stream: BinaryIO, image: ShardImage) -> ImageInfo:
     info = verify_image(pieces_of(stream))
     if (info.header.version, info.header.index) != (image.version, image.index):
         raise BackupDamaged("its head belongs to another backup")
-    return info.records
+    return info

@@ -119,6 +119,8 @@ class ImageInfo(msgspec.Struct, frozen=True):
     """Total size of all pieces."""
     digest: bytes
     """The state digest from `nokv.kv.digest.combine`; 16 bytes."""
+    sources: tuple[bytes, ...] = ()
+    """The records of the sources of imports."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -279,6 +281,7 @@ class ImageChecker:
         self._size_bytes = 0
         self._position: bytes | None = None
         self._counters: bytes | None = None
+        self._sources: list[bytes] = []
 
     def take(self, piece: bytes) -> tuple[Family, list[tuple[bytes, bytes]]] | None:
         """Verify the next piece and return the records that it completes, with their family.
@@ -358,6 +361,8 @@ class ImageChecker:
                     self._position = value
                 elif key == keys.COUNTERS:
                     self._counters = value
+                elif key.startswith(keys.SOURCE_PREFIX):
+                    self._sources.append(value)
         return family, records
 
     def _take_trailer(self, trailer: Trailer) -> None:
@@ -373,7 +378,7 @@ class ImageChecker:
             raise ImageDamaged("its records do not match its digest")
         self._check_position(self.header)
         records = sum(self._counts.values())
-        self.info = ImageInfo(self.header, records, self._size_bytes, digest)
+        self.info = ImageInfo(self.header, records, self._size_bytes, digest, tuple(self._sources))
 
     def _check_position(self, header: Header) -> None:
         try:

@@ -57,7 +57,7 @@ def backup(tmp_path: Path) -> bytes:
 
 
 def test_a_whole_one(backup: bytes) -> None:
-    assert verify_stream(io.BytesIO(backup)) == (head(), 302)
+    assert verify_stream(io.BytesIO(backup)) == (head(), 302, [])
 
 
 def test_every_flipped_bit_is_found(backup: bytes) -> None:

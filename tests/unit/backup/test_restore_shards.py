@@ -209,7 +209,7 @@ def test_a_cut_or_damaged_image_of_another_shard_is_found(tmp_path: Path) -> Non
     world.take(1)
     world.take(0)
     data = world.backup()
-    head, _ = verify_stream(io.BytesIO(data))
+    head, _, _ = verify_stream(io.BytesIO(data))
     assert [image.shard for image in head.images] == [0, 1]
     last = world.images[1][1]
     for wrong in (data[:-1], data + b"x", data[: -len(last)], data + last):

@@ -8,6 +8,7 @@ import os
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.local.folder import Store
     from nokv.objects.port import ObjectStore
+    from nokv.types.sources import Source
 
 OF_A_COPY: Final = "of a restored cluster that has not adopted the volume"
 
@@ -132,22 +134,32 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     if path is None and options.to != "bucket":
         raise UsageError(f"invalid place: {options.to}", hint="write file:PATH or bucket")
     name = options.name or time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime())
-    store = await core.object_store()
+    store, sources = await core.object_store(), await core.sources()
     try:
         manifest = await create_backup(core, store, name=name, keep_ns=options.retention, to=path)
     except OSError as error:
         if not isinstance(error, NokvError):  # also of the temporary file
             error.filename = path
         raise
-    fields = _fields(manifest)
     if options.json:
-        output.line(fields)
+        output.line(_fields(manifest) | {"uncovered_sources": _urls(sources)})
     else:
         size = output.size(manifest.size_bytes)
         print(f"backup {name} at version {manifest.head.version}, {size}, in {manifest.where}")
         if path:
             output.note("the file has only metadata: file contents remain in the object store")
+        _note_sources(sources)
     return 0
+
+
+def _urls(sources: Iterable[Source]) -> list[str]:
+    return sorted(one.url for one in sources)
+
+
+def _note_sources(sources: Iterable[Source]) -> None:
+    if urls := ", ".join(_urls(sources)):
+        text = f"the backup does not cover the objects that were imported from {urls}"
+        output.note(text, "store them in the volume with nokv import --copy, then back up again")
 
 
 def _fields(manifest: Manifest) -> dict[str, Any]:
@@ -355,7 +367,7 @@ async def _verified(options: argparse.Namespace) -> int:
         try:
             path = await _fetched(options, Path(scratch))
             with path.open("rb") as stream:
-                head, records = verify_stream(stream, options.source)
+                head, records, sources = verify_stream(stream, options.source)
         except BackupDamaged as error:
             complain(error)
             return EXIT_FAILED
@@ -364,12 +376,14 @@ async def _verified(options: argparse.Namespace) -> int:
     if options.json:
         fields = {"name": head.name, "backup": head.backup, "cluster": head.cluster}
         counts = {"version": head.version, "shards": len(head.images), "records": records}
-        output.line({**fields, **counts, "created_ns": head.created_ns})
+        more = {"created_ns": head.created_ns, "uncovered_sources": _urls(sources)}
+        output.line({**fields, **counts, **more})
         return 0
     shards = f"{len(head.images)} shards, " if head.shards else ""
     print(f"{head.name} is complete: {shards}version {head.version}, {records} records")
     text = "this checks its metadata, not whether the cluster still keeps it and its objects"
     output.note(text, "see nokv backup list, and nokv fsck")
+    _note_sources(sources)
     return 0
 
 
@@ -400,7 +414,7 @@ async def _restore(options: argparse.Namespace) -> int:
         if not path.exists():
             raise BackupGone(f"file {path} does not exist")
         with path.open("rb") as stream:
-            head, _ = verify_stream(stream, options.source)
+            head, _, sources = verify_stream(stream, options.source)
         _tell_other_store(options, head.volume)
         # The new cluster uses the volume's own store, wherever the backup was read from.
         store = open_store(head.volume)
@@ -434,6 +448,7 @@ async def _restore(options: argparse.Namespace) -> int:
                     {"inode": one.inode, "chunk": one.chunk, "object": one.name(volume)}
                     for one in made.missing
                 ],
+                "uncovered_sources": _urls(sources),
             }
         )
     else:
@@ -449,4 +464,5 @@ async def _restore(options: argparse.Namespace) -> int:
         if stored.kind == "local":
             print(f"its file contents are in {output.shown(stored.bucket)}: keep this directory")
         print("it deletes no objects until you run: nokv volume adopt")
+        _note_sources(sources)
     return EXIT_FAILED if made.missing else 0
