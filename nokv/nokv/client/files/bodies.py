@@ -9,23 +9,34 @@ missing.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
-from typing import Final, NamedTuple
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Final, NamedTuple, TypeVar
 
 from nokv.client.cluster.calls import query, query_version
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.floors import Hold
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
-from nokv.errors import BodyGone, InvalidArgument, NokvError, ObjectMissing, Remedy, Stale
+from nokv.errors import (
+    BodyGone,
+    ImportedObjectChanged,
+    InvalidArgument,
+    NokvError,
+    ObjectMissing,
+    PermissionDenied,
+    Remedy,
+    Stale,
+)
 from nokv.objects.port import Data
 from nokv.objects.read import READ_BYTES_MAX, Chunks, find_packed, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.reads import PRESENT, AttrReply, BodyMap, BodyMapReply, ChunkAt, GetAttr, Lookup
-from nokv.types.values import At, Attr, StoredChunk
+from nokv.types.values import FOREIGN, At, Attr, StoredChunk
 from nokv.wire.codec import expect
 from nokv.wire.rpc import Consistency
+
+T = TypeVar("T")
 
 TRIES: Final = 8
 """Attempts of a read if the file is replaced meanwhile."""
@@ -249,6 +260,13 @@ class OpenBody:
         """Whether the file may have holes. A map that is not in memory may show some."""
         return not self._whole or self.stored_bytes < self.size
 
+    @property
+    def is_imported(self) -> bool:
+        """Whether the map in memory has foreign extents."""
+        return any(
+            one.object == FOREIGN for chunk in self._chunks.values() for one in chunk.extents
+        )
+
     def close(self) -> None:
         """Release the body when the last read in progress has ended."""
         self._closed = True
@@ -342,8 +360,31 @@ class OpenBody:
         if n_bytes == 0:
             return b""
         async with self._reading():
-            chunks = await self.lookup(offset, n_bytes)
-            return await read_mapped(self._core, self.attr, chunks, offset, n_bytes)
+            return await self._with_map(
+                offset,
+                n_bytes,
+                lambda map_: read_mapped(self._core, self.attr, map_, offset, n_bytes),
+            )
+
+    async def _with_map(
+        self, offset: int, length: int, read: Callable[[Chunks], Awaitable[T]]
+    ) -> T:
+        try:
+            return await read(await self.lookup(offset, length))
+        except ImportedObjectChanged:
+            await self._renew_map()
+        return await read(await self.lookup(offset, length))
+
+    async def _renew_map(self) -> None:
+        """Take over the newest map, if the contents are still the same.
+
+        No hold retains a foreign object: its owner may delete it after `nokv import --copy`.
+        """
+        handle = At(self.attr.view, self.attr.inode)
+        with suppress(Stale, PermissionDenied):
+            view = await fetch_map(self._core, self._options, handle, 0, EAGER_CHUNKS * CHUNK_BYTES)
+            if _same_body(view.attr, self.attr):
+                self._chunks = view.chunks
 
     def inline(self, offset: int, length: int) -> Data:
         """Return what `view` would, for a body that `is_inline`."""
@@ -360,9 +401,10 @@ class OpenBody:
             out[:n_bytes] = await self.read(offset, n_bytes)
             return n_bytes
         async with self._reading():
-            chunks = await self.lookup(offset, n_bytes)
             reader = await self._core.reader()
-            await reader.readinto(chunks, offset, out[:n_bytes])
+            await self._with_map(
+                offset, n_bytes, lambda map_: reader.readinto(map_, offset, out[:n_bytes])
+            )
         return n_bytes
 
     async def stream(self, offset: int) -> AsyncGenerator[bytes, None]:
@@ -372,10 +414,19 @@ class OpenBody:
             return
         async with self._reading():
             reader = await self._core.reader()
-            length = max(0, self.size - offset)
-            async with aclosing(reader.stream(self.lookup, offset, length)) as pieces:
-                async for data in pieces:
-                    yield data
+            for is_last in (False, True):
+                length = max(0, self.size - offset)
+                try:
+                    async with aclosing(reader.stream(self.lookup, offset, length)) as pieces:
+                        async for data in pieces:
+                            offset += len(data)
+                            yield data
+                except ImportedObjectChanged:
+                    if is_last:
+                        raise
+                    await self._renew_map()
+                else:
+                    return
 
     async def check_held(self) -> None:
         """Check that the objects of this body should still exist.
