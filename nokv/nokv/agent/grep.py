@@ -37,6 +37,7 @@ from nokv.client.inner import (
 )
 from nokv.errors import (
     CrossesShard,
+    ImportedObjectChanged,
     IsADirectory,
     NameTooLong,
     NokvError,
@@ -295,5 +296,7 @@ async def _search_stream(job: Job, path: str) -> Matches:
         return Matches(path, 0, [])  # removed meanwhile
     except PermissionDenied:
         return Matches(path, 0, [], "unreadable files")
+    except ImportedObjectChanged:
+        return Matches(path, 0, [], "files that need nokv import --refresh")
     except (ObjectMissing, ObjectCorrupt):
         return Matches(path, 0, [], "damaged files")

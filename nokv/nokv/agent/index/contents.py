@@ -10,7 +10,14 @@ from typing import Final, NamedTuple
 from nokv.agent.index.fields.formats import HEADERS, bytes_max, span
 from nokv.agent.index.store import Wanted
 from nokv.client.inner import Core, File, Group, Options, group, query, read_at, read_group
-from nokv.errors import NotFound, ObjectCorrupt, ObjectMissing, PermissionDenied, Stale
+from nokv.errors import (
+    ImportedObjectChanged,
+    NotFound,
+    ObjectCorrupt,
+    ObjectMissing,
+    PermissionDenied,
+    Stale,
+)
 from nokv.types.limits import MAPS_MAX
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
 from nokv.types.values import At
@@ -124,6 +131,10 @@ async def _read_parts(core: Core, options: Options, wanted: Wanted, *, is_late: 
             found = Content(attr.version, attr.generation, data)
     except GONE:
         return LOST
+    except ImportedObjectChanged:
+        return Content(
+            0, wanted.generation, error="it changed in its bucket: nokv import --refresh"
+        )
     except (ObjectCorrupt, ObjectMissing):
         return Content(0, wanted.generation, error="its contents are damaged: see nokv fsck")
     except ValueError as error:
