@@ -16,7 +16,7 @@ from tests.cluster.builds import create_cluster, unpack_released
 from tests.cluster.conftest import Nokv
 from tests.cluster.test_backup import RestoredNode
 from tests.cluster.test_upgrade import until
-from tests.stores.imported import Bucket
+from tests.stores.buckets import Bucket
 
 from nokv import connect, connect_sync
 from nokv.errors import NotSupported
@@ -36,7 +36,9 @@ FILES = {"large": LARGE, "a/config.json": b'{"lr": 0.1}', "a/log": b"one\ntwo\n"
 
 @pytest.fixture
 def bucket(s3: S3Server) -> Bucket:
-    return Bucket(s3, FILES)
+    found = Bucket(s3)
+    found.change({**FILES})
+    return found
 
 
 @pytest.fixture
@@ -44,7 +46,7 @@ def nokv_cluster(bucket: Bucket) -> Iterator[LocalCluster]:
     """A cluster of its own, with the bucket in `/data`."""
     with LocalCluster.start(1, settings={"worker.interval_ms": 200}) as cluster:
         with connect_sync(cluster.addresses, token=cluster.folder.token) as fs:
-            fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.endpoint)
+            fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.s3.meta.endpoint_url)
         yield cluster
 
 
@@ -75,11 +77,10 @@ def test_fsck(
     assert (done.code, done.out.count(f"source {bucket.url} was not checked")) == (1, 1)
     assert done.out.endswith("\nincomplete\n")
 
-    bucket.put("a/log", b"one\nTWO\n")
-    bucket.delete("large")
-    before = bucket.listing()
+    bucket.change({"a/log": b"one\nTWO\n", "large": None})
     done = nokv("fsck", "--deep", "--repair", *config)
-    assert (done.code, bucket.listing()) == (4, before)
+    assert done.code == 4
+    bucket.check()
     assert f"imported: {bucket.url}/large: was deleted" in done.out
     assert "nokv import --refresh" in done.out
     assert (
@@ -126,7 +127,7 @@ def test_a_restored_volume_reads_and_refreshes_its_imports(
         there = ("--cluster", node.address)
         until(lambda: nokv("ls", "/", *there).code == 0)
         assert nokv("cat", "/data/a/log", *there).out == "one\ntwo\n"
-        bucket.put("a/log", b"new")
+        bucket.change({"a/log": b"new"})
         assert nokv("import", bucket.url, "/data", "--refresh", *there).code == 0
         assert nokv("cat", "/data/a/log", *there).out == "new"
         assert nokv("fsck", "--deep", "--config", node.config, *there).code == 0
@@ -156,8 +157,7 @@ def test_fsspec_and_the_verbs(
     cited, _, line = nokv("grep", "^two$", "/data").out.partition(": ")
     assert (line, nokv("cite", cited).code, nokv("resolve", cited).out) == ("two\n", 0, "two\n")
 
-    bucket.put("a/log", b"one\nTWO\n")
-    bucket.put("a/config.json", b'{"lr": 0.2}')
+    bucket.change({"a/log": b"one\nTWO\n", "a/config.json": b'{"lr": 0.2}'})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "another-index"))
     for words in (("grep", "two", "/data"), ("find", "/data", "lr = 0.1"), ("cat", cited)):
         done = nokv(*words)
@@ -171,7 +171,7 @@ def test_fsspec_and_the_verbs(
     async def read_open_files_after_a_copy() -> None:
         async with connect() as own, own.open("/data/large") as one, own.open("/data/large") as two:
             await own.sources.copy("/data")
-            bucket.delete("large")
+            bucket.change({"large": None})
             assert (
                 await one.read() == b"".join([data async for data in two.body.stream(0)]) == LARGE
             )
@@ -237,11 +237,11 @@ def test_released_clients_never_misread_an_import(
             connect_sync(cluster.addresses, token=cluster.folder.token) as fs,
         ):
             with pytest.raises(NotSupported, match="too old for imports"):
-                fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.endpoint)
+                fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.s3.meta.endpoint_url)
             cluster.stop(1)
             cluster.restart(1)
             cluster.wait_upgraded()
-            fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.endpoint)
+            fs.sources.import_tree(bucket.url, "/data", endpoint=bucket.s3.meta.endpoint_url)
             fs.patch("/data/large", 0, b"new")
             assert {path: early.read_bytes(path) for path in files} == files
             assert dict(second.read_many([*files])) == files

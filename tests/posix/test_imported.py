@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.posix.conftest import RELEASE, Namespace
-from tests.stores.imported import Bucket
+from tests.stores.buckets import Bucket
 
 import nokv
 from nokv.local.cluster import LocalCluster
@@ -92,26 +92,32 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def data(
-    cluster: LocalCluster, s3: S3Server, tmp_path: Path, check_log: Callable[..., None]
+    request: pytest.FixtureRequest,
+    cluster: LocalCluster,
+    s3: S3Server,
+    tmp_path: Path,
+    check_log: Callable[..., None],
 ) -> Iterator[Imported]:
-    bucket, path = Bucket(s3, FILES), f"/{tmp_path.name}"
+    bucket = Bucket(s3, versions=getattr(request, "param", False))
+    bucket.change({**FILES})
+    path = f"/{tmp_path.name}"
     with nokv.connect_sync(cluster.addresses, token=cluster.folder.token) as fs:
-        fs.sources.import_tree(bucket.url, path, endpoint=bucket.endpoint)
+        fs.sources.import_tree(bucket.url, path, endpoint=bucket.s3.meta.endpoint_url)
     with Namespace(cluster.addresses, tmp_path) as space:
         check_log(space.log)
         found = Imported(space, bucket, path)
         yield found
         found.unmount()
+    bucket.check()
 
 
 @pytest.mark.parametrize("options", [(), ("--cache-metadata",), ("--write-back",)], ids=str)
 @pytest.mark.allow_logs("after it was imported")
 def test_reads_writes_refresh_and_copy(data: Imported, options: tuple[str, ...]) -> None:
     bucket = data.bucket
-    for key in ("changed", "patched", "idle", "open"):
-        bucket.put(key, FILES["medium"])
+    more = dict.fromkeys(("changed", "patched", "idle", "open"), FILES["medium"])
+    bucket.change({**more})
     data.again("--refresh")
-    before = bucket.listing()
     data.mount(*options)
     data.do(READ_ALL)
     data.do("""
@@ -124,14 +130,11 @@ with open("patched", "ab") as file:
     os.fsync(file.fileno())
 """)
     data.do(f'assert Path("patched").read_bytes() == {PATCHED}')
-    assert bucket.listing() == before
 
-    bucket.put("changed", b"other" + FILES["medium"][5:])
+    bucket.change({"changed": b"other" + FILES["medium"][5:]})
     data.do('Path("changed").read_bytes()', EIO)
     assert "nokv import --refresh" in data.space.log.read_text()
-    bucket.put("d/small", b"two\n")
-    bucket.put("d/new", b"new\n")
-    bucket.delete("empty")
+    bucket.change({"d/small": b"two\n", "d/new": b"new\n", "empty": None})
     data.again("--refresh")
     data.do("""
 assert Path("changed").read_bytes() == b"other" + LARGE[5:9_000_000]
@@ -142,7 +145,7 @@ assert held.read(10) == LARGE[:10]
 """)
 
     data.again("--copy")
-    bucket.delete(*FILES, "changed", "patched", "idle", "open", "d/new")
+    bucket.change(dict.fromkeys([*FILES, *more, "d/new"]))
     data.do("""
 assert Path("idle").read_bytes() == LARGE[:9_000_000]
 assert held.readall() == LARGE[10:9_000_000]
@@ -153,19 +156,16 @@ held.close()
     data.do(f'assert Path("patched").read_bytes() == {PATCHED}')
 
 
+@pytest.mark.parametrize("data", [True], ids=["versions"], indirect=True)
 def test_a_reader_never_mixes_two_versions_of_an_object(data: Imported) -> None:
-    versioning = {"Status": "Enabled"}
-    data.bucket.s3.put_bucket_versioning(
-        Bucket=data.bucket.name, VersioningConfiguration=versioning
-    )
-    data.bucket.put("open", LARGE)
+    data.bucket.change({"open": LARGE})
     data.again("--refresh")
     data.mount()
     data.do('held = open("open", "rb", buffering=0); assert held.read(10) == LARGE[:10]')
     data.do('tail = open("d/small", "rb", buffering=0); assert tail.read() == b"one\\n"')
     data.do(f'import nokv; nokv.connect_sync().append("{data.path}/d/small", b"2")')
     data.do('until(lambda: os.fstat(tail.fileno()).st_size == 5); assert tail.read() == b"2"')
-    data.bucket.put("open", LARGE[::-1])
+    data.bucket.change({"open": LARGE[::-1]})
     data.again("--refresh")
     data.do('assert Path("open").read_bytes() == LARGE[::-1]')
     data.do("assert held.readall() == LARGE[10:]")
@@ -187,7 +187,7 @@ def test_the_disk_cache_and_a_mounted_snapshot(data: Imported, tmp_path: Path) -
     data.unmount()
 
     data.space.nokv("warm", data.path)
-    data.bucket.delete(*FILES)
+    data.bucket.change(dict.fromkeys(FILES))
     for options in ((), ("--snapshot", "imported")):
         data.mount(*options)
         data.do(READ_ALL)
@@ -206,7 +206,7 @@ def test_a_directory_can_be_refreshed_after_a_run(data: Imported, options: tuple
     data.space.nokv(
         "run", *place, *options, "--", "sh", "-ec", "echo two >>d/small; mv medium moved"
     )
-    data.bucket.put("new", b"new")
+    data.bucket.change({"new": b"new"})
     data.again("--refresh")
     data.mount()
     data.do("""

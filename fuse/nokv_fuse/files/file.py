@@ -384,7 +384,7 @@ class File:
         """
         if attr.sha256:
             return True
-        held = self._body and self._body.body
+        held = None if self._body is None else self._body.body
         return held is not None and attr.body not in {0, held.attr.body} and held.is_imported
 
     def _keeps_body(self, attr: Attr) -> bool:
