@@ -113,7 +113,7 @@ def test_the_readme(nokv_cluster: LocalCluster) -> None:
 
 def test_getting_started(nokv_cluster: LocalCluster) -> None:
     page = "docs/getting-started.md"
-    run_shell(section(page, "Publish a directory", "From Python"))
+    run_shell(section(page, "Publish a directory", "Import a bucket"))
     run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)
 
 

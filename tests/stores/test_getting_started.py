@@ -1,4 +1,4 @@
-"""The bucket of `docs/getting-started.md`, from an empty machine to a file in it."""
+"""The bucket of `docs/getting-started.md`, from an empty machine to a file and an import."""
 
 from __future__ import annotations
 
@@ -7,11 +7,19 @@ import signal
 from pathlib import Path
 
 import pytest
+from tests.posix.conftest import Namespace
 from tests.stores.examples import commands, running
 
 import nokv
 from nokv.local.ports import free_ports
 from nokv.testing.programs import ProgramUnavailable, program
+
+
+def import_a_bucket(addresses: str, home: Path) -> None:
+    titles = ("Publish a directory", "Import a bucket")
+    script = "\n".join(commands("getting-started.md", title) for title in titles)
+    with Namespace(addresses, home) as space:
+        assert '{"step": 1}\n{"step": 3}\n' in space.shell(f"cd\n{script}")
 
 
 @pytest.mark.cluster
@@ -31,5 +39,7 @@ def test_a_bucket_on_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
                 fs.write_bytes("/file", b"x" * 100_000)
                 assert fs.read_bytes("/file") == b"x" * 100_000
             assert list((tmp_path / "minio-data" / "my-bucket" / "nokv").glob("blocks/*"))
+            if not os.geteuid() and Path("/dev/fuse").exists():
+                import_a_bucket(folder.addresses, tmp_path)
     finally:
         os.kill(int((tmp_path / "minio.pid").read_text()), signal.SIGTERM)
