@@ -15,7 +15,7 @@ from nokv.admin.missing_objects import settle
 from nokv.client.buckets.uses import Use, foreign_uses
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.errors import ImportedObjectChanged, ObjectStoreError
+from nokv.errors import ImportedObjectChanged, ObjectStoreError, ObjectStoreUnavailable
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.foreign import Sources
@@ -26,7 +26,7 @@ from nokv.types.sources import digest_of
 from nokv.types.values import Caller
 
 AT_ONCE: Final = 32
-"""Parallel requests. A source is given up after as many errors, not counting changed objects."""
+"""Parallel requests. A source is given up after as many refusals."""
 
 
 class Checked(NamedTuple):
@@ -55,7 +55,9 @@ def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerato
             if one.is_first and failures[found.source] < AT_ONCE:
                 await sources.get(found, 0, 1)
         except ObjectStoreError as error:
-            failures[found.source] += not isinstance(error, ImportedObjectChanged)
+            if not isinstance(error, ImportedObjectChanged):
+                is_away = isinstance(error, ObjectStoreUnavailable)  # after all retries
+                failures[found.source] += AT_ONCE if is_away else 1
             return one._replace(error=error)
         return one
 

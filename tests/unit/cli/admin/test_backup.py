@@ -181,6 +181,7 @@ def test_a_restore(
     if as_json:
         told = json.loads(out)
         assert told == {
+            "uncovered_sources": [],
             "cluster": name, "version": 5, "files": 0, "silence_ns": 1_000_000_000, "missing": []
         }  # fmt: skip
     else:
