@@ -34,7 +34,7 @@ def _list(endpoint: str) -> int:
     """List with botocore, which the import uses too, and keep nothing."""
     client = botocore.session.Session().create_client("s3", endpoint_url=endpoint)
     pages = client.get_paginator("list_objects_v2").paginate(Bucket="raw", Prefix="many/")
-    return sum(len(page["Contents"]) for page in pages)
+    return sum(len(page.get("Contents", ())) for page in pages)
 
 
 async def _read(fs: AsyncClient) -> int:
