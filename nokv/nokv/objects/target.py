@@ -7,7 +7,8 @@ requests: obstore cannot name a folder marker, repeat a single part, or find an 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+import io
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
@@ -21,6 +22,7 @@ from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.addresses import BUCKET_MARK, is_protected, without_bucket
 from nokv.objects.aws import AwsSettings
 from nokv.objects.budget import ByteBudget
+from nokv.objects.port import Data
 from nokv.objects.retry import Retries, RetryPolicy
 from nokv.objects.s3_client import CONNECT_TIMEOUT_S, S3Client
 from nokv.objects.s3_errors import Answer, refusal
@@ -49,6 +51,9 @@ ABORT_S: Final = 5.0
 """How long a failed upload waits for its parts, and for its abort. The next run repeats that."""
 
 
+ReadBlock = Callable[[int], Coroutine[None, None, Data]]
+
+
 class Head(NamedTuple):
     """The properties of an object."""
 
@@ -61,6 +66,30 @@ class Head(NamedTuple):
 def part_bytes(size: int) -> int:
     """Return the size of an object's parts, a multiple of BLOCK_BYTES."""
     return max(PART_BYTES, -(-size // (PARTS_MAX * BLOCK_BYTES)) * BLOCK_BYTES)
+
+
+class _Blocks(io.IOBase):
+    """Consecutive blocks as a file for botocore. Joining them would double the processor time."""
+
+    def __init__(self, blocks: list[Data]) -> None:
+        self._blocks = blocks
+        self._position = 0
+
+    def close(self) -> None:
+        self._blocks.clear()  # cycles of botocore's objects would retain them
+        super().close()
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, sum(map(len, self._blocks)))[whence]
+        return self._position
+
+    def read(self, size: int) -> Data:
+        index, start = divmod(self._position, BLOCK_BYTES)
+        if index >= len(self._blocks):
+            return b""
+        data = memoryview(self._blocks[index])[start : start + size]
+        self._position += len(data)
+        return data
 
 
 class TargetBucket(S3Client):
@@ -132,41 +161,36 @@ class TargetBucket(S3Client):
         self,
         key: str,
         size: int,
-        blocks: AsyncIterator[bytes],
+        read: ReadBlock,
         budget: ByteBudget,
         progress: Callable[[int], None],
     ) -> str:
         """Store an object in parallel parts, and return its ETag.
 
-        `blocks` yields BLOCK_BYTES at a time. A part that exceeds `budget` is sent alone.
+        `read` returns the block at an offset. A part that exceeds `budget` is sent alone.
         """
         created = await self._call("create_multipart_upload", key, Metadata=self._marked)
         call = partial(self._call, key=key, UploadId=created["UploadId"])
         step = part_bytes(size)
-        offsets, reading = enumerate(range(0, size, step), 1), asyncio.Lock()
-        share = min(step, budget.limit_bytes)
+        offsets, share = enumerate(range(0, size, step), 1), min(step, budget.limit_bytes)
         etags: dict[int, str] = {}
 
-        async def send_next() -> bool:
-            async with budget.hold(share):
-                async with reading:
-                    number, offset = next(offsets, (0, 0))
-                    if not number:
-                        return False
-                    count = -(-min(step, size - offset) // BLOCK_BYTES)
-                    data = b"".join([await anext(blocks) for _ in range(count)])
-                etags[number] = (await call("upload_part", PartNumber=number, Body=data))["ETag"]
-            progress(len(data))
-            return True
+        async def send(number: int, start: int, end: int) -> None:
+            async with all_or_none() as reads:
+                blocks = [reads.create_task(read(at)) for at in range(start, end, BLOCK_BYTES)]
+            with _Blocks([block.result() for block in blocks]) as body:
+                etags[number] = (await call("upload_part", PartNumber=number, Body=body))["ETag"]
+            progress(end - start)
 
-        async def send() -> None:
-            while await send_next():
-                pass
+        async def worker() -> None:
+            for number, start in offsets:
+                async with budget.hold(share):
+                    await send(number, start, min(start + step, size))
 
         try:
             async with all_or_none() as tasks:
                 for _ in range(min(-(-size // step), budget.limit_bytes // share)):
-                    tasks.create_task(send())
+                    tasks.create_task(worker())
             parts = [{"PartNumber": number, "ETag": etags[number]} for number in sorted(etags)]
             done = await call("complete_multipart_upload", MultipartUpload={"Parts": parts})
         except BaseException:

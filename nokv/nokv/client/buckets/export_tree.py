@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from copy import copy
 from itertools import groupby
 from typing import Final, Protocol
 
@@ -21,8 +22,9 @@ from nokv.client.files.bodies import EAGER_CHUNKS, fetch_map
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.errors import FileTooLarge, InvalidArgument, NotSupported
-from nokv.objects.target import TARGET_BYTES_MAX
-from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
+from nokv.objects.port import Data
+from nokv.objects.target import TARGET_BYTES_MAX, ReadBlock
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX
 from nokv.types.shards import shard_of
 from nokv.types.sources import Place, key_flaw
 from nokv.types.values import At, FileType, StoredChunk
@@ -84,13 +86,18 @@ class Tree:
                     yield by_path[path], data
 
     @asynccontextmanager
-    async def blocks(self, key: str) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Yield the stream of a file's blocks."""
-        async with (
-            self._handle(key).open(self.path_of(key)) as file,
-            aclosing(file.body.stream(0)) as blocks,
-        ):
-            yield blocks
+    async def blocks(self, key: str) -> AsyncIterator[ReadBlock]:
+        """Open a file, and yield a function that reads its blocks without a copy."""
+        async with self._handle(key).open(self.path_of(key)) as file:
+            core = await self._core.shards.core(shard_of(file.body.at_version))
+            reader = copy(await core.reader())
+            reader.cache = None
+
+            async def read(offset: int) -> Data:
+                length = min(BLOCK_BYTES, file.size - offset)
+                return await reader.view(await file.body.lookup(offset, length), offset, length)
+
+            yield read
 
     async def walk(self, place: Place, wanted: Table, report: Callable[[Exported], None]) -> None:
         """Add a row for each file and directory to `wanted`. Report all that is left out."""
