@@ -28,7 +28,7 @@ LOCAL: Final = "rclone from a directory"
 MIB: Final = 1024 * 1024
 LARGE_FILES: Final = 4
 LARGE_MIB: Final = 256
-SMALL_FILES: Final = 5000
+SMALL_FILES: Final = 2000
 """Both sizes are for `--seconds 1`."""
 SMALL_BYTES: Final = 16 * 1024
 

@@ -326,6 +326,18 @@ async def test_many_pages_and_parts_beyond_the_memory_limit(
     assert bucket.call("head_object", Key="out/large")["ETag"].endswith('-2"')
 
 
+@with_client
+async def test_a_cancelled_export_aborts_its_upload(fs: AsyncClient, bucket: Bucket) -> None:
+    await fill(fs, {"large": LARGE * 2})
+    running: asyncio.Task[object] = asyncio.create_task(
+        bucket.export(fs, progress=lambda _: running.cancelling() or running.cancel())
+    )
+    with pytest.raises(asyncio.CancelledError):
+        await running
+    assert (bucket.contents(), bucket.uploads("large")) == ({}, 0)
+    assert fs.core.storage.upload_budget.held_bytes == 0
+
+
 def test_no_object_has_too_many_parts() -> None:
     for size in (PART_BYTES * PARTS_MAX, PART_BYTES * PARTS_MAX + 1, TARGET_BYTES_MAX):
         assert part_bytes(size) * PARTS_MAX >= size

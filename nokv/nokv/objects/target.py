@@ -18,7 +18,7 @@ from botocore.exceptions import ClientError, HTTPClientError
 from botocore.exceptions import ConnectionError as NoConnection
 from botocore.handlers import add_expect_header
 
-from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
+from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.addresses import BUCKET_MARK, is_protected, without_bucket
 from nokv.objects.aws import AwsSettings
 from nokv.objects.budget import ByteBudget
@@ -218,10 +218,10 @@ class TargetBucket(S3Client):
         return data
 
     async def head(self, key: str) -> Head | None:
-        """Return an object's properties; None if it does not exist."""
+        """Return an object's properties; None if it does not exist, or may not be read."""
         try:
             found = await self._call("head_object", key)
-        except ObjectMissing:
+        except (ObjectMissing, ObjectStoreDenied):  # narrow credentials get 403 for a missing one
             return None
         marks = {name.lower(): value for name, value in found.get("Metadata", {}).items()}
         return Head(found.get("ContentLength", 0), _etag(found.get("ETag")), marks.get(MARK, ""))
