@@ -382,6 +382,7 @@ class Forest:
             sha256=inode.sha256,
             parent=parent[1] if parent and parent[0] == inode.view else 0,
             acls=(inode.access_list is not None) + 2 * (inode.default_list is not None),
+            is_imported=bool(inode.imported),
         )
 
     def check(self) -> None:

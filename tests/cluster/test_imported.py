@@ -163,6 +163,7 @@ def test_fsspec_and_the_verbs(
         done = nokv(*words)
         assert (done.code, done.out, "nokv import --refresh" in done.err) == (1, "", True)
     assert nokv("import", bucket.url, "/data", "--refresh").code == 0
+    assert nokv("resolve", cited).out == "two\n"
     assert nokv("grep", "^TWO$", "/data").out.endswith("#L2: TWO\n")
     assert "/data/a/config.json" in nokv("find", "/data", "lr = 0.2").out
     assert fs.cat_file("/data/a/log") == b"one\nTWO\n"

@@ -80,8 +80,8 @@ class Imported:
         print(repr(code), file=self._program.stdin, flush=True)
         assert self._program.stdout.readline().strip() == outcome, self.space.log.read_text()
 
-    def again(self, option: str) -> None:
-        self.space.nokv("import", self.bucket.url, self.path, option)
+    def again(self, *options: str) -> None:
+        self.space.nokv("import", self.bucket.url, self.path, *options)
 
 
 @pytest.fixture(scope="module")
@@ -157,16 +157,17 @@ held.close()
 
 
 @pytest.mark.parametrize("data", [True], ids=["versions"], indirect=True)
-def test_a_reader_never_mixes_two_versions_of_an_object(data: Imported) -> None:
+@pytest.mark.parametrize("options", [(), ("--copy",)])
+def test_a_reader_never_mixes_two_versions_of_an_object(data: Imported, options) -> None:
     data.bucket.change({"open": LARGE})
-    data.again("--refresh")
+    data.again("--refresh", *options)
     data.mount()
     data.do('held = open("open", "rb", buffering=0); assert held.read(10) == LARGE[:10]')
     data.do('tail = open("d/small", "rb", buffering=0); assert tail.read() == b"one\\n"')
     data.do(f'import nokv; nokv.connect_sync().append("{data.path}/d/small", b"2")')
     data.do('until(lambda: os.fstat(tail.fileno()).st_size == 5); assert tail.read() == b"2"')
     data.bucket.change({"open": LARGE[::-1]})
-    data.again("--refresh")
+    data.again("--refresh", *options)
     data.do('assert Path("open").read_bytes() == LARGE[::-1]')
     data.do("assert held.readall() == LARGE[10:]")
 

@@ -376,24 +376,13 @@ class File:
             changed = {name: getattr(attr, name) for name in names}
             self.contents.attr = replace(self.contents.attr, **changed)
 
-    def is_replaced_by(self, attr: Attr) -> bool:
-        """Return whether `attr` may show a replacement as a whole.
-
-        Only whole publishes have a SHA-256. A refresh has none, so for an imported file any other
-        body counts.
-        """
-        if attr.sha256:
-            return True
-        held = None if self._body is None else self._body.body
-        return held is not None and attr.body not in {0, held.attr.body} and held.is_imported
-
     def _keeps_body(self, attr: Attr) -> bool:
         """Retire a file that programs only read if `attr` shows that it was replaced as a whole.
 
         They then go on with its old contents, as after a rename over it. What other mounts write
         in place has to reach the programs.
         """
-        if self._body is None or not self.is_replaced_by(attr) or not self.is_idle:
+        if self._body is None or not attr.is_whole or not self.is_idle:
             return False
         held = self._body.body.attr
         if held.body in {0, attr.body} or attr.version <= self.contents.attr.version:

@@ -97,7 +97,7 @@ class OpenFiles:
             return
         if file.contents.unnamed:  # it is back from the trash; its programs keep their own copy
             self.shared.nodes.retire(node)
-        elif file.is_replaced_by(attr):
+        elif attr.is_whole:
             file.seen(attr)
 
     def close_failed(self, node: int, error: OSError) -> None:

@@ -10,9 +10,10 @@ from nokv.agent.arguments import Cite
 from nokv.agent.citations import citation_of
 from nokv.agent.context import Context
 from nokv.agent.evidence import CITED, kept_at, open_cited
-from nokv.client.inner import Origin, copy_unchanged, on_shard, reserved
+from nokv.client.inner import Copier, Origin, ask, copy_unchanged, on_shard, reserved
 from nokv.errors import AlreadyExists
 from nokv.types.commands import SetAttr
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.shards import shard_of
 from nokv.types.values import At
 
@@ -42,4 +43,7 @@ async def cite(context: Context, wanted: Cite) -> Kept:
                 parent,
                 lambda one: copy_unchanged(one, options, origin, parent, kept.path[-1], 0o600, cut),
             )
+        if not attr.sha256:  # the owner of an imported object may delete it
+            copy = (await ask(core, options, GetAttr(kept), AttrReply)).attr
+            await Copier(core, options).run(copy, cited.path)
     return Kept(str(cited._replace(generation=found.generation)))

@@ -47,6 +47,7 @@ from nokv.client.files.file_objects import check_fits_memory
 from nokv.client.files.many import File, Group, group, plan, read_group
 
 # Writing contents.
+from nokv.client.buckets.copying import Copier
 from nokv.client.copies import Origin, copy_unchanged
 from nokv.client.moving import clone_anywhere, is_clonable, move
 from nokv.client.files.compaction import TRIES, fold, tidy

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from nokv.types.formats import TOKEN_FORMAT, since
+from nokv.types.formats import FOREIGN_FORMAT, TOKEN_FORMAT, since
 
 ACCESS_LIST = b"system.posix_acl_access"
 DEFAULT_LIST = b"system.posix_acl_default"
@@ -162,6 +162,13 @@ class Attr(Lenient, frozen=True):
     """A directory that contains the inode; for a directory, its '..'."""
     acls: int = 0
     """1: access control list, 2: default list, 3: both, 0: neither."""
+    is_imported: Annotated[bool, since(FOREIGN_FORMAT)] = False
+    """It has the contents of an imported object, wherever they are stored now."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a publish or an import has made its contents at once, not changes in place."""
+        return bool(self.sha256) or self.is_imported
 
 
 class ObjectPart(Strict, frozen=True):

@@ -129,7 +129,11 @@ def test_invalid_keys_are_listed_and_skipped(server):
     ]
     bad += ["x//", "/".join(["long"] * 250), "huge"]
     good = {"both/inside": b"1", "both-": b"2", "marker/": b"", "n" * 255: b"3", " a+b ": b"4"}
-    server.objects = {key: b"" if key == "x//" else b"x" for key in bad} | good | {"": b""}
+    server.objects = (
+        {key: b"" if key == "x//" else b"x" for key in bad}
+        | good
+        | {"": b"", ".nokv-export/1": b"x"}
+    )
     server.archived, server.sizes = {"cold"}, {"huge": 1 << 50}
 
     async def test(fs):

@@ -65,11 +65,20 @@ class Copied(NamedTuple):
     """One file of each snapshot, clone and trash that still needs the bucket."""
 
 
+class _Chunk(NamedTuple):
+    """The outcome of one chunk."""
+
+    path: str
+    n_bytes: int
+    error: NokvError | None = None
+
+
 class Copier:
-    """Copies what lies below one directory.
+    """Copies one file, or what lies below one directory.
 
     Args:
         on_error: receives the error of each file that remains foreign, with its `filename`.
+            None: `run` raises the first one at its end.
         on_bytes: receives the bytes that are finished, also those of files that are the volume's.
     """
 
@@ -77,75 +86,82 @@ class Copier:
         self,
         core: Core,
         options: Options,
-        on_error: Callable[[NokvError], object],
-        on_bytes: Callable[[int], object],
+        on_error: Callable[[NokvError], object] | None = None,
+        on_bytes: Callable[[int], object] = lambda _: None,
+        *,
+        dry_run: bool = False,
     ) -> None:
         self._core = core
         self._options = options
         self._on_error = on_error
         self._on_bytes = on_bytes
-        self._files = self._bytes = self._failed = 0
+        self._is_dry = dry_run
+        self._failed = 0
+        self._first_error: NokvError | None = None
         self._last_failed = ""
         self.sources: Final[set[int]] = set()
         """The ids of the sources that it has met."""
 
-    async def run(self, top: Attr, path: str, *, dry_run: bool) -> Copied:
-        """Copy all files. Raises the errors that are not those of a single file."""
-        copies = self._copies(top, path, dry_run=dry_run)
-        async with aclosing(
-            ReadAhead(MEMORY_BYTES).run(copies, self._core.config.parallel)
-        ) as done:
-            last = ""
-            async for file, n_bytes, error in done:
-                if error is not None:
-                    self._fail(file, error)
-                elif n_bytes:
-                    self._files, self._bytes, last = (
-                        self._files + (file != last),
-                        self._bytes + n_bytes,
-                        file,
-                    )
-                    self._on_bytes(n_bytes)
-        return Copied(self._files, self._bytes, self._failed)
+    async def run(self, top: Attr, path: str) -> Copied:
+        """Copy all files. An error that is not that of a single file ends it."""
+        files, n_bytes, last = 0, 0, ""
+        outcomes = ReadAhead(MEMORY_BYTES).run(self._chunks(top, path), self._core.config.parallel)
+        async with aclosing(outcomes):
+            async for one in outcomes:
+                if one.error is not None:
+                    self._fail(one.path, one.error)
+                elif one.n_bytes:
+                    files += one.path != last
+                    n_bytes, last = n_bytes + one.n_bytes, one.path
+                    self._on_bytes(one.n_bytes)
+        if self._first_error is not None and self._on_error is None:
+            raise self._first_error
+        return Copied(files, n_bytes, self._failed)
 
     def _fail(self, path: str, error: NokvError) -> None:
         if path != self._last_failed:
             self._failed, self._last_failed, error.filename = self._failed + 1, path, path
-            self._on_error(error)
+            self._first_error = self._first_error or error
+            if self._on_error is not None:
+                self._on_error(error)
 
-    async def _copies(
-        self, top: Attr, path: str, *, dry_run: bool
-    ) -> AsyncIterator[tuple[int, Callable[[], Awaitable[tuple[str, int, NokvError | None]]]]]:
+    async def _chunks(
+        self, top: Attr, path: str
+    ) -> AsyncIterator[tuple[int, Callable[[], Awaitable[_Chunk]]]]:
         """Yield the size and the work of each chunk with foreign bytes."""
 
-        async def copy(
-            home: Core, file: str, view: BodyView, index: int
-        ) -> tuple[str, int, NokvError | None]:
+        async def copy(home: Core, file: str, view: BodyView, index: int) -> _Chunk:
+            if self._is_dry:
+                return _Chunk(file, _size(view, index))
             try:
-                n_bytes = _size(view, index) if dry_run else await self._copy(home, view, index)
+                return _Chunk(file, await self._copy(home, view, index))
             except _OF_ONE_FILE as error:
-                return file, 0, error
-            return file, n_bytes, None
+                return _Chunk(file, 0, error)
 
         async for file, attr in self._regular_files(top, path):
-            home, foreign_bytes = await self._core.shards.core(shard_of(attr.view, attr.inode)), 0
+            home, own_bytes = (
+                await self._core.shards.core(shard_of(attr.view, attr.inode)),
+                attr.size,
+            )
             try:
                 async for view in windows(home, self._options, attr):
                     for index in view.chunks:
-                        self.sources.update(
-                            decode_foreign(one.data).source for one in foreign_extents(view, index)
-                        )
+                        extents = foreign_extents(view, index)
+                        self.sources.update(decode_foreign(one.data).source for one in extents)
                         if n_bytes := _size(view, index):
-                            foreign_bytes += n_bytes
+                            own_bytes -= n_bytes
                             yield n_bytes, partial(copy, home, file, view, index)
             except Stale:
                 pass  # it was removed
             except PermissionDenied as error:
                 self._fail(file, error)
-            self._on_bytes(max(0, attr.size - foreign_bytes))
+            self._on_bytes(max(0, own_bytes))
 
     async def _regular_files(self, top: Attr, path: str) -> AsyncIterator[tuple[str, Attr]]:
         """Yield the files below a directory, by handle, so that renames above them do no harm."""
+        if stat.S_ISREG(top.mode):
+            yield path, top
+            return
         waiting = [(path, At(top.view, top.inode), b"")]
         while waiting:
             directory, at, after = waiting.pop()

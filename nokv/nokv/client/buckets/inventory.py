@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from nokv.client.buckets.export_manifest import MANIFEST
 from nokv.errors import NoSpace
 from nokv.types.limits import IMPORT_BYTES_MAX
 from nokv.types.sources import (
@@ -94,6 +95,8 @@ class Inventory:
         invalid = []
         for one in page:
             key = one.key
+            if f"/{MANIFEST}/" in f"/{key}":
+                continue
             flaw = _flaw(one)
             if flaw:
                 invalid.append((key, flaw))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import stat
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
@@ -25,7 +26,6 @@ from nokv.client.views import LEASE_S, view_at
 from nokv.errors import (
     Forbidden,
     InvalidArgument,
-    NokvError,
     NotEmpty,
     NotFound,
     NotSupported,
@@ -182,29 +182,26 @@ class Sources(Part):
         again: it copies only the rest. Earlier snapshots and clones still need the bucket.
 
         Args:
-            path: any directory.
+            path: any directory or file.
             dry_run: only count the files and bytes.
             onerror: receives the error of each file that cannot be copied; None: raise the first
                 one, after all other files are copied.
             on_step: receives the progress.
         """
-        core, options, errors = self._core, self._options, list[NokvError]()
+        core, options, done = self._core, self._options, 0
         await self._check_format()
-        total = (await self._ask(GetUsage(at(path)), UsageReply)).bytes
-        top, done = (await self._ask(GetAttr(at(path)), AttrReply)).attr, 0
+        top = (await self._ask(GetAttr(at(path)), AttrReply)).attr
+        total = top.size
+        if stat.S_ISDIR(top.mode):
+            total = (await self._ask(GetUsage(at(path)), UsageReply)).bytes
 
         def advance(n_bytes: int) -> None:
             nonlocal done
             done += n_bytes
             (on_step or _ignore)("copying", done, total)
 
-        def keep_first(error: NokvError) -> None:
-            errors[:] = errors or [error]
-
-        copier = Copier(core, options, onerror or keep_first, advance)
-        copied = await copier.run(top, shown_path(path), dry_run=dry_run)
-        if errors:
-            raise errors[0]
+        copier = Copier(core, options, onerror, advance, dry_run=dry_run)
+        copied = await copier.run(top, shown_path(path))
         listing, view = await listing_of(core, options, at(path)), await view_at(core, options, top)
         sources = copier.sources | ({listing.source} if listing else set())
         urls = [one.url for one in await self.list() if one.place.number in copier.sources]

@@ -32,7 +32,7 @@ from nokv.objects.port import Data
 from nokv.objects.read import READ_BYTES_MAX, Chunks, find_packed, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.reads import PRESENT, AttrReply, BodyMap, BodyMapReply, ChunkAt, GetAttr, Lookup
-from nokv.types.values import FOREIGN, At, Attr, StoredChunk
+from nokv.types.values import At, Attr, StoredChunk
 from nokv.wire.codec import expect
 from nokv.wire.rpc import Consistency
 
@@ -259,13 +259,6 @@ class OpenBody:
     def has_holes(self) -> bool:
         """Whether the file may have holes. A map that is not in memory may show some."""
         return not self._whole or self.stored_bytes < self.size
-
-    @property
-    def is_imported(self) -> bool:
-        """Whether the map in memory has foreign extents."""
-        return any(
-            one.object == FOREIGN for chunk in self._chunks.values() for one in chunk.extents
-        )
 
     def close(self) -> None:
         """Release the body when the last read in progress has ended."""
