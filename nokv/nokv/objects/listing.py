@@ -7,22 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-import botocore
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError, SSLError
-from botocore.exceptions import ConnectionError as NoConnection
-
-from nokv.errors import ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.addresses import BUCKET_MARK, check_location, without_bucket
-from nokv.objects.aws import AwsSettings
-from nokv.objects.s3_client import CONNECT_TIMEOUT_S
-from nokv.objects.s3_errors import Answer, refusal
+from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
+from nokv.objects.boto import Untyped, open_client, typed_errors
 from nokv.types.sources import Source
-
-_Untyped: TypeAlias = Any
-"""botocore has no type annotations."""
 
 ARCHIVES: Final = frozenset({"GLACIER", "DEEP_ARCHIVE"})
 """Storage classes whose objects must be restored before they can be read."""
@@ -51,30 +40,10 @@ class Lister:
     """Lists one source. Every method blocks, and raises ObjectStoreError."""
 
     def __init__(self, source: Source) -> None:
-        check_location(source.bucket, source.endpoint)
         self._source = source
-        settings = AwsSettings(source.profile)
-        if not source.anonymous:
-            settings.credentials()
-        self.region = source.region or settings.region
+        self._client = open_client(source, ATTEMPTS)
+        self.region: str = self._client.meta.region_name
         """The bucket's region, as far as its server has named it."""
-        style = "virtual" if BUCKET_MARK in source.endpoint else "path"
-        config = Config(
-            signature_version=botocore.UNSIGNED if source.anonymous else "s3v4",
-            connect_timeout=CONNECT_TIMEOUT_S,
-            retries={"mode": "standard", "total_max_attempts": ATTEMPTS},
-            s3={"addressing_style": style if source.endpoint else "auto"},
-            ignore_configured_endpoint_urls=True,
-        )
-        try:
-            self._client = settings.s3_client(
-                region_name=self.region,
-                endpoint_url=without_bucket(source.endpoint) or None,
-                config=config,
-            )
-        except (BotoCoreError, ValueError) as error:
-            message = f"the settings for {source.url} are invalid: {error}"
-            raise ObjectStoreError(message, hint="check the endpoint and the region") from error
 
     def pages(self, *, versions: bool = True) -> Iterator[list[Listed]]:
         """Yield all objects below the prefix, in the order of the server.
@@ -84,7 +53,7 @@ class Lister:
         first = self._first_versions() if versions else None
         yield from self._objects() if first is None else self._versions(first)
 
-    def _first_versions(self) -> _Untyped:
+    def _first_versions(self) -> Untyped:
         """Return the first page of versions, or None if there are none for this caller."""
         try:
             if not self._call("get_bucket_versioning").get("Status"):
@@ -102,7 +71,7 @@ class Lister:
         # A server without versions may answer with a plain listing.
         return page if page.get("Versions") or page.get("DeleteMarkers") else None
 
-    def _versions(self, page: _Untyped) -> Iterator[list[Listed]]:
+    def _versions(self, page: Untyped) -> Iterator[list[Listed]]:
         last: dict[str, str] = {}
         while True:
             yield [self._listed(row) for row in page.get("Versions", ()) if row.get("IsLatest")]
@@ -132,7 +101,7 @@ class Lister:
             raise ObjectStoreError(message)
         return found
 
-    def _listed(self, row: _Untyped) -> Listed:
+    def _listed(self, row: Untyped) -> Listed:
         prefix, version = self._source.place.key_of(""), row.get("VersionId") or ""
         if not row["Key"].startswith(prefix):
             message = f"list {self._source.url}: the server has listed {row['Key']!r}"
@@ -146,25 +115,13 @@ class Lister:
             row.get("StorageClass") in ARCHIVES,
         )
 
-    def _list(self, operation: str, **markers: str) -> _Untyped:
+    def _list(self, operation: str, **markers: str) -> Untyped:
         return self._call(operation, Prefix=self._source.place.key_of(""), **markers)
 
-    def _call(self, operation: str, **arguments: str) -> _Untyped:
+    def _call(self, operation: str, **arguments: str) -> Untyped:
         source = self._source
-        try:
+        with typed_errors("list", source.url, source.bucket):
             reply = getattr(self._client, operation)(Bucket=source.bucket, **arguments)
-        except ClientError as error:
-            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-            found = error.response.get("Error", {})
-            answer = Answer(status, found.get("Code") or "", found.get("Message") or "", "")
-            raise refusal("list", source.url, source.bucket, answer) from error
-        except SSLError as error:
-            hint = "check the endpoint; name the file of a private authority in AWS_CA_BUNDLE"
-            raise ObjectStoreDenied(f"list {source.url}: {error}", hint=hint) from error
-        except (NoConnection, HTTPClientError) as error:
-            raise ObjectStoreUnavailable(f"list {source.url}: {error}") from error
-        except Exception as error:  # its parser raises classes of its own
-            raise ObjectStoreError(f"list {source.url}: {error}"[:400]) from error
         headers = reply["ResponseMetadata"]["HTTPHeaders"]
         self.region = headers.get("x-amz-bucket-region") or self.region
         return reply

@@ -11,21 +11,14 @@ import io
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
-
-from botocore.config import Config
-from botocore.exceptions import ClientError, HTTPClientError
-from botocore.exceptions import ConnectionError as NoConnection
-from botocore.handlers import add_expect_header
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.addresses import BUCKET_MARK, is_protected, without_bucket
-from nokv.objects.aws import AwsSettings
+from nokv.objects.boto import Untyped, open_client, typed_errors
 from nokv.objects.budget import ByteBudget
 from nokv.objects.port import Data
 from nokv.objects.retry import Retries, RetryPolicy
-from nokv.objects.s3_client import CONNECT_TIMEOUT_S, S3Client
-from nokv.objects.s3_errors import Answer, refusal
+from nokv.objects.s3_client import S3Client
 from nokv.objects.tasks import all_or_none
 from nokv.objects.threads import Threads
 from nokv.types.limits import BLOCK_BYTES
@@ -33,9 +26,6 @@ from nokv.types.sources import Source
 
 if TYPE_CHECKING:
     from obstore.store import S3Store as Obstore
-
-_Untyped: TypeAlias = Any
-"""botocore has no type annotations."""
 
 PART_BYTES: Final = 2 * BLOCK_BYTES
 """Larger objects are stored in parts of at least this size."""
@@ -110,27 +100,7 @@ class TargetBucket(S3Client):
         self._marked = {MARK: run}
         self._retries = Retries(policy)
         self._threads = Threads(parallel, "nokv-export")
-        style = "virtual" if BUCKET_MARK in target.endpoint else "path"
-        config = Config(
-            signature_version="s3v4",
-            connect_timeout=CONNECT_TIMEOUT_S,
-            retries={"mode": "standard", "total_max_attempts": ATTEMPTS},
-            max_pool_connections=parallel,
-            s3={
-                "addressing_style": style if target.endpoint else "auto",
-                "payload_signing_enabled": not is_protected(self._url("objects")),
-            },
-            ignore_configured_endpoint_urls=True,
-            request_checksum_calculation="when_required",  # many servers refuse the others
-            response_checksum_validation="when_required",
-        )
-        self._boto = AwsSettings(target.profile).s3_client(
-            region_name=target.region,
-            endpoint_url=without_bucket(target.endpoint) or None,
-            config=config,
-        )
-        # After `Expect` with an empty body, botocore misreads the connection's next answer.
-        self._boto.meta.events.unregister("before-call.s3", add_expect_header)
+        self._boto = open_client(target, ATTEMPTS, parallel)
 
     def close(self) -> None:
         """Close the connections, and end the threads after their present requests."""
@@ -231,24 +201,15 @@ class TargetBucket(S3Client):
         with suppress(ObjectMissing):
             await self._call("delete_object", key)
 
-    async def _call(self, method: str, key: str, field: str = "Key", **more: object) -> _Untyped:
+    async def _call(self, method: str, key: str, field: str = "Key", **more: object) -> Untyped:
         """Send a request of botocore in a thread. `field` is the argument that takes the key."""
         arguments = {"Bucket": self.bucket, field: self._place.key_of(key), **more}
         operation, url = method.partition("_")[0], self.url_of(key)
 
-        def request() -> _Untyped:
-            try:
+        def request() -> Untyped:
+            with typed_errors(operation, url, self.bucket):
                 reply = getattr(self._boto, method)(**arguments)
                 return reply | {"Body": reply["Body"].read()} if "Body" in reply else reply
-            except ClientError as error:
-                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-                found = error.response.get("Error", {})
-                answer = Answer(status, found.get("Code") or "", found.get("Message") or "", "")
-                raise refusal(operation, url, self.bucket, answer) from error
-            except (NoConnection, HTTPClientError) as error:
-                raise ObjectStoreUnavailable(f"{operation} {url}: {error}") from error
-            except Exception as error:  # its parser raises classes of its own
-                raise ObjectStoreError(f"{operation} {url}: {error}"[:400]) from error
 
         sent = self._threads.submit(request)
         try:

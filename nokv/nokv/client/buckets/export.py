@@ -18,11 +18,11 @@ from nokv.client.buckets.export_manifest import (
     Row,
     Table,
     object_row,
-    temporary_database,
 )
 from nokv.client.buckets.export_overlap import refuse_overlap
 from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
 from nokv.client.buckets.export_tree import FILLED, LEFT_OUT, Tree, Versions, folders_of, tree_at
+from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
@@ -63,7 +63,7 @@ async def export(
     target, run = replace(target, region=lister.region), os.urandom(8).hex()
     policy, parallel = core.storage.retries, core.config.parallel
     bucket = await asyncio.to_thread(TargetBucket, target, run, policy, parallel)
-    with closing(bucket), temporary_database() as database:
+    with closing(bucket), scratch_errors(), closing(open_scratch()) as database:
         async with tree_at(fs, options, decode_name(path), wishes.at) as tree:
             work = _Export(core, tree, bucket, database, run, wishes)
             await tree.walk(target.place, work.wanted, work.report)

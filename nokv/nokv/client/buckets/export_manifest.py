@@ -14,12 +14,11 @@ import asyncio
 import re
 import sqlite3
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import closing, contextmanager
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from nokv.errors import NoSpace, ObjectCorrupt
+from nokv.errors import ObjectCorrupt
 from nokv.objects.listing import Listed
 from nokv.objects.target import TargetBucket
 from nokv.types.sources import key_flaw
@@ -91,18 +90,6 @@ class Table:
             yield [Row(*row) for row in page]
             after = page[-1][0]
             await asyncio.sleep(0)  # the session must be renewed meanwhile
-
-
-@contextmanager
-def temporary_database() -> Iterator[sqlite3.Connection]:
-    """Yield a database that spills into a file without a name, so that a kill leaves nothing."""
-    try:
-        with closing(sqlite3.connect("")) as database:
-            database.execute("PRAGMA journal_mode = OFF")
-            yield database
-    except sqlite3.OperationalError as error:
-        message = f"the export cannot keep its temporary tables: {error}"
-        raise NoSpace(message, hint="set TMPDIR to a directory with more room") from error
 
 
 def object_row(key: str, size: int, etag: str) -> Row:

@@ -1,18 +1,15 @@
 """What a bucket lists and what was imported before, in a temporary database.
 
-Memory then does not grow with the number of objects, and the order of the listing does not matter.
-SQLite unlinks its file at once, so a killed process leaves nothing. Every method may block.
+So the order of the listing does not matter. Every method may block.
 """
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.client.buckets.export_manifest import MANIFEST
-from nokv.errors import NoSpace
+from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.types.limits import IMPORT_BYTES_MAX
 from nokv.types.sources import (
     ForeignObject,
@@ -32,7 +29,6 @@ ROWS: Final = 1024
 ARCHIVED: Final = "it is archived: restore it, and copy it to another storage class"
 
 _TABLES: Final = """
-    PRAGMA journal_mode = OFF;
     CREATE TABLE files (
         directory TEXT, name TEXT, size, mtime_ns, etag, version, digest,
         PRIMARY KEY (directory, name)
@@ -85,8 +81,8 @@ class Inventory:
 
     def __init__(self, source: int) -> None:
         self._source = source
-        self._db = sqlite3.connect("", isolation_level=None, check_same_thread=False)
-        self._db.executescript(_TABLES + "BEGIN;")
+        self._db = open_scratch()
+        self._db.executescript(_TABLES)
 
     def add(self, page: Iterable[Listed]) -> list[tuple[str, str]]:
         """Add objects of the bucket. Return (key, reason) of those that cannot be imported."""
@@ -117,21 +113,21 @@ class Inventory:
             while above and (entry := above.rpartition("/")[::2]) not in entries:
                 entries.add(entry)
                 above = entry[0]
-        with _explained():
+        with scratch_errors():
             self._db.executemany("INSERT OR REPLACE INTO files VALUES (?,?,?,?,?,?,?)", files)
             self._db.executemany("INSERT OR IGNORE INTO directories VALUES (?,?)", entries)
         return invalid
 
     def drop_clashes(self) -> None:
         """Remove the files of CLASHES."""
-        with _explained():
+        with scratch_errors():
             self._db.execute(
                 "DELETE FROM files WHERE (directory, name) IN (SELECT * FROM directories)"
             )
 
     def add_old(self, directory: str, entries: Iterable[tuple[str, int, bytes]]) -> None:
         """Add (name, inode of a directory or 0, digest) of what was imported before."""
-        with _explained():
+        with scratch_errors():
             for name, inode, digest in entries:
                 row = directory, name, bool(inode), digest
                 self._db.execute("INSERT INTO old VALUES (?,?,?,?)", row)
@@ -146,7 +142,7 @@ class Inventory:
 
     def next_old(self) -> tuple[str, int] | None:
         """Return (path, inode) of an old directory whose entries are not added yet, or None."""
-        with _explained():
+        with scratch_errors():
             row = self._db.execute("SELECT rowid, * FROM waiting LIMIT 1").fetchone()
             if row is None:
                 return None
@@ -155,7 +151,7 @@ class Inventory:
 
     def pages(self, query: str) -> Iterator[list[Any]]:
         """Yield the rows of one of the queries above."""
-        with _explained():
+        with scratch_errors():
             cursor = self._db.execute(query)
             while rows := cursor.fetchmany(ROWS):
                 yield rows
@@ -175,12 +171,3 @@ def _flaw(one: Listed) -> str:
     if map_bytes(key, ImportedFile("", *one[1:5])) > IMPORT_BYTES_MAX:
         return "it is too large"
     return tag_flaw(one.etag, one.version)
-
-
-@contextmanager
-def _explained() -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.OperationalError as error:
-        message = f"cannot keep the listing in a temporary file: {error}"
-        raise NoSpace(message, hint="name a directory with free space in TMPDIR") from error
