@@ -314,7 +314,7 @@ async def test_many_pages_and_parts_beyond_the_memory_limit(
     await fill(fs, files)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(target, "PARTS_MAX", 2)
-        patch.setattr(target, "is_protected", lambda _: False)  # it reads each part twice
+        patch.setattr("nokv.objects.boto.is_protected", lambda _: False)  # it reads each part twice
         patch.setattr(export_manifest, "SEGMENT_ROWS", 30)
         patch.setattr(export_manifest.Table.pages, "__defaults__", (20,))
         async with cluster.connect(config=ClientConfig(upload_bytes=PART_BYTES)) as small:

@@ -18,13 +18,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from nokv.client.buckets.places import MANIFEST
 from nokv.errors import ObjectCorrupt
 from nokv.objects.listing import Listed
 from nokv.objects.target import TargetBucket
 from nokv.types.sources import key_flaw
-
-MANIFEST: Final = ".nokv-export"
-"""The name of the manifest's folder."""
 
 FOLDER: Final = "folder"
 """The content and the ETag of a folder marker, whose real ETag differs among servers."""

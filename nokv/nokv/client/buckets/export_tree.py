@@ -12,8 +12,9 @@ from typing import Final, Protocol
 import msgspec
 
 from nokv.client import reserved
-from nokv.client.buckets.export_manifest import FOLDER, MANIFEST, Row, Table
+from nokv.client.buckets.export_manifest import FOLDER, Row, Table
 from nokv.client.buckets.export_results import Exported
+from nokv.client.buckets.places import MANIFEST
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry

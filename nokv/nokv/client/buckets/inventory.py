@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from nokv.client.buckets.export_manifest import MANIFEST
+from nokv.client.buckets.places import MANIFEST
 from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.types.limits import IMPORT_BYTES_MAX
 from nokv.types.sources import (

@@ -15,6 +15,9 @@ from nokv.types.sources import Place, Source, key_flaw
 AWS: Final = "aws"
 """As an endpoint: Amazon's own servers."""
 
+MANIFEST: Final = ".nokv-export"
+"""The folder with the manifest of an export."""
+
 
 def split_url(url: str) -> tuple[str, str]:
     """Return the bucket and the prefix of `s3://BUCKET/PREFIX`. Raises InvalidArgument."""
