@@ -69,8 +69,6 @@ async def run(bench: Bench) -> list[Line]:
     with ExitStack() as stack:
         server = bench.minio(stack)
         cluster, bucket = bench.cluster(stack, 1, store=store_on(server)), raw_bucket(server)
-        keys = (f"many/{one // IN_A_DIRECTORY:04}/sample-{one:08}.jpg" for one in range(count))
-        await each(keys, lambda key: obstore.put_async(bucket, key, b"sample"))
         await obstore.put_async(bucket, "large/file", os.urandom(MIB) * size_mib)
         async with nokv.connect(cluster.addresses, token=cluster.folder.token, cache_dir="") as fs:
             await fs.sources.import_tree("s3://raw/large", "/large")
@@ -81,6 +79,8 @@ async def run(bench: Bench) -> list[Line]:
             }
             for turn, side in in_turns(sides, 3 * bench.repeats):
                 reads.add(turn, side, size_mib / await _seconds(sides[side]))
+            keys = (f"many/{one // IN_A_DIRECTORY:04}/sample-{one:08}.jpg" for one in range(count))
+            await each(keys, lambda key: obstore.put_async(bucket, key, b"sample"))
             for turn, side in in_turns([NOKV, RAW], bench.repeats):
                 if side == NOKV:
                     new = partial(fs.sources.import_tree, "s3://raw/many", f"/{turn}")
