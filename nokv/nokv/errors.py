@@ -556,7 +556,10 @@ class ImportedObjectChanged(ObjectMissing):
     """An object was changed or deleted in its bucket after a file was imported from it."""
 
     code = 91
-    default_hint = "bring the directory up to date: nokv import --refresh"
+    default_hint = (
+        "update the imported directory: nokv import --refresh URL PATH; if the file remains as it"
+        " is, remove it or restore its object"
+    )
 
 
 class ObjectCorrupt(ObjectStoreError):

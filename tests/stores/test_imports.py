@@ -214,7 +214,7 @@ def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
             bucket.change({"a": b"firs" + number})
             await fs.sources.refresh(x)
             await fs.sources.copy(x)
-        bucket.change(dict.fromkeys(FILES))
+        bucket.change(dict.fromkeys(FILES) | {"marker/": b"", ".nokv-export/1": b"{}"})
         with pytest.raises(NotFound):
             await fs.sources.refresh(x)
         async with client(cluster) as other:
@@ -308,6 +308,10 @@ def test_a_source_in_use_cannot_be_removed(cluster, bucket):
         await fs.sources.import_tree(bucket.url, x)
         await fs.copy(f"{x}/a", f"{x}-copy")
         await refused()
+        await fs.snapshots.create(x, bucket.name)
+        back = await fs.rollback(x, bucket.name)
+        for name in (bucket.name, back.name):
+            await fs.snapshots.delete(name)
         await fs.sources.copy(x)
         await refused()
         await fs.snapshots.create(f"/{bucket.name}", bucket.name)
@@ -324,8 +328,50 @@ def test_a_source_in_use_cannot_be_removed(cluster, bucket):
         for again in (fs.sources.remove(bucket.url), fs.sources.refresh(x)):
             with pytest.raises(NotFound):
                 await again
-        await fs.sources.add(bucket.url)
-        assert (await fs.sources.refresh(x)).merge.id == 0
+        assert await fs.snapshots.list(x) == ()
+
+    run(cluster, test)
+
+
+@pytest.mark.parametrize(("copied", "foreign"), [("", "/d"), ("/d", "")])
+def test_a_source_is_in_use_through_one_that_overlaps_it(cluster, bucket, copied, foreign):
+    async def test(fs):
+        await fs.sources.import_tree(bucket.url + copied, bucket.path)
+        await fs.sources.import_tree(bucket.url + foreign, other := f"{bucket.path}-other")
+        assert [one.holder for one in (await fs.sources.copy(bucket.path)).still_foreign] == [other]
+        with pytest.raises(NotEmpty):
+            await fs.sources.remove(bucket.url + copied)
+        await fs.sources.copy(other + copied)
+        await fs.clone(other, f"{other}-clone", keep_base=True)
+        await fs.sources.remove(bucket.url + copied)
+
+    run(cluster, test)
+
+
+def test_the_base_of_a_clone_needs_its_source(cluster, bucket):
+    async def test(fs):
+        await fs.sources.import_tree(bucket.url, bucket.path)
+        await fs.clone(bucket.path, f"{bucket.path}-clone", keep_base=True)
+        await fs.sources.copy(f"/{bucket.name}")
+        with pytest.raises(NotEmpty, match="snapshot base"):
+            await fs.sources.remove(bucket.url)
+
+    run(cluster, test)
+
+
+def test_a_revert_does_not_bring_back_a_lost_object(cluster, bucket):
+    async def test(fs):
+        await fs.sources.import_tree(bucket.url, bucket.path)
+        generations = {}
+        for key in ("a", "medium"):
+            generations[key] = (await fs.stat(path := f"{bucket.path}/{key}")).generation
+            await fs.read(path)
+            await fs.write_bytes(path, b"mine")
+        bucket.change({"a": None})
+        await fs.revert(f"{bucket.path}/medium", generations["medium"])
+        with pytest.raises(ImportedObjectChanged):
+            await fs.revert(f"{bucket.path}/a", generations["a"])
+        assert await tree(fs, bucket.path) == FILES | {"a": b"mine"}
 
     run(cluster, test)
 

@@ -21,7 +21,7 @@ from nokv.objects.ahead import ReadAhead
 from nokv.objects.foreign import Sources
 from nokv.objects.retry import Retries, RetryPolicy
 from nokv.state.store.families import Family
-from nokv.types.merges import UNDO_PREFIX
+from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX
 from nokv.types.sources import digest_of
 from nokv.types.values import Caller
 
@@ -64,7 +64,7 @@ def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerato
     async def checks() -> AsyncIterator[tuple[int, Callable[[], Awaitable[Checked]]]]:
         for shard in shards:
             async for use in foreign_uses(shard, Options(core.config.deadline_s, caller=Caller())):
-                if use.snapshot.startswith(UNDO_PREFIX):
+                if use.snapshot.startswith((UNDO_PREFIX, BASE_PREFIX)):
                     continue
                 key = digest_of(use.object)
                 if is_first := seen.get(Family.META, key) is None:

@@ -32,6 +32,7 @@ from nokv.client.files import local_tree, segments
 from nokv.client.files.compaction import append_or_create, propose_part
 from nokv.client.files.file_objects import AsyncWriter
 from nokv.client.files.locks import AsyncLock
+from nokv.client.files.origins import need_origins
 from nokv.client.files.publish import Mode, publish_files, run
 from nokv.client.files.publish import Published as PublishedSet
 from nokv.client.files.publish_plan import Plan, PlannedFile, plan_files
@@ -130,6 +131,7 @@ from nokv.types.commands import (
 from nokv.types.copies import NO_LIMIT, Copy, CopyMode, GetQuota, QuotaReply, SetQuota
 from nokv.types.reads import PRESENT
 from nokv.types.results import Made, MadeMany, Pinned, Published, Result
+from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import Rollback, ViewMade
 from nokv.wire.codec import checked, expect
@@ -1304,6 +1306,7 @@ class AsyncClient(ReadHandle):
             NotSupported: only an open file retains it.
             GenerationMismatch: the file changed meanwhile; nothing was restored.
             CopyTooLarge: the file is too large for one command; use `copy`.
+            ObjectMissing: that generation was imported, and cannot be read any more.
         """
         shown = await self.history(path)
         live = next((one for one in shown if one.live), None)
@@ -1318,6 +1321,9 @@ class AsyncClient(ReadHandle):
             message = f"only an open file retains generation {generation} of {shown_path(path)}"
             raise NotSupported(message, hint="read it through that open file")
         view, inode, version = wanted.where
+        if not wanted.sha256:
+            there = await self._core.shards.core(shard_of(version))
+            await need_origins(there, self._options._replace(at_version=version), At(view, inode))
         parent, last = await followed(self._core, self._options, path)
         op = Copy(At(view, inode), At(0, 1, parent), last, CopyMode.REPLACE, 0o644, version)
         unchanged = GenerationIs(At(0, 1, (*parent, last)), live.generation)

@@ -507,6 +507,11 @@ class Reader:
                 cache.put(name, ~body.offset, one)
         return found
 
+    async def probe(self, extent: StoredExtent) -> None:
+        """Raise the error that a read of a foreign extent would meet without the caches."""
+        ((piece, offset, _),) = pieces_of(extent, 0, 1)
+        await self._get_range(self.name(piece), Part(piece, offset, 1))
+
     async def warm(self, fetch: Fetch, before_s: float) -> None:
         """Put a fetch into the disk cache, which may evict what was last used before `before_s`.
 

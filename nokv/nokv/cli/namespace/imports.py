@@ -212,6 +212,7 @@ def _steps() -> Iterator[OnStep]:
         def show(step: str, done: int, total: int) -> None:
             shown: Callable[[int], str] = output.size if step == "copying" else "{:,}".format
             text = f"{step} {shown(done)}" + f" of {shown(total)}" * bool(total)
+            text = "waiting for a refresh that runs, or was killed" if step == "waiting" else text
             bar.update(task, description=text, completed=done, total=total or None)
 
         yield show

@@ -69,6 +69,7 @@ class Filler:
 
         Raises:
             InvalidArgument: an object cannot be imported, and `skip_invalid` is False.
+            NotFound: no object is a file.
             ObjectStoreError: the bucket cannot be listed.
         """
         from nokv.objects.listing import Lister  # botocore takes half a second
@@ -88,8 +89,6 @@ class Filler:
             self._on_step("listing", listed, 0)
             for key, reason in refused:
                 refuse(key, reason)
-        if not listed:  # a refresh would remove all files
-            raise no_objects(self._source)
         async for rows in _in_threads(self._inventory.pages(inventory.CLASHES)):
             for (key,) in rows:
                 refuse(key, "it is both a file and a directory")
@@ -98,7 +97,9 @@ class Filler:
             raise InvalidArgument(message, hint="import the others with --skip-invalid")
         await asyncio.to_thread(self._inventory.drop_clashes)
         ([totals],) = [rows async for rows in _in_threads(self._inventory.pages(inventory.TOTALS))]
-        return Totals._make((*totals, invalid))
+        if not totals[0]:  # a refresh would remove all files
+            raise no_objects(self._source)
+        return Totals._make((*totals[1:], invalid))
 
     async def load(self, core: Core, options: Options, tree: At) -> None:
         """Read the tree of an earlier import, at the version of `options`. Call `list` first."""
@@ -162,8 +163,8 @@ class Filler:
 
 def no_objects(source: Source) -> NotFound:
     """Return the error for a prefix without objects."""
-    hint = "name a prefix that has objects below it, not a single object"
-    return NotFound("{} has no objects", source.url + "/", hint=hint)
+    hint = "nothing was changed; the URL must be a prefix with objects below it"
+    return NotFound("{} has no files", source.url + "/", hint=hint)
 
 
 def _cost(directory: str, file: ImportedFile) -> int:

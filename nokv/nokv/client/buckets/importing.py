@@ -183,7 +183,11 @@ async def refresh(
         await core.fault_point("publish")
         lock.check()
         source = merger.Directory(listing.at(TREE), listing.text + b"/" + TREE)
-        return totals, await merger.merge(core, options, source, merger.Directory.of(path), wishes)
+        try:
+            merged = await merger.merge(core, options, source, merger.Directory.of(path), wishes)
+        except NotFound as error:  # its base was deleted
+            raise error.reworded(hint="import into a new directory") from None
+        return totals, merged
 
 
 def _unpin(pinned: Result) -> UnpinView:

@@ -52,8 +52,10 @@ CLASHES: Final = f"SELECT {_PATH} FROM directories JOIN files USING (directory, 
 """Keys that are both a file and a directory."""
 
 TOTALS: Final = """
-    SELECT count(digest), coalesce(sum(size), 0), (SELECT count(*) FROM directories) FROM files
+    SELECT count(*), count(digest), coalesce(sum(size), 0), (SELECT count(*) FROM directories)
+    FROM files
 """
+"""Files with and without the archived ones, bytes, and directories."""
 
 REMOVED: Final = f"""
     SELECT directory, name, is_directory FROM old AS one

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import stat
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -14,9 +15,9 @@ from nokv.client.buckets import importing
 from nokv.client.buckets.copying import Copied, Copier
 from nokv.client.buckets.filling import Filler, Totals, no_objects
 from nokv.client.buckets.importing import Imported, Refreshed
-from nokv.client.buckets.listings import listing_at, listing_of
+from nokv.client.buckets.listings import listing_of
 from nokv.client.buckets.places import AWS, check_access, locate, own_place, split_url
-from nokv.client.buckets.uses import foreign_uses, view_paths
+from nokv.client.buckets.uses import foreign_uses, lies_in, places_of
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.merging.merger import Wishes
@@ -39,6 +40,7 @@ from nokv.types.reads import AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.shards import shard_of
 from nokv.types.sources import AddSource, RemoveSource, Source
 from nokv.types.values import Caller
+from nokv.types.views import SnapshotDelete
 from nokv.wire.rpc import Consistency
 
 OnInvalid: TypeAlias = Callable[[str, str], object]
@@ -46,7 +48,7 @@ OnInvalid: TypeAlias = Callable[[str, str], object]
 
 OnStep: TypeAlias = Callable[[str, int, int], object]
 """Receives the name of a step, how much of it is done, and its total or 0. `listing`, `comparing`
-and `importing` count objects, and `copying` counts bytes."""
+and `importing` count objects, and `copying` counts bytes. `waiting` is for another refresh."""
 
 HOLDERS_MAX = 5
 """Users of a source that an error names."""
@@ -153,10 +155,12 @@ class Sources(Part):
         listing = await importing.need_listing(self._core, self._options, path)
         source = await self.of(path)
         if source is None:
-            hint = "add it again: nokv source add s3://BUCKET/PREFIX"
+            hint = "import into a new directory"
             raise NotFound("the source of {} was removed", shown_path(path), hint=hint)
         filler = Filler(source, on_invalid or _ignore, on_step or _ignore)
         message = f"refresh from {source.url}"
+        if on_step is not None and await listing.is_locked(self._core, self._options):
+            on_step("waiting", 0, 0)
         wishes = Wishes(dry_run, ours, theirs, (), False, replace, message, LEASE_S, keeps_own=True)  # noqa: FBT003
         try:
             totals, merged = await importing.refresh(
@@ -203,17 +207,24 @@ class Sources(Part):
         copier = Copier(core, options, onerror, advance, dry_run=dry_run)
         copied = await copier.run(top, shown_path(path))
         listing, view = await listing_of(core, options, at(path)), await view_at(core, options, top)
-        sources = copier.sources | ({listing.source} if listing else set())
-        urls = [one.url for one in await self.list() if one.place.number in copier.sources]
-        copied = copied._replace(urls=tuple(urls))
-        if dry_run or not sources:
+        numbers, sources = (
+            copier.sources | ({listing.source} if listing else set()),
+            await self.list(),
+        )
+        wanted = [one for one in sources if one.place.number in numbers]
+        copied = copied._replace(
+            urls=tuple(one.url for one in wanted if one.place.number in copier.sources)
+        )
+        if dry_run or not wanted:
             return copied
         home = await core.shards.core(shard_of(top.view, top.inode))
-        uses = foreign_uses(home, options, sources, view.identity[0] if view else top.view)
+        first_view = view.identity[0] if view else top.view
+        uses = foreign_uses(home, options, lies_in(wanted, sources), first_view)
         return copied._replace(still_foreign=tuple([one async for one in uses]))
 
     async def of(self, path: AnyPath) -> Source | None:
         """Return the source of an imported directory or a clone of it; None if it has none."""
+        await self._check_format()
         listing = await listing_of(self._core, self._options, at(path))
         found = (one for one in await self.list() if listing and one.place.number == listing.source)
         return next(found, None)
@@ -254,9 +265,10 @@ class Sources(Part):
         return source
 
     async def remove(self, url: str, *, endpoint: str = "") -> None:
-        """Remove a source that no file needs. This needs a client with the cluster's token.
+        """Remove a source whose objects no file needs, also not through another source.
 
-        It reads the maps of all files and snapshots. The bucket is not touched.
+        This needs a client with the cluster's token. It reads the maps of all files and snapshots.
+        It deletes the snapshots that the imports began with, and does not touch the bucket.
 
         Args:
             url: as `list` shows it.
@@ -270,24 +282,30 @@ class Sources(Part):
         if source is None:
             raise NotFound("{} is not a source", url, hint="list the sources: nokv source list")
         number, options = source.place.number, self._options._replace(caller=Caller())
-        holders: dict[str, None] = {}
+        is_below, holders, starts = lies_in([source], await self.list()), dict[str, None](), []
         async for core in self._core.shards.every():
-            for path in (await view_paths(core, options)).values():
-                listing = listing_at(path)
-                if listing and listing.source == number and await listing.is_locked(core, options):
+            places = await places_of(core, options)
+            starts += [(core, name) for name, one in places.starts.items() if one == number]
+            for listing in places.listings.values():
+                if listing.source == number and await listing.is_locked(core, options):
                     holders["an import that is running"] = None
-            async for use in foreign_uses(core, options, {number}):
+            async for use in foreign_uses(core, options, is_below):
                 holders[use.holder] = None
         if holders:
             more = len(holders) - HOLDERS_MAX
             names = ", ".join([*holders][:HOLDERS_MAX]) + f", and {more} more" * (more > 0)
-            hint = "copy the files with nokv import --copy, or remove them and empty the trash"
+            hint = "store files with nokv import --copy; nokv snapshot delete; nokv trash empty"
             raise NotEmpty(f"{source.url} is in use by {names}", hint=hint)
         await self._do_in(0, RemoveSource(number))
+        for core, name in starts:  # a rollback to one would bring unreadable files
+            with suppress(NotFound):
+                await core.propose(SnapshotDelete(name), (), options.deadline_s, Caller())
 
     async def _check_format(self) -> None:
         if self._core.caller.token:
-            raise Forbidden("a token cannot import", hint="ask the cluster's operator")
+            raise Forbidden(
+                "a token cannot import, refresh or copy", hint="ask the cluster's operator"
+            )
         if not await self._core.speaks(FOREIGN_FORMAT):
             raise NotSupported("this cluster is too old for imports", hint="upgrade all nodes")
 
@@ -297,7 +315,8 @@ class Sources(Part):
         except Forbidden:
             message = f"adding the source {source.url} needs the cluster's token"
             raise Forbidden(
-                message, hint=f"an operator can run: nokv source add {source.url}"
+                message,
+                hint=f"add --config NODE.toml; or an operator runs: nokv source add {source.url}",
             ) from None
 
     async def _stored(self, url: str, endpoint: str) -> Source | None:

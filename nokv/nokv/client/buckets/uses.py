@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Container
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nokv.client.buckets.listings import listing_at
+from nokv.client.buckets.listings import Listing, listing_at
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -16,7 +16,7 @@ from nokv.client.paths import decode_name
 from nokv.client.views import snapshot_pages, view_pages
 from nokv.errors import NotFound, PermissionDenied
 from nokv.types.merges import BASE_PREFIX
-from nokv.types.sources import FindForeign, ForeignObject, ForeignReply, ForeignRow
+from nokv.types.sources import FindForeign, ForeignObject, ForeignReply, ForeignRow, Source
 
 
 class Use(NamedTuple):
@@ -38,50 +38,88 @@ class Use(NamedTuple):
         return (self.directory or self.path) if self.path else "the trash"
 
 
+class Places(NamedTuple):
+    """The views and snapshots of one shard."""
+
+    paths: dict[int, bytes]
+    """Of each view; empty if it has none."""
+    listings: dict[int, Listing]
+    """By their views."""
+    snapshots: list[str]
+    """All but the next ones, and those of listings."""
+    starts: dict[str, int]
+    """The base that each import began with, and the id of its source."""
+
+
+async def places_of(core: Core, options: Options) -> Places:
+    """Return the places of the shard of `core` that the caller may see."""
+    views = {row.view: row async for page in view_pages(core, options) for row in page}
+    paths = {0: b""} | {
+        n: await core.shards.path_of(core.shard, one.path) for n, one in views.items()
+    }
+    listings = {view: found for view, path in paths.items() if (found := listing_at(path))}
+    places = Places(paths, listings, [], {})
+    imports = {  # by the view that each began as, which a rollback replaces
+        row.identity[0]: listings[row.cloned_view].source
+        for row in views.values()
+        if row.cloned_view in listings
+    }
+    async for page in snapshot_pages(core, options):
+        for one in page:
+            is_base = one.name.startswith(BASE_PREFIX) and one.view in imports and one.view in views
+            if is_base and one.version == views[one.view].created:
+                places.starts[one.name] = imports[one.view]
+            elif one.view not in listings:
+                places.snapshots.append(one.name)
+    return places
+
+
+def lies_in(wanted: Iterable[Source], sources: Iterable[Source]) -> Callable[[ForeignObject], bool]:
+    """Return the test whether an object is below a wanted source, also if another one names it."""
+    prefixes = [one.place for one in wanted]
+    places = {one.place.number: one.place for one in sources}
+    near = {n: place for n, place in places.items() if any(map(place.overlaps, prefixes))}
+
+    def holds(found: ForeignObject) -> bool:
+        place = near.get(found.source)
+        key = place.key_of(found.key) if place else ""
+        return place is not None and any(
+            place.overlaps(one) and key.startswith(one.key_of("")) for one in prefixes
+        )
+
+    return holds
+
+
 async def foreign_uses(
-    core: Core, options: Options, sources: Container[int] | None = None, first_view: int = 0
+    core: Core,
+    options: Options,
+    is_wanted: Callable[[ForeignObject], bool] | None = None,
+    first_view: int = 0,
 ) -> AsyncIterator[Use]:
     """Yield the uses in the shard of `core` that the caller may see: those of present files first.
 
-    Imported listings and the bases of merges do not count, because nobody reads their bytes. The
-    cost is that of reading all maps of each view and snapshot.
+    Imported listings and `Places.starts` do not count, because only a refresh needs them. The cost
+    is that of reading all maps of each view and snapshot.
 
     Args:
         core, options: the shard, and the caller.
-        sources: yield only one use of these sources for each view and snapshot.
+        is_wanted: yield only the first such use of each view and snapshot.
         first_view: leave out older views.
     """
-    places = {0: b""} | await view_paths(core, options)
-    listings = {view for view, path in places.items() if listing_at(path)}
-    scans = [FindForeign(view) for view in places if view >= first_view and view not in listings]
-    start = first_view.to_bytes(8, "big")
-    async for page in snapshot_pages(core, options):
-        kept = (
-            one for one in page if not (one.name.startswith(BASE_PREFIX) or one.view in listings)
-        )
-        scans += [FindForeign(0, one.name, start) for one in kept]
+    paths, listings, snapshots, _ = await places_of(core, options)
+    scans = [FindForeign(view) for view in paths if view >= first_view and view not in listings]
+    scans += [FindForeign(0, name, first_view.to_bytes(8, "big")) for name in snapshots]
     for scan in scans:
         with suppress(NotFound, PermissionDenied):  # a snapshot has ended, or is another user's
             async with aclosing(_rows(core, options, scan)) as rows:
                 async for row in rows:
-                    if row.view in listings or not (
-                        sources is None or row.object.source in sources
-                    ):
+                    if row.view in listings or (is_wanted and not is_wanted(row.object)):
                         continue
                     path = decode_name(await core.shards.path_of(core.shard, row.path))
-                    directory = b"" if scan.snapshot else places[row.view]
+                    directory = b"" if scan.snapshot else paths[row.view]
                     yield Use(row.object, path, decode_name(directory), scan.snapshot)
-                    if sources is not None:
+                    if is_wanted:
                         break
-
-
-async def view_paths(core: Core, options: Options) -> dict[int, bytes]:
-    """Return the path of each view of a shard; empty if it has none."""
-    return {
-        row.view: await core.shards.path_of(core.shard, row.path)
-        async for page in view_pages(core, options)
-        for row in page
-    }
 
 
 async def _rows(

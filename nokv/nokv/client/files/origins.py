@@ -8,10 +8,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.bodies import WINDOW_CHUNKS, BodyView, fetch_map
+from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.limits import CHUNK_BYTES
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.sources import ForeignObject, decode_foreign
 from nokv.types.values import FOREIGN, At, Attr, StoredExtent
 
@@ -41,6 +44,19 @@ async def origins_of(core: Core, options: Options, attr: Attr) -> tuple[Origin, 
         Origin(urls.get(one.source, "") + one.key, one.etag, one.version, n_bytes)
         for one, n_bytes in found.items()
     )
+
+
+async def need_origins(core: Core, options: Options, at: At) -> None:
+    """Raise the error of reading a file, if one of its foreign objects has changed or is gone."""
+    if not await core.speaks(FOREIGN_FORMAT):
+        return
+    attr, seen = (await query(core, options, GetAttr(at), AttrReply)).attr, set[bytes]()
+    async for view in windows(core, options, attr):
+        for index in view.chunks:
+            for one in foreign_extents(view, index):
+                if one.data not in seen:
+                    seen.add(one.data)
+                    await (await core.reader()).probe(one)
 
 
 async def windows(core: Core, options: Options, attr: Attr) -> AsyncIterator[BodyView]:
