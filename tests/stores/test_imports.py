@@ -310,7 +310,7 @@ def test_a_source_in_use_cannot_be_removed(cluster, bucket):
         await refused()
         await fs.snapshots.create(x, bucket.name)
         back = await fs.rollback(x, bucket.name)
-        for name in (bucket.name, back.name):
+        for name in (bucket.name, back):
             await fs.snapshots.delete(name)
         await fs.sources.copy(x)
         await refused()

@@ -50,7 +50,8 @@ async def need_origins(core: Core, options: Options, at: At) -> None:
     """Raise the error of reading a file, if one of its foreign objects has changed or is gone."""
     if not await core.speaks(FOREIGN_FORMAT):
         return
-    attr, seen = (await query(core, options, GetAttr(at), AttrReply)).attr, set[bytes]()
+    attr = (await query(core, options, GetAttr(at, options.at_version), AttrReply)).attr
+    seen: set[bytes] = set()
     async for view in windows(core, options, attr):
         for index in view.chunks:
             for one in foreign_extents(view, index):
