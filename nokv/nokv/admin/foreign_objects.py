@@ -19,7 +19,7 @@ from nokv.errors import ImportedObjectChanged, ObjectStoreError, ObjectStoreUnav
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.foreign import Sources
-from nokv.objects.retry import Retries, RetryPolicy
+from nokv.objects.retry import RetryPolicy
 from nokv.state.store.families import Family
 from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX
 from nokv.types.sources import digest_of
@@ -47,7 +47,7 @@ def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerato
     that it has replaced.
     """
     policy = RetryPolicy(deadline_s=core.config.deadline_s)
-    sources, failures = Sources(core.sources, lambda: Retries(policy)), Counter[int]()
+    sources, failures = Sources(core.sources, policy), Counter[int]()
 
     async def check(one: Checked) -> Checked:
         found = one.use.object

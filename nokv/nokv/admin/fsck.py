@@ -77,7 +77,7 @@ from nokv.state.store.txn import Present, Txn
 from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.sources import ForeignObject
-from nokv.types.values import FOREIGN, ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
+from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
 
 log = logging.getLogger("nokv.check")
 
@@ -218,8 +218,7 @@ async def check_volume(
 
 
 def _has_foreign(value: bytes) -> bool:
-    extents = () if not value or is_whiteout(value) else decode_chunk(body_of(value)).extents
-    return any(one.object == FOREIGN for one in extents)
+    return bool(value) and not is_whiteout(value) and decode_chunk(body_of(value)).has_foreign
 
 
 async def _check_imports(core: Core, shards: list[Core], seen: LmdbKV, report: Report) -> None:

@@ -24,7 +24,6 @@ from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, on_its_shard, on_shard
 from nokv.client.cluster.core import Core
-from nokv.client.cluster.session import Session
 from nokv.client.copies import ROOM_BYTES, check_room
 from nokv.client.diff import Comparison, Difference, Generation, history
 from nokv.client.entries import file_type
@@ -80,6 +79,7 @@ from nokv.client.views import (
     clone_to,
     followed,
     lease_ns,
+    pin_view,
     plain_path,
     replace_contents,
     umask_in,
@@ -130,7 +130,7 @@ from nokv.types.commands import (
 )
 from nokv.types.copies import NO_LIMIT, Copy, CopyMode, GetQuota, QuotaReply, SetQuota
 from nokv.types.reads import PRESENT
-from nokv.types.results import Made, MadeMany, Pinned, Published, Result
+from nokv.types.results import Made, MadeMany, Published, Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import Rollback, ViewMade
@@ -1350,10 +1350,10 @@ class AsyncClient(ReadHandle):
                 core = await core.shards.core(shard)
         below = await core.speaks(PIN_BELOW_FORMAT)
         try:
-            session, pin = await _pin(core, PinView(0, below), deadline_s)
+            session, pin = await pin_view(core, PinView(0, below), deadline_s)
         except ResultTooLarge:
             below = False
-            session, pin = await _pin(core, PinView(0), deadline_s)
+            session, pin = await pin_view(core, PinView(0), deadline_s)
         try:
             yield PinnedView(core, self._options._replace(at_version=pin.version), placed)
         finally:
@@ -1361,21 +1361,6 @@ class AsyncClient(ReadHandle):
             unpinning = core.undo(session, unpin)
             if unpinning is not None:
                 await asyncio.wait([unpinning], timeout=deadline_s)
-
-
-async def _pin(core: Core, op: PinView, deadline_s: float) -> tuple[Session, Pinned]:
-    """Pin a view, in a new session if the present one has ended."""
-
-    def undo(pinned: Result) -> UnpinView:
-        pin = expect(pinned.value, Pinned)
-        return UnpinView(pin.view, pin.version, pin.pin, op.below)
-
-    session = await core.session(deadline_s)
-    result = await core.acquire(session, op, deadline_s, undo)
-    if result is None:
-        session = await core.session(deadline_s)
-        result = await core.acquire(session, op, deadline_s, undo)
-    return session, expect(None if result is None else result.value, Pinned)
 
 
 def _are_lasting(sources: Iterable[object]) -> bool:

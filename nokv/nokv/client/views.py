@@ -27,6 +27,7 @@ from nokv.client.cluster.calls import (
 from nokv.client.cluster.confine import CONFINED_FORMAT, inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.cluster.session import Session
 from nokv.client.cluster.shards import LISTING_S
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
@@ -44,7 +45,7 @@ from nokv.errors import (
     PredicateFailed,
     Unavailable,
 )
-from nokv.types.commands import Op, RemoveTree, VersionIs
+from nokv.types.commands import Op, PinView, RemoveTree, UnpinView, VersionIs
 from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
@@ -55,7 +56,7 @@ from nokv.types.reads import (
     ListBodies,
     ReadLink,
 )
-from nokv.types.results import Result
+from nokv.types.results import Pinned, Result
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
 from nokv.types.values import At, Attr, FileType
@@ -130,6 +131,21 @@ async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[Sn
         yield page.rows
         more = page.more and bool(page.rows)
         after = page.rows[-1].name if page.rows else after
+
+
+async def pin_view(core: Core, op: PinView, deadline_s: float) -> tuple[Session, Pinned]:
+    """Pin a view, in a new session if the present one has ended."""
+
+    def undo(pinned: Result) -> UnpinView:
+        pin = expect(pinned.value, Pinned)
+        return UnpinView(pin.view, pin.version, pin.pin, op.below)
+
+    session = await core.session(deadline_s)
+    result = await core.acquire(session, op, deadline_s, undo)
+    if result is None:
+        session = await core.session(deadline_s)
+        result = await core.acquire(session, op, deadline_s, undo)
+    return session, expect(None if result is None else result.value, Pinned)
 
 
 async def view_pages(core: Core, options: Options) -> AsyncIterator[tuple[ViewReply, ...]]:

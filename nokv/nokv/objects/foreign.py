@@ -20,7 +20,7 @@ from nokv.errors import (
     ObjectStoreError,
 )
 from nokv.objects.port import Data
-from nokv.objects.retry import Retries
+from nokv.objects.retry import Retries, RetryPolicy
 from nokv.objects.s3_client import S3Client
 from nokv.objects.s3_errors import answer_in
 from nokv.types.limits import BLOCK_BYTES
@@ -113,16 +113,12 @@ class Sources:
 
     Args:
         load: returns the records of all sources.
-        retries: makes the retries for a source; None: do not retry.
+        policy: limits the retries; None: do not retry.
     """
 
-    def __init__(
-        self,
-        load: LoadSources,
-        retries: Callable[[], Retries] | None = None,
-    ) -> None:
+    def __init__(self, load: LoadSources, policy: RetryPolicy | None = None) -> None:
         self._load = load
-        self._make_retries = retries
+        self._policy = policy
         self._open: dict[int, tuple[SourceBucket, Retries | None]] = {}
 
     async def bucket(self, found: ForeignObject) -> SourceBucket:
@@ -141,7 +137,7 @@ class Sources:
         for source in sources:
             known = before.get(source.place.number)
             if known is None or known[0].source != source:
-                known = SourceBucket(source), self._make_retries() if self._make_retries else None
+                known = SourceBucket(source), Retries(self._policy) if self._policy else None
             self._open[source.place.number] = known
 
     async def get(self, found: ForeignObject, offset: int, length: int) -> Data:

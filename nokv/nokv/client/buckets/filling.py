@@ -128,7 +128,7 @@ class Filler:
     ) -> None:
         """Change the tree, with many commands. `check` runs before each."""
         done = 0
-        async for ops in _in_threads(_commands(self._operations(tree, core.config.umask))):
+        async for ops, _ in _in_threads(_batches(self._operations(tree, core.config.umask))):
             check()
             await core.propose(Atomic(ops), (), options.deadline_s, options.caller, local=True)
             done += sum(len(op.files) for op in ops if isinstance(op, Import))
@@ -172,10 +172,6 @@ def _cost(directory: str, file: ImportedFile) -> int:
     key = f"{directory}/{file.name}"
     least = _NAME_BYTES + 4 * len(file.name) + len(file.etag + file.version)
     return min(IMPORT_BYTES_MAX, max(least, _NAME_BYTES + map_bytes(key, file)))
-
-
-def _commands(operations: Iterator[tuple[InnerOp, int]]) -> Iterator[tuple[InnerOp, ...]]:
-    return (ops for ops, _ in _batches(operations))
 
 
 def _batches(items: Iterator[tuple[T, int]]) -> Iterator[tuple[tuple[T, ...], int]]:

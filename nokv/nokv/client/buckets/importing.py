@@ -19,14 +19,13 @@ from nokv.client.merging import merger
 from nokv.client.merging.results import MergeResult
 from nokv.client.paths import AnyPath, at, split
 from nokv.client.reads import shown_path
-from nokv.client.views import view_at
+from nokv.client.views import pin_view, view_at
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
     NokvError,
     NotFound,
     PermissionDenied,
-    SessionExpired,
     quoted,
 )
 from nokv.types.commands import (
@@ -39,7 +38,6 @@ from nokv.types.commands import (
     UnpinView,
 )
 from nokv.types.reads import AttrReply, GetAttr
-from nokv.types.results import Pinned, Result
 from nokv.types.shards import shard_of
 from nokv.types.sources import Source
 from nokv.types.values import At, Attr
@@ -105,7 +103,7 @@ async def import_tree(
     await reserved.prepare(core, USE, home.shard)
     create = WorkspaceCreate(listing.parent, listing.path[-1], 0o700)
     made = expect((await change(core, options, create)).value, ViewMade)
-    async with (lock := listing.lock(core, options, None)):
+    async with (lock := listing.lock(core, options)):
         try:
             totals = await listed()
             session = await home.session(options.deadline_s)
@@ -122,7 +120,6 @@ async def import_tree(
                 await change(core, options, RemoveTree(listing.parent, listing.path[-1]))
             raise
         parent, name = split(path)
-        await core.fault_point("publish")
         await change(core, options, Clone(listing.at(TREE), At(path=parent), name, keep_base=True))
     return totals
 
@@ -166,21 +163,16 @@ async def refresh(
 
     Only the merge is visible. After an interruption, the next refresh completes the listing.
     """
-    async with (lock := listing.lock(core, options, None)):
+    async with (lock := listing.lock(core, options)):
         totals = await listed()
         attr = await _stat(core, options, listing.at(TREE))
         home, tree = await core.shards.core(shard_of(attr.view)), At(attr.view, attr.inode)
-        session = await home.session(options.deadline_s)
-        pinned = await home.acquire(session, PinView(attr.view), options.deadline_s, _unpin)
-        if pinned is None:
-            raise SessionExpired("the session ended during the refresh", hint="try again")
+        session, pin = await pin_view(home, PinView(attr.view), options.deadline_s)
         try:
-            version = expect(pinned.value, Pinned).version
-            await filler.load(home, options._replace(at_version=version), tree)
+            await filler.load(home, options._replace(at_version=pin.version), tree)
         finally:
-            home.undo(session, _unpin(pinned))
+            home.undo(session, UnpinView(pin.view, pin.version, pin.pin))
         await filler.fill(home, options, tree, 0, lock.check)
-        await core.fault_point("publish")
         lock.check()
         source = merger.Directory(listing.at(TREE), listing.text + b"/" + TREE)
         try:
@@ -188,8 +180,3 @@ async def refresh(
         except NotFound as error:  # its base was deleted
             raise error.reworded(hint="import into a new directory") from None
         return totals, merged
-
-
-def _unpin(pinned: Result) -> UnpinView:
-    pin = expect(pinned.value, Pinned)
-    return UnpinView(pin.view, pin.version, pin.pin)

@@ -60,9 +60,9 @@ class Listing(NamedTuple):
         """Its absolute path."""
         return join(self.path)
 
-    def lock(self, core: Core, options: Options, timeout_s: float | None) -> AsyncLock:
+    def lock(self, core: Core, options: Options) -> AsyncLock:
         """Return the lock that an import or a refresh holds."""
-        return AsyncLock(core, options, self.at(), shared=False, span=None, timeout_s=timeout_s)
+        return AsyncLock(core, options, self.at(), shared=False, span=None, timeout_s=None)
 
     async def is_locked(self, core: Core, options: Options) -> bool:
         """Return whether an import or a refresh works on it."""

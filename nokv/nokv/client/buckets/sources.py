@@ -15,7 +15,7 @@ from nokv.client.buckets import importing
 from nokv.client.buckets.copying import Copied, Copier
 from nokv.client.buckets.filling import Filler, Totals, no_objects
 from nokv.client.buckets.importing import Imported, Refreshed
-from nokv.client.buckets.listings import listing_of
+from nokv.client.buckets.listings import Listing, listing_of
 from nokv.client.buckets.places import AWS, check_access, locate, own_place, split_url
 from nokv.client.buckets.uses import foreign_uses, lies_in, places_of
 from nokv.client.cluster.core import Core
@@ -153,7 +153,7 @@ class Sources(Part):
         """
         await self._check_format()
         listing = await importing.need_listing(self._core, self._options, path)
-        source = await self.of(path)
+        source = await self._source_of(listing)
         if source is None:
             hint = "import into a new directory"
             raise NotFound("the source of {} was removed", shown_path(path), hint=hint)
@@ -225,7 +225,9 @@ class Sources(Part):
     async def of(self, path: AnyPath) -> Source | None:
         """Return the source of an imported directory or a clone of it; None if it has none."""
         await self._check_format()
-        listing = await listing_of(self._core, self._options, at(path))
+        return await self._source_of(await listing_of(self._core, self._options, at(path)))
+
+    async def _source_of(self, listing: Listing | None) -> Source | None:
         found = (one for one in await self.list() if listing and one.place.number == listing.source)
         return next(found, None)
 

@@ -16,7 +16,7 @@ from nokv.objects.open import open_store
 from nokv.objects.pieces import GetPiece, Piece
 from nokv.objects.port import Data, ObjectStore
 from nokv.objects.read import GetPart
-from nokv.objects.retry import Outcomes, Retries, RetryPolicy
+from nokv.objects.retry import Outcomes, RetryPolicy
 from nokv.objects.volume import await_volume
 from nokv.types.reads import VolumeReply
 from nokv.types.sources import decode_foreign
@@ -93,7 +93,7 @@ class Storage:
         if router in self._signed:
             return self._signed[router].get_piece
 
-        sources = Sources(load, lambda: Retries(self.retries))
+        sources = Sources(load, self.retries)
 
         async def get(piece: Piece, offset: int, length: int) -> Data:
             return await sources.get(decode_foreign(piece.data), piece.start + offset, length)

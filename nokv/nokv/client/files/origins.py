@@ -34,10 +34,8 @@ class Origin(NamedTuple):
 async def origins_of(core: Core, options: Options, attr: Attr) -> tuple[Origin, ...]:
     """Return the foreign objects of a file on the shard of `core`."""
     found = Counter[ForeignObject]()
-    async for view in windows(core, options, attr):
-        for index in view.chunks:
-            for one in foreign_extents(view, index):
-                found[replace(decode_foreign(one.data), seal=b"")] += one.length
+    async for one in _all_foreign(core, options, attr):
+        found[replace(decode_foreign(one.data), seal=b"")] += one.length
     sources = await core.sources() if found and not core.caller.token else ()
     urls = {one.place.number: one.url + "/" for one in sources}
     return tuple(
@@ -52,12 +50,17 @@ async def need_origins(core: Core, options: Options, at: At) -> None:
         return
     attr = (await query(core, options, GetAttr(at, options.at_version), AttrReply)).attr
     seen: set[bytes] = set()
+    async for one in _all_foreign(core, options, attr):
+        if one.data not in seen:
+            seen.add(one.data)
+            await (await core.reader()).probe(one)
+
+
+async def _all_foreign(core: Core, options: Options, attr: Attr) -> AsyncIterator[StoredExtent]:
     async for view in windows(core, options, attr):
         for index in view.chunks:
             for one in foreign_extents(view, index):
-                if one.data not in seen:
-                    seen.add(one.data)
-                    await (await core.reader()).probe(one)
+                yield one
 
 
 async def windows(core: Core, options: Options, attr: Attr) -> AsyncIterator[BodyView]:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 from xxhash import xxh3_128_digest
 
@@ -21,7 +20,7 @@ from nokv.state.ops.publish import mint_body
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Rows
-from nokv.state.store.records import Dentry, Inode
+from nokv.state.store.records import Dentry, Inode, decode_source, decode_volume
 from nokv.state.store.txn import Txn
 from nokv.state.tree import access
 from nokv.state.tree.acl import inherited
@@ -50,15 +49,13 @@ from nokv.types.sources import (
     map_bytes,
     tag_flaw,
 )
-from nokv.types.values import FOREIGN, Caller, FileType, StoredChunk, StoredExtent, Volume
+from nokv.types.values import FOREIGN, Caller, FileType, StoredChunk, StoredExtent
 
 _META, _REGULAR_FILE = Family.META, int(FileType.REGULAR)
 _ENDPOINT = re.compile(r"(https?://[^\x00-\x20\x7f@?#]+)?")
 """A user, a password or a query could be credentials."""
 _WORD = re.compile(r"[^\x00-\x1f\x7f]{0,255}")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}")
-_decode_source = msgspec.msgpack.Decoder(Source).decode
-_decode_volume = msgspec.msgpack.Decoder(Volume).decode
 
 
 # ---------------------------------------------------------------- files
@@ -184,7 +181,7 @@ def add_source(ctx: Context, op: AddSource) -> Done:
         message = f"shard 0 keeps the sources, not shard {ctx.counters.shard}"
         raise InvalidArgument(message)
     row = txn.get(_META, keys.VOLUME)
-    volume = None if row is None else _decode_volume(row)
+    volume = None if row is None else decode_volume(row)
     if volume is not None and volume.kind == "s3":
         own = Place(volume.endpoint, volume.bucket, volume.prefix.strip("/"))
         if place.overlaps(own):
@@ -210,7 +207,7 @@ def remove_source(ctx: Context, op: RemoveSource) -> Done:
 def sources_of(rows: Rows) -> tuple[Source, ...]:
     """Return all sources, by their ids."""
     found = rows.scan(_META, keys.SOURCE_PREFIX, keys.after_prefix(keys.SOURCE_PREFIX))
-    return tuple(_decode_source(row) for _, row in found)
+    return tuple(decode_source(row) for _, row in found)
 
 
 def list_sources(txn: Txn, _caller: Caller, _request: ListSources) -> SourcesReply:

@@ -62,6 +62,7 @@ from nokv.state.store.records import (
     body_of,
     decode_dentry,
     decode_value,
+    decode_volume,
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
@@ -104,10 +105,9 @@ from nokv.types.reads import (
 )
 from nokv.types.sources import FindForeign, ListSources
 from nokv.types.tokens import FindScopes
-from nokv.types.values import At, Attr, Caller, FileType, Volume
+from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.write_back import GetWriteBack
 
-_decode_volume = msgspec.msgpack.Decoder(Volume).decode
 _INODE = Family.INODE
 _DENTRY = Family.DENTRY
 
@@ -362,7 +362,7 @@ def _get_volume(txn: Txn, _caller: Caller, _request: GetVolume) -> VolumeReply:
     if row is None:
         message = "the volume is not initialised"
         raise NotFound(message)
-    v = _decode_volume(row)
+    v = decode_volume(row)
     return VolumeReply(
         v.volume,
         v.kind,

@@ -18,8 +18,9 @@ from xxhash import xxh3_64_digest
 from nokv.types.formats import FIRST_STATE_FORMAT, since
 from nokv.types.logs import LogRecord
 from nokv.types.merges import Region
+from nokv.types.sources import Source
 from nokv.types.tokens import Token
-from nokv.types.values import Lease, StoredChunk, StoredObject, Strict
+from nokv.types.values import Lease, StoredChunk, StoredObject, Strict, Volume
 
 BORN_BYTES = 8
 _NIL = b"\xc0"
@@ -635,6 +636,8 @@ decode_cloned = msgspec.msgpack.Decoder(Cloned).decode
 decode_log = msgspec.msgpack.Decoder(Log).decode
 decode_log_record = msgspec.msgpack.Decoder(LogRecord).decode
 decode_token = msgspec.msgpack.Decoder(Token).decode
+decode_volume = msgspec.msgpack.Decoder(Volume).decode
+decode_source = msgspec.msgpack.Decoder(Source).decode
 decode_track = msgspec.msgpack.Decoder(Track).decode
 decode_counters = msgspec.msgpack.Decoder(Counters).decode
 decode_position = msgspec.msgpack.Decoder(Position).decode
