@@ -929,7 +929,7 @@ class AsyncClient(ReadHandle):
             path: the directory.
             url: `s3://BUCKET/PREFIX`; the bucket must exist.
             at: read the directory in this snapshot.
-            delete: delete the objects of earlier exports whose files no longer exist.
+            delete: delete each object in the manifest whose file is missing from the directory.
             dry_run: report the outcomes, and change nothing.
             endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
             region: the bucket's region, if its server does not name it.

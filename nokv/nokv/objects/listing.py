@@ -54,7 +54,7 @@ class Lister:
         yield from self._objects() if first is None else self._versions(first)
 
     def _first_versions(self) -> Untyped:
-        """Return the first page of versions, or None if there are none for this caller."""
+        """Return the first page of versions, or None if the caller cannot list any."""
         try:
             if not self._call("get_bucket_versioning").get("Status"):
                 return None
