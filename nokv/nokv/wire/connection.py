@@ -292,14 +292,11 @@ class RpcConnection(asyncio.Protocol):
         """Close the connection and wait until it is closed. Open calls raise Unavailable."""
         self._fail(Unavailable(f"the connection to {self.address} was closed"))
         if self._transport is not None:
-            self._transport.abort()
             await asyncio.shield(self._lost)
 
     def abort(self) -> None:
         """Close the connection without waiting."""
         self._fail(Unavailable(f"the connection to {self.address} was dropped"))
-        if self._transport is not None:
-            self._transport.abort()
 
     # ------------------------------------------------------------ sending
 
@@ -415,7 +412,6 @@ class RpcConnection(asyncio.Protocol):
             message = f"{self.address} sent a malformed answer: {error.message}"
             hint = "use a node's port for clients (rpc), not that for peers or HTTP"
             self._fail(Unavailable(message, hint=hint))
-            self.abort()
 
     def _answer(self, payload: bytes) -> None:
         response = response_codec.decode(payload)
@@ -457,14 +453,17 @@ class RpcConnection(asyncio.Protocol):
         """Fail all open calls."""
         told = reason_of(exc) if isinstance(exc, ssl.SSLError) else str(exc or "")
         reason = f": {told}" if told else ""
-        self._fail(Unavailable(f"the connection to {self.address} ended{reason}"))
         if not self._lost.done():
             self._lost.set_result(None)
+        self._fail(Unavailable(f"the connection to {self.address} ended{reason}"))
 
     def _fail(self, error: NokvError) -> None:
+        """Close the socket and fail all calls and streams. Only the first error counts."""
         if self._error is not None:
             return
         self._error = error
+        if self._transport is not None and not self._lost.done():
+            self._transport.abort()
         if self._sweeper is not None:
             self._sweeper.cancel()
             self._sweeper = None

@@ -17,13 +17,14 @@ from nokv.errors import (
     NokvError,
     NotReady,
     Overloaded,
+    TokenRefused,
     TooLarge,
     Unavailable,
     WrongCluster,
     WrongShard,
 )
 from nokv.server.config import RpcConfig
-from nokv.server.net.rpc import Call, RpcServer
+from nokv.server.net.rpc import Call, RpcServer, error_reply
 from nokv.types.limits import FRAME_BYTES_MAX
 from nokv.wire.connection import RpcConnection
 from nokv.wire.framing import HEADER_BYTES, frame
@@ -38,6 +39,7 @@ from nokv.wire.rpc import (
     Propose,
     Request,
     RequestBody,
+    Response,
     ResultsReply,
     Status,
     request_codec,
@@ -255,6 +257,36 @@ def test_a_deadline_is_told_and_a_late_answer_dropped() -> None:
         await connection.close()
 
     run(test)
+
+
+@pytest.mark.parametrize(
+    ("last", "reason"),
+    [
+        (response_codec.encode(Response(0, error_reply(TokenRefused("revoked")))), TokenRefused),
+        (b"malformed", Unavailable),
+    ],
+    ids=["refusal", "malformed"],
+)
+def test_a_client_closes_the_socket_of_a_connection_that_has_ended(last, reason) -> None:
+    async def test() -> None:
+        accepted, ended = asyncio.Queue(), asyncio.Queue()
+
+        async def greet(reader, writer) -> None:
+            await reader.readexactly(int.from_bytes(await reader.readexactly(HEADER_BYTES), "big"))
+            hello = HelloReply(PROTOCOL, "c", 1, "", (), None)
+            writer.write(frame(response_codec.encode(Response(1, hello))))
+            accepted.put_nowait((reader, writer))
+
+        async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+            address = "{}:{}".format(*server.sockets[0].getsockname())
+            await RpcConnection.connect(address, Hello(PROTOCOL), on_close=ended.put_nowait)
+            reader, writer = await accepted.get()
+            with contextlib.closing(writer):
+                writer.write(frame(last))
+                assert type(await ended.get()) is reason
+                assert await asyncio.wait_for(reader.read(), 30) == b""
+
+    asyncio.run(test())
 
 
 def test_a_full_node_refuses_and_recovers() -> None:
