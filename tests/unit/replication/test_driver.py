@@ -452,7 +452,8 @@ def test_an_older_copy_of_a_directory_is_told(
         storage = copy.deepcopy(cluster.storages[3])
         await cluster.start(3)
         await propose(cluster, b"%d" % number)
-        await cluster.until(lambda: b"%d" % number in cluster.machines[3].items)
+        # If another node lacked the entry too, the two could elect a leader without it.
+        await cluster.until(lambda: all(b"%d" % number in applied(cluster, n) for n in (1, 2, 3)))
         await cluster.drivers[3].close()
         shutil.rmtree(folder)
         older.rename(folder)
