@@ -20,6 +20,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.unit.objects.bodies import VOLUME
@@ -317,8 +318,13 @@ async def reads_wait_for_the_pack_that_comes(w: World) -> None:
         gate = w.store.hold("get")
         second = asyncio.create_task(w.read_packed(reader, pack, range(1, 2)))
         await gate.reached.wait()
-        asyncio.get_running_loop().call_later(0.02, gate.release)
-        assert (await w.read_packed(reader, pack, range(2, 8)), await second) == (0, 1)
+        with w.patch.context() as patch:
+            patch.setattr(DiskCache, "get", AsyncMock(return_value=None))  # a miss without a thread
+            others = asyncio.create_task(w.read_packed(reader, pack, range(2, 8)))
+            for _ in range(10):  # turns of the loop, until each read waits
+                await asyncio.sleep(0)
+        gate.release()
+        assert (await others, await second) == (0, 1)
 
 
 @case
