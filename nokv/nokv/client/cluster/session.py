@@ -15,6 +15,7 @@ import logging
 import os
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from nokv.client.cluster.clock import boot_ns
@@ -65,7 +66,7 @@ class Session:
         self,
         router: Router,
         opened: SessionOpened,
-        first_attempt_ns: int,
+        sent_ns: int,
         caller: Caller,
         rng: random.Random,
         clock_ns: Callable[[], int],
@@ -83,7 +84,7 @@ class Session:
         self._rng = rng
         self._clock_ns = clock_ns
         self._margin_ns = MARGIN_NS + opened.ttl_ns // DRIFT_PARTS
-        self._valid_until_ns = first_attempt_ns + opened.ttl_ns - self._margin_ns
+        self._valid_until_ns = sent_ns + opened.ttl_ns - self._margin_ns
         self._dead: NokvError | None = None
         self._lapsed = False
         self._closing = False
@@ -121,13 +122,21 @@ class Session:
             message = f"session_ttl_s is out of range: {ttl_ns / 1e9:g}"
             raise InvalidArgument(message, hint=f"use {TTL_NS_MIN / 1e9:g} to 3600 s")
         rng = rng or random.Random()
-        first_attempt_ns = clock_ns()
+        loop = asyncio.get_running_loop()
+        sent_ns, end = clock_ns(), loop.time() + timeout_s
         op = OpenSession(token or os.urandom(16), ttl_ns)
         data = encode_command(Command(COMMAND_FORMAT, 0, 0, 0, caller, op))
         result = await _propose_until(router, data, timeout_s, rng)
-        if not isinstance(result.value, SessionOpened):
+        opened, now_ns = result.value, clock_ns()
+        if not isinstance(opened, SessionOpened):
             raise failure_of(result)
-        return cls(router, result.value, first_attempt_ns, caller, rng, clock_ns)
+        if now_ns - sent_ns > opened.ttl_ns // RENEWALS_PER_TTL:
+            # The first attempt may have opened it, so the wait has used up its time to live.
+            renewal = Renew(Marks(opened.session, 0, opened.floor, 0))
+            with suppress(SessionExpired):
+                await router.call_leader(renewal, max(0.001, end - loop.time()), timeout_s)
+                sent_ns = now_ns
+        return cls(router, opened, sent_ns, caller, rng, clock_ns)
 
     # ------------------------------------------------------------ life
 

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.client.loopback import ROOT, Fault, client, cluster
 
 from nokv.client import AsyncClient, ClientConfig
-from nokv.client.cluster.session import MARGIN_NS, Session
+from nokv.client.cluster.session import DRIFT_PARTS, MARGIN_NS, Session
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -101,18 +101,39 @@ def test_a_late_renewal_helps_only_if_nobody_saw_the_end(is_noticed: bool) -> No
     asyncio.run(main())
 
 
-def test_an_opening_counts_from_its_first_attempt() -> None:
+@pytest.mark.parametrize(("waited_s", "left_s"), [(4, 25), (25, 29), (100, 29)])
+def test_an_opening_counts_from_its_first_attempt_or_is_renewed(waited_s: int, left_s: int) -> None:
     async def main() -> None:
         async with client() as (running, fs):
             clock = Clock()
             leader, running.leader = running.leader, None
             opening = asyncio.ensure_future(open_session(fs, clock))
-            await asyncio.sleep(0.05)
-            clock.ns += 25 * S
+            await asyncio.sleep(0)  # the first attempt begins
+            clock.ns += waited_s * S
             running.leader = leader
             session = await opening
-            assert session.valid
-            clock.ns += 5 * S
+            assert session.left_s == pytest.approx(left_s - 30 / DRIFT_PARTS)
+            await session.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.allow_logs("has ended")
+def test_a_slow_opening_does_not_revive_a_session_that_has_expired() -> None:
+    async def main() -> None:
+        async with client() as (running, fs):
+            clock, original = Clock(), running.renew
+
+            def expired(call, marks) -> None:
+                running.expire(marks.session)
+                original(call, marks)
+
+            running.renew = expired
+            opening = asyncio.ensure_future(open_session(fs, clock))
+            await asyncio.sleep(0)  # the first attempt begins
+            clock.ns += 100 * S
+            session = await opening
+            assert not running.session(session.id).alive
             assert not session.valid
             await session.close()
 
