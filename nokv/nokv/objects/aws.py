@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import ssl
-import urllib.error
-import urllib.request
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -132,6 +130,9 @@ class AwsSettings:
 
         AWS redirects requests for a bucket of another region, and obstore hides the headers.
         """
+        import urllib.error
+        import urllib.request  # it would slow the start of every client
+
         context = ssl.create_default_context()
         if authorities := self.authorities():
             context.load_verify_locations(cadata=authorities.decode())

@@ -237,6 +237,7 @@ def test_client_commands_load_no_server() -> None:
         "nokv_replication",
         "rich",
         "botocore",
+        "http",
     )
     names = ("nokv.server", "nokv.state", "nokv.kv")
     line = ("--cluster", "127.0.0.1:1", "--timeout", "0.1", "ls", "/")
