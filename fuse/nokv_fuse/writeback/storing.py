@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Coroutine, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from nokv.client.inner import (
     tidy,
 )
 from nokv.errors import ResultTooLarge
+from nokv.objects.tasks import all_or_none
 from nokv.types.commands import Pack, Publish, PublishMode, PublishPacked, Replay, SetAttr, Step
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv.types.results import Published, Replayed
@@ -76,7 +77,11 @@ class Stored:
                     room = BLOCK_BYTES
                 packs[-1].append((at, data))
                 room -= len(data)
-        await _all([*(self._store_ranges(*one) for one in large), *map(self._store_pack, packs)])
+        async with all_or_none() as uploads:
+            for one in large:
+                uploads.create_task(self._store_ranges(*one))
+            for files in packs:
+                uploads.create_task(self._store_pack(files))
 
     def _add(self, body: Body, inline_max: int) -> list[tuple[int, int, Ranges]]:
         """Add one publish for each chunk. Return step, chunk and bytes of those with objects."""
@@ -162,14 +167,3 @@ class Stored:
 def _joined(files: list[memoryview]) -> tuple[bytes, list[bytes]]:
     """Return a pack, and the digest with which a reader can fetch each file alone."""
     return b"".join(files), [hashlib.sha256(data).digest() for data in files]
-
-
-async def _all(uploads: list[Coroutine[Any, Any, None]]) -> None:
-    """Run uploads side by side. After an error, end the others and raise it."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            for one in uploads:
-                group.create_task(one)
-    except ExceptionGroup as errors:
-        first = errors.exceptions[0]
-        raise first from first.__cause__

@@ -6,7 +6,7 @@ import asyncio
 import os
 import sqlite3
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
 from typing import Final, NamedTuple
 
@@ -25,6 +25,7 @@ from nokv.client.buckets.export_tree import FILLED, LEFT_OUT, Tree, Versions, fo
 from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.files.publish import in_parallel
 from nokv.client.paths import decode_name
 from nokv.client.trees.outcomes import CONCERNS_ALL
 from nokv.client.trees.walk import OnStart
@@ -133,16 +134,8 @@ class _Export:
         self, table: Table, chosen: Callable[[Row], bool], work: Callable[[Row], Awaitable[None]]
     ) -> None:
         """Run `work` in parallel for some rows."""
-
-        async def worker(rows: Iterator[Row]) -> None:
-            for row in rows:
-                await work(row)
-
         async for page in table.pages():
-            rows = filter(chosen, page)
-            async with all_or_none() as tasks:
-                for _ in range(self._core.config.parallel):
-                    tasks.create_task(worker(rows))
+            await in_parallel([*filter(chosen, page)], work, self._core.config.parallel)
 
     def _fail(self, row: Row, error: Exception) -> None:
         """Report the error of one key. Raise one that all other keys would meet too."""
