@@ -207,7 +207,7 @@ async def _stat(fs: ReadHandle, options: argparse.Namespace) -> int:
         if shard_of(attr.view, attr.inode) and isinstance(fs, AsyncClient):
             fields |= output.named("placed", await fs.shards.find(path) or "")
         origins: Sequence[Origin] = ()
-        if stat.S_ISREG(attr.mode):
+        if stat.S_ISREG(attr.mode) and not attr.sha256:  # imported files have no SHA-256
             with suppress(PermissionDenied):
                 origins = await fs.imported_from(path)
         if options.json:
