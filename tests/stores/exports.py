@@ -64,7 +64,9 @@ class Bucket:
         seen: list[Exported] = []
         how.setdefault("endpoint", self.endpoint)
         result = await fs.export_tree(path, how.pop("url", self.url), on_outcome=seen.append, **how)
-        assert sum(result[:5]) == len(seen) == len({one.key for one in seen})
+        assert (
+            sum(result[:5]) == len(seen) == len({(one.key, one.state == "deleted") for one in seen})
+        )
         return {
             one.key: one.state + (f": {one.error}" if one.error else "")
             for one in seen

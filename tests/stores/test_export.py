@@ -28,6 +28,7 @@ from nokv.errors import (
     Forbidden,
     InvalidArgument,
     NotADirectory,
+    NotFound,
     ObjectCorrupt,
     ObjectStoreError,
     SnapshotGone,
@@ -274,6 +275,94 @@ async def test_unreadable_files_are_reported_and_keep_their_objects(
             assert bucket.uploads("bad") == 0
 
 
+@with_client
+async def test_the_last_copy_of_a_renamed_file_remains(
+    fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
+) -> None:
+    files = {"a": LARGE[:300_000], "gone": b"1"}
+    await fill(fs, files)
+    await bucket.export(fs)
+    await fs.unlink("/d/gone")
+    await cluster.store.delete([one.name for one in (await cluster.store.list("blocks/")).objects])
+
+    async def check(*failed: str) -> None:
+        async with cluster.connect() as uncached:
+            states = await bucket.export(uncached, delete=True)
+        assert {key: state[:6] for key, state in states.items()} == dict.fromkeys(failed, "failed")
+        assert bucket.contents() == files
+
+    await fs.rename("/d/a", "/d/b")
+    await check("b")
+    await fill(fs, {"a/new": b"2"})
+    await check("b", "a/new")
+    await fs.rename("/d/b", "/d/a/b")
+    await check("a/b", "a/new")
+
+
+@with_client
+async def test_a_directory_without_files_deletes_nothing(fs: AsyncClient, bucket: Bucket) -> None:
+    await fill(fs, {"sub/": b""})
+    assert await bucket.export(fs, delete=True) == {"sub/": "written"}
+    await fill(fs, {"a": b"1"})
+    await bucket.export(fs)
+    await fs.unlink("/d/a")
+    for dry_run in (True, False):
+        with pytest.raises(NotFound):
+            await bucket.export(fs, delete=True, dry_run=dry_run)
+    assert await bucket.export(fs, delete=True, allow_empty=True) == {"a": "deleted"}
+
+
+@with_client
+async def test_links_to_files_of_the_tree_are_followed(fs: AsyncClient, bucket: Bucket) -> None:
+    files = {"s/a": b"1", "s/large": LARGE}
+    await fill(fs, files)
+    await fs.write_bytes("/outside", b"secret")
+    await fs.mkdir("/d/only")
+    await fs.symlink("d", "/alias")
+    followed = {"best": "s/a", "only/up": "../best", "whole": "/d/dir/a", "back": "../d/./s//a"}
+    others = {"dir": "s", "out": "../outside", "loop": "loop", "slash": "s/a/", "odd": "\udcff"}
+    others |= {"\udcff": "none", "root": "/"}
+    for name, text in (followed | others | {"big": "s/large"}).items():
+        await fs.symlink(text, f"/d/{name}")
+    await fs.snapshots.create("/d", "first")
+    for path, at in ("/d", None), ("/alias", None), ("/d", "first"):
+        states = await bucket.export(fs, path, at=at)
+        left = {key: state[:7] for key, state in states.items() if state != "written"}
+        assert left == dict.fromkeys(others, "skipped")
+        assert bucket.contents() == files | dict.fromkeys(followed, b"1") | {"big": LARGE}
+    await fs.patch("/d/s/a", 0, b"2")
+    await bucket.export(fs)
+    assert {key for key, data in bucket.contents().items() if data == b"2"} == {"s/a", *followed}
+
+
+@with_client
+async def test_a_skipped_name_fails_while_its_old_object_remains(
+    fs: AsyncClient, bucket: Bucket
+) -> None:
+    await fill(fs, dict.fromkeys(("best", "latest/a", "fifo"), b"old"), "/old")
+    await bucket.export(fs, "/old")
+    await fill(fs, {"new/a": b"new"})
+    await fs.symlink("/old/best", "/d/best")
+    await fs.symlink("new", "/d/latest")
+    await fs.mknod("/d/fifo", stat.S_IFIFO | 0o600)
+    for delete, state in (False, "failed"), (True, "skipped"):
+        for dry_run in (True, False):
+            states = await bucket.export(fs, delete=delete, dry_run=dry_run)
+            assert all(states[key].startswith(state) for key in ("best", "latest", "fifo"))
+    assert bucket.contents() == {"new/a": b"new"}
+
+
+@with_client
+async def test_objects_have_the_type_of_their_extension(fs: AsyncClient, bucket: Bucket) -> None:
+    types = {"a.HTML": "text/html", "large.mp4": "video/mp4", "a.json.gz": "application/gzip"}
+    types["plain"] = "application/octet-stream"
+    await fill(fs, dict.fromkeys(types, b"1") | {"large.mp4": LARGE})
+    await bucket.export(fs)
+    for key, kind in types.items():
+        found = bucket.call("head_object", Key=f"out/{key}")
+        assert (found["ContentType"], found.get("ContentEncoding")) == (kind, None)
+
+
 @pytest.mark.allow_logs("session .* has ended")
 @with_client
 async def test_the_whole_run_reads_one_version(
@@ -439,6 +528,9 @@ def test_a_volume_in_the_same_bucket_with_a_placed_directory(bucket: Bucket) -> 
             files = {"a": b"1", "p/b": b"2" * 5000, "p/s/large": LARGE, "q": b"3"}
             await fill(fs, files)
             await fs.patch("/d/p/b", 0, b"2")
+            await fs.symlink("../a", "/d/p/up")
+            await fs.symlink("/d/p/b", "/d/p/absolute")
+            files |= {"p/up": b"1", "p/absolute": files["p/b"]}
             alias = bucket.endpoint.replace(":", ":0", 2).replace(":0//", "://")
             for endpoint in ("", alias):
                 for prefix in ("", "own", "own/volume/new"):
@@ -471,13 +563,13 @@ def addresses(tmp_path: Path) -> Iterator[str]:
 
 
 STEPS = 12
-"""A deletion, the announcement, a marker, four requests for the large file, two small files, the
+"""The announcement, a marker, four requests for the large file, two small files, a deletion, the
 new manifest, and the deletion of two old segments."""
 
 
 @pytest.mark.long(keep=1)
 @pytest.mark.parametrize("then", ["back", "again"])
-@pytest.mark.parametrize("steps", [5, *range(1, 5), *range(6, STEPS + 2)])
+@pytest.mark.parametrize("steps", [4, *range(1, 4), *range(5, STEPS + 2)])
 def test_a_killed_export_is_completed_or_taken_back(
     addresses: str, bucket: Bucket, steps: int, then: str
 ) -> None:
@@ -518,17 +610,25 @@ def test_the_command_prints_what_it_does(
     with connect_sync(addresses) as fs:
         fs.mkdir("/d")
         fs.write_bytes("/d/a", b"123")
-        fs.symlink("a", "/d/link")
-        note = "nokv: note: link: a bucket cannot hold a symbolic link\n"
+        fs.symlink("nowhere", "/d/link")
+        note = "nokv: note: link: this symbolic link does not lead to an exported file\n"
         assert nokv("--dry-run") == (0, "write a\ndry run: 1 written (3 B), 1 skipped\n", note)
         assert nokv() == (0, "1 written (3 B), 1 skipped\n", note)
         assert fs.export_tree("/d", bucket.url, endpoint=bucket.endpoint).unchanged == 1
         fs.unlink("/d/link")
         fs.rename("/d/a", "/d/a\t")
     code, out, _ = nokv("--delete", "--json")
-    failed, deleted, totals = map(json.loads, out.splitlines())
+    failed, totals = map(json.loads, out.splitlines())
     assert (code, failed["key"], failed["state"], totals["failed"]) == (1, "a\t", "failed", 1)
-    assert deleted == {"key": "a", "state": "deleted", "size": 3}
+    assert bucket.contents() == {"a": b"123"}
     code, out, err = nokv()
     assert (code, out) == (1, "0 written (0 B), 1 failed\n")
     assert err.startswith("nokv: /d/a\\t: its path cannot be a key")
+    with connect_sync(addresses) as fs:
+        fs.unlink("/d/a\t")
+    assert nokv("--delete")[0] != 0
+    code, out, _ = nokv("--delete", "--allow-empty", "--json")
+    assert (code, json.loads(out.splitlines()[0])) == (
+        0,
+        {"key": "a", "state": "deleted", "size": 3},
+    )

@@ -913,6 +913,7 @@ class AsyncClient(ReadHandle):
         *,
         at: str | None = None,
         delete: bool = False,
+        allow_empty: bool = False,
         dry_run: bool = False,
         endpoint: str = "",
         region: str = "",
@@ -929,7 +930,8 @@ class AsyncClient(ReadHandle):
             path: the directory.
             url: `s3://BUCKET/PREFIX`; the bucket must exist.
             at: read the directory in this snapshot.
-            delete: delete each object in the manifest whose file is missing from the directory.
+            delete: delete each object in the manifest whose file is gone, unless a file fails.
+            allow_empty: let `delete` proceed although the directory has no files.
             dry_run: report the outcomes, and change nothing.
             endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
             region: the bucket's region, if its server does not name it.
@@ -945,7 +947,7 @@ class AsyncClient(ReadHandle):
         """
         from nokv.client.buckets import export, places  # botocore loads slowly
 
-        wishes = export.Wishes(at, delete, dry_run, on_start, progress, on_outcome)
+        wishes = export.Wishes(at, delete, allow_empty, dry_run, on_start, progress, on_outcome)
         target = await places.locate(self._core, url, endpoint, region, profile)
         return await export.export(self, self._options, plain_path(path), target, wishes)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import mimetypes
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -56,6 +57,14 @@ class Head(NamedTuple):
 def part_bytes(size: int) -> int:
     """Return the size of an object's parts, a multiple of BLOCK_BYTES."""
     return max(PART_BYTES, -(-size // (PARTS_MAX * BLOCK_BYTES)) * BLOCK_BYTES)
+
+
+def content_type(key: str) -> str:
+    """Return the media type that a key's extension stands for."""
+    kind, packing = mimetypes.guess_type(f"/{key}", strict=False)
+    if packing:  # with a Content-Encoding instead, readers would get other bytes than the file's
+        kind = "application/gzip" if packing == "gzip" else None
+    return kind or "application/octet-stream"
 
 
 class _Blocks(io.IOBase):
@@ -117,9 +126,11 @@ class TargetBucket(S3Client):
         if key.endswith("/"):
             return _etag((await self._call("put_object", key, Body=data))["ETag"])
 
+        attributes = self._marked | {"Content-Type": content_type(key)}
+
         async def request(client: Obstore) -> str:
             stored = await self._obstore.put_async(
-                client, self._place.key_of(key), data, attributes=self._marked, use_multipart=False
+                client, self._place.key_of(key), data, attributes=attributes, use_multipart=False
             )
             return _etag(stored["e_tag"])
 
@@ -139,7 +150,9 @@ class TargetBucket(S3Client):
 
         `read` returns the block at an offset. A part that exceeds `budget` is sent alone.
         """
-        created = await self._call("create_multipart_upload", key, Metadata=self._marked)
+        created = await self._call(
+            "create_multipart_upload", key, Metadata=self._marked, ContentType=content_type(key)
+        )
         call = partial(self._call, key=key, UploadId=created["UploadId"])
         step = part_bytes(size)
         offsets, share = enumerate(range(0, size, step), 1), min(step, budget.limit_bytes)

@@ -25,6 +25,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("url", metavar="URL", help="the target, as s3://BUCKET/PREFIX")
     add_at(parser)
     add_flag(parser, "--delete", "delete the objects of earlier exports whose files are gone")
+    add_flag(parser, "--allow-empty", "let --delete proceed although the directory has no files")
     add_flag(parser, "--dry-run", "list what would be written and deleted, and change nothing")
     add_flag(parser, "--json", "print a JSON object for each key that differs, then the totals")
     for flag, metavar, text in (
@@ -58,6 +59,7 @@ async def _export(fs: AsyncClient, options: argparse.Namespace) -> int:
             options.url,
             at=options.at or None,
             delete=options.delete,
+            allow_empty=options.allow_empty,
             dry_run=options.dry_run,
             endpoint=options.endpoint,
             region=options.region,
@@ -73,4 +75,6 @@ async def _export(fs: AsyncClient, options: argparse.Namespace) -> int:
         written = f"{totals.pop('written'):,} written ({output.size(totals.pop('written_bytes'))})"
         parts = [written, *(f"{count:,} {state}" for state, count in totals.items() if count)]
         sys.stdout.write("dry run: " * options.dry_run + ", ".join(parts) + "\n")
+        if options.delete and result.failed:
+            output.note("old objects remain until an export has no failures")
     return EXIT_FAILED if result.failed else 0

@@ -21,7 +21,7 @@ from nokv.client.buckets.export_manifest import (
 )
 from nokv.client.buckets.export_overlap import refuse_overlap
 from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
-from nokv.client.buckets.export_tree import FILLED, LEFT_OUT, Tree, Versions, folders_of, tree_at
+from nokv.client.buckets.export_tree import FILLED, Tree, Versions, folders_of, tree_at
 from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -29,17 +29,27 @@ from nokv.client.files.publish import in_parallel
 from nokv.client.paths import decode_name
 from nokv.client.trees.outcomes import CONCERNS_ALL
 from nokv.client.trees.walk import OnStart
-from nokv.errors import AlreadyExists, NokvError, NotPermitted, ObjectStoreFull, VersionNotPinned
+from nokv.errors import (
+    AlreadyExists,
+    NokvError,
+    NotFound,
+    NotPermitted,
+    NotSupported,
+    ObjectStoreFull,
+    VersionNotPinned,
+)
 from nokv.objects.listing import Lister
 from nokv.objects.target import PART_BYTES, TargetBucket
 from nokv.objects.tasks import all_or_none
 from nokv.objects.upload import Progress
+from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
 
 SAVE_BYTES: Final = 256 * 1024 * 1024
 """The manifest is saved after so many bytes, so that a killed run need not send them again."""
 
 _FATAL: Final = (*CONCERNS_ALL, ObjectStoreFull, VersionNotPinned)
+_DELETE: Final = "an export with --delete removes it, if no other file fails"
 
 
 class Wishes(NamedTuple):
@@ -47,6 +57,7 @@ class Wishes(NamedTuple):
 
     at: str | None
     delete: bool
+    allow_empty: bool
     dry_run: bool
     on_start: OnStart | None
     progress: Progress | None
@@ -65,9 +76,9 @@ async def export(
     policy, parallel = core.storage.retries, core.config.parallel
     bucket = await asyncio.to_thread(TargetBucket, target, run, policy, parallel)
     with closing(bucket), scratch_errors(), closing(open_scratch()) as database:
-        async with tree_at(fs, options, decode_name(path), wishes.at) as tree:
+        async with tree_at(fs, options, decode_name(path), wishes.at, database) as tree:
             work = _Export(core, tree, bucket, database, run, wishes)
-            await tree.walk(target.place, work.wanted, work.report)
+            await tree.walk(target.place, work.report)
             return await work.run(lister)
 
 
@@ -86,10 +97,12 @@ class _Export:
         self._core, self._tree, self._bucket = core, tree, bucket
         self._run, self._wishes = run, wishes
         self._progress = wishes.progress or (lambda _: None)
-        self.wanted: Final = Table(database, "wanted")
+        self._wanted = tree.wanted
         self._listed = Table(database, "listed")
         self._missing = Table(database, "missing")
         """The keys to write, each with the ETag of its previous object."""
+        self._blocked = Table(database, "blocked")
+        """The keys that can be written only after a deletion."""
         self._manifest = Manifest(database, bucket, run)
         self._counts: Counter[str] = Counter()
         self._failure: OSError | None = None
@@ -108,7 +121,7 @@ class _Export:
             self._failure.add_note(f"while exporting {self._tree.path_of(outcome.key)!r}")
 
     async def run(self, lister: Lister) -> ExportResult:
-        """Bring the target up to date with `wanted`."""
+        """Bring the target up to date with the tree."""
         manifest = self._manifest
         pages = lister.pages(versions=False)
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
@@ -117,13 +130,19 @@ class _Export:
         await manifest.load()
         await self._each(manifest.rows, lambda row: not self._listed.get(row.key), self._look_up)
         await self._each(manifest.rows, lambda row: bool(row.run), self._recover)
-        if self._wishes.delete:  # first, because a file may have become a directory
-            await self._each(manifest.rows, self._is_obsolete, self._delete)
+        await self._refuse_emptying()
         await self._compare()
-        if not self._wishes.dry_run:
-            await self._send()
-            if manifest.is_changed:
-                await manifest.compact()
+        await self._send(self._missing)
+        # Any old object may be the last copy of a file that was renamed and cannot be read.
+        await self._each(self._blocked, lambda row: row.size > 0, self._try_reading)
+        if not self._blocked.is_empty():
+            await self._delete_all(self._is_in_the_way)
+            await self._each(self._blocked, bool, self._check_way)
+            await self._send(self._blocked)
+        await self._delete_all(self._is_obsolete)
+        await self._each(self._tree.skipped, bool, self._skip)
+        if manifest.is_changed and not self._wishes.dry_run:
+            await manifest.compact()
         if self._failure is not None:
             if more := self._counts["failed"] - 1:
                 self._failure.add_note(f"{more:,} more failed; on_outcome receives each of them")
@@ -163,11 +182,56 @@ class _Export:
         else:
             self._manifest.remove(row.key)
 
+    async def _refuse_emptying(self) -> None:
+        """Raise NotFound if the run would delete all files, as after a mistaken path."""
+        if self._tree.has_files or self._wishes.allow_empty or not self._may_delete():
+            return
+        async for page in self._manifest.rows.pages():
+            if any(row.etag != FOLDER and self._listed.get(row.key) for row in page):
+                message = "{} has no files, so the export would delete all its objects"
+                hint = "nothing was changed; check the path, or add --allow-empty"
+                raise NotFound(message, self._tree.path_of(""), hint=hint)
+
+    def _may_delete(self) -> bool:
+        return self._wishes.delete and not self._counts["failed"]
+
     def _is_obsolete(self, row: Row) -> bool:
-        if self.wanted.get(row.key) is not None:
-            return False
-        above = filter(None, map(self.wanted.get, folders_of(row.key)))
-        return all(folder.content != LEFT_OUT for folder in above)
+        return self._wanted.get(row.key) is None
+
+    def _is_in_the_way(self, row: Row) -> bool:
+        return self._is_obsolete(row) and bool(_clash(self._blocked, row.key))
+
+    async def _try_reading(self, row: Row) -> None:
+        """Fail a blocked file that cannot be read, before anything is deleted for it."""
+        if self._wishes.dry_run:
+            return
+        try:
+            async with self._tree.blocks(row.key) as read:
+                for offset in range(0, row.size, BLOCK_BYTES):
+                    await read(offset)
+        except NokvError as error:
+            self._blocked.remove(row.key)
+            self._fail(row, error)
+
+    async def _check_way(self, row: Row) -> None:
+        """Fail a blocked key whose obstacle has remained."""
+        if other := _clash(self._listed, row.key):
+            self._blocked.remove(row.key)
+            self._fail(row, self._obstacle(other))
+
+    async def _skip(self, row: Row) -> None:
+        """Report a name without an object. It fails if readers would get old bytes for it."""
+        known = self._manifest.rows
+        old = row.key if known.get(row.key) else known.first_in(f"{row.key}/")
+        if self._listed.get(old):
+            message = f"{row.content}, and {self._bucket.url_of(old)} of an earlier export remains"
+            self._fail(row, AlreadyExists(message, hint=_DELETE))
+        else:
+            self.report(Exported(row.key, "skipped", error=NotSupported(row.content)))
+
+    async def _delete_all(self, chosen: Callable[[Row], bool]) -> None:
+        if self._may_delete():
+            await self._each(self._manifest.rows, chosen, self._delete)
 
     async def _delete(self, row: Row) -> None:
         there = self._listed.get(row.key)
@@ -186,47 +250,37 @@ class _Export:
         self._manifest.remove(row.key)
 
     async def _compare(self) -> None:
-        """Fill `_missing`, and report all other keys."""
+        """Fill `_missing` and `_blocked`, and report all other keys."""
         count = n_bytes = 0
-        async for page in self.wanted.pages():
+        async for page in self._wanted.pages():
             for row in page:
-                if row.content in (FILLED, LEFT_OUT):
+                if row.content == FILLED:
                     continue
                 there, known = self._listed.get(row.key), self._manifest.rows.get(row.key)
                 if there and (there.etag == FOLDER or known == there._replace(content=row.content)):
                     self.report(Exported(row.key, "unchanged", row.size))
-                elif error := self._obstacle(row.key, there, known):
-                    self.report(Exported(row.key, "failed", row.size, error))
-                elif self._wishes.dry_run:
-                    self.report(Exported(row.key, "written", row.size))
+                    continue
+                other = _clash(self._listed, row.key) if there is None else "" if known else row.key
+                if other and not (self._wishes.delete and self._manifest.rows.get(other)):
+                    self._fail(row, self._obstacle(other))
                 else:
-                    self._missing.put(row._replace(etag=known.etag if known else ""))
+                    table = self._blocked if other else self._missing
+                    table.put(row._replace(etag=known.etag if known else ""))
                     count, n_bytes = count + 1, n_bytes + row.size
         if self._wishes.on_start is not None and not self._wishes.dry_run:
             self._wishes.on_start(count, n_bytes)
 
-    def _obstacle(self, key: str, there: Row | None, known: Row | None) -> OSError | None:
-        """Return why a key must not be written.
-
-        Some servers hide or refuse keys below an object, and no import could use both.
-        """
-        if there is not None and known is not None:
-            return None
-        above = (folder[:-1] for folder in folders_of(key))
-        other = key if there else next(filter(self._listed.get, above), "")
-        if not other and not key.endswith("/"):
-            other = self._listed.first_in(f"{key}/")
-        if not other:
-            return None
+    def _obstacle(self, other: str) -> AlreadyExists:
+        """Return the error of a key that must not be written because of the object `other`."""
         url = self._bucket.url_of(other)
         if self._manifest.rows.get(other) is None:
             message = f"{url} exists, and no export has written it"
             return AlreadyExists(message, hint="delete that object, or export to another prefix")
         message = f"{url} of an earlier export is in the way"
-        return AlreadyExists(message, hint="let the export delete what the directory no longer has")
+        return AlreadyExists(message, hint=_DELETE)
 
-    async def _send(self) -> None:
-        """Write all keys of `_missing`, each after the manifest has announced it."""
+    async def _send(self, table: Table) -> None:
+        """Write all keys of a table, each after the manifest has announced it."""
         slots = asyncio.Semaphore(self._core.config.parallel)
         budget = self._core.storage.upload_budget
 
@@ -239,7 +293,11 @@ class _Export:
             task.add_done_callback(lambda _: budget.release(share))
 
         async with all_or_none() as tasks:
-            async for page in self._missing.pages():
+            async for page in table.pages():
+                if self._wishes.dry_run:
+                    for row in page:
+                        self.report(Exported(row.key, "written", row.size))
+                    continue
                 self._manifest.add(*[row._replace(content="", run=self._run) for row in page])
                 await self._manifest.save()
                 small = []
@@ -276,3 +334,12 @@ class _Export:
         if self._unsaved_bytes >= SAVE_BYTES:
             self._unsaved_bytes = 0
             await self._manifest.save()
+
+
+def _clash(table: Table, key: str) -> str:
+    """Return a key of a table that is a file where `key` has a folder, or the reverse; or empty.
+
+    Some servers hide or refuse keys below an object, and no import could use both.
+    """
+    above = next(filter(table.get, (folder[:-1] for folder in folders_of(key))), "")
+    return above or ("" if key.endswith("/") else table.first_in(f"{key}/"))

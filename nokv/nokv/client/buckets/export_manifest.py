@@ -73,6 +73,10 @@ class Table:
         found = self._run("SELECT * FROM {} WHERE key = ?", key)
         return Row(*found[0]) if found else None
 
+    def is_empty(self) -> bool:
+        """Return whether it has no rows."""
+        return not self._run("SELECT 1 FROM {} LIMIT 1")
+
     def first_in(self, folder: str) -> str:
         """Return the first key that begins with `folder`, which ends with a slash; or empty."""
         end = folder[:-1] + "0"

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    aclosing,
+    asynccontextmanager,
+)
 from copy import copy
+from functools import partial
 from itertools import groupby
 from typing import Final, Protocol
 
@@ -17,26 +24,29 @@ from nokv.client.buckets.export_results import Exported
 from nokv.client.buckets.places import MANIFEST
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.entries import SKIPPED, Entry
+from nokv.client.entries import SKIPPED, Entry, file_type
 from nokv.client.files import many
 from nokv.client.files.bodies import EAGER_CHUNKS, fetch_map
+from nokv.client.files.publish import in_parallel
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
-from nokv.errors import FileTooLarge, InvalidArgument, NotSupported
+from nokv.errors import (
+    FileTooLarge,
+    InvalidArgument,
+    NotFound,
+    OutsideRoot,
+)
 from nokv.objects.port import Data
 from nokv.objects.target import TARGET_BYTES_MAX, ReadBlock
-from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import shard_of
 from nokv.types.sources import Place, key_flaw
 from nokv.types.values import At, FileType, StoredChunk
 
-LEFT_OUT: Final = "left out"
-"""As content: the file or directory could not be read, so its objects must remain."""
 FILLED: Final = "filled"
 """As content: the directory needs no marker, and keeps one that it has."""
 
 _KINDS: Final = {
-    FileType.SYMLINK: "a symbolic link",
     FileType.FIFO: "a FIFO",
     FileType.SOCKET: "a socket",
 }
@@ -58,13 +68,26 @@ class Tree:
         core, options: the client, and how it reads.
         path: the directory.
         handles: a pin or snapshot by the key of its directory: "" and each placed directory.
+        database: receives the tables that `walk` fills.
     """
 
     def __init__(
-        self, core: Core, options: Options, path: str, handles: dict[str, ReadHandle]
+        self,
+        core: Core,
+        options: Options,
+        path: str,
+        handles: dict[str, ReadHandle],
+        database: sqlite3.Connection,
     ) -> None:
         self._core, self._options = core, options
         self._path, self._handles = path, handles
+        self.wanted: Final = Table(database, "wanted")
+        """The files, directories and links that get objects."""
+        self.skipped: Final = Table(database, "skipped")
+        """The names that a bucket cannot hold, with the reason as content."""
+        self._links = Table(database, "links")
+        """The symbolic links, with the key of their file as content."""
+        self.has_files = False
 
     def path_of(self, key: str) -> str:
         """Return the path of a key."""
@@ -74,21 +97,30 @@ class Tree:
         tops = folders_of(key) if len(self._handles) > 1 else []
         return self._handles[next((top for top in reversed(tops) if top in self._handles), "")]
 
+    def _file(self, key: str) -> str:
+        """Return the key of the regular file that has the bytes of a wanted key."""
+        return link.content if (link := self._links.get(key)) else key
+
     async def read_many(
         self, rows: Sequence[Row]
     ) -> AsyncGenerator[tuple[Row, bytes | Exception], None]:
         """Yield each row with the bytes of its file, or with its error."""
-        for handle, group in groupby(rows, lambda row: self._handle(row.key)):
-            by_path: dict[AnyPath, Row] = {self.path_of(row.key): row for row in group}
+        files = [(self._file(row.key), row) for row in rows]
+        for handle, group in groupby(files, lambda one: self._handle(one[0])):
+            by_path: dict[AnyPath, list[Row]] = {}
+            for key, row in group:
+                by_path.setdefault(self.path_of(key), []).append(row)
             contents = handle.read_many(by_path, return_errors=True)
             assert isinstance(contents, AsyncGenerator)
             async with aclosing(contents):
                 async for path, data in contents:
-                    yield by_path[path], data
+                    for row in by_path[path]:
+                        yield row, data
 
     @asynccontextmanager
     async def blocks(self, key: str) -> AsyncIterator[ReadBlock]:
         """Open a file, and yield a function that reads its blocks without a copy."""
+        key = self._file(key)
         async with self._handle(key).open(self.path_of(key)) as file:
             core = await self._core.shards.core(shard_of(file.body.at_version))
             reader = copy(await core.reader())
@@ -100,17 +132,18 @@ class Tree:
 
             yield read
 
-    async def walk(self, place: Place, wanted: Table, report: Callable[[Exported], None]) -> None:
-        """Add a row for each file and directory to `wanted`. Report all that is left out."""
+    async def walk(self, place: Place, report: Callable[[Exported], None]) -> None:
+        """Fill `wanted` and `skipped`, and report the names that fail."""
+        wanted = self.wanted
 
         def leave_out(key: str, error: OSError) -> None:
-            wanted.put(Row(key, content=LEFT_OUT))
             report(Exported(key, "failed", error=error))
 
         async def add_files(folder: str, files: list[Row]) -> None:
             async for row, error in self._identified(folder, files):
                 if error is None:
                     wanted.put(row)
+                    self.has_files = True
                 else:
                     leave_out(row.key, error)
 
@@ -120,8 +153,14 @@ class Tree:
             async for entry in self._handle(folder).scandir(self.path_of(folder)):
                 assert entry.attr is not None
                 key = folder + entry.name + "/" * entry.is_dir()
-                if refused := _refusal(place, key, entry):
-                    report(refused)
+                if (reason := _why_skipped(entry)) or entry.is_symlink():
+                    if refused := _refusal(place, key, 0):  # so it has no old object either
+                        report(Exported(key, "skipped", error=refused))
+                    else:
+                        (self.skipped if reason else self._links).put(Row(key, content=reason))
+                    continue
+                if refused := _refusal(place, key, entry.attr.size):
+                    leave_out(key, refused)
                     continue
                 content = FILLED
                 if entry.is_dir():
@@ -139,6 +178,55 @@ class Tree:
                 wanted.put(Row(folder, content=content))
 
         await add_directory("")
+        await self._add_links()
+
+    async def _add_links(self) -> None:
+        """Add each symbolic link that leads to a wanted file, and skip the others."""
+
+        async def add(top: str, link: Row) -> None:
+            path = await self._resolve(top + link.key, top)
+            file = self.wanted.get(path.removeprefix(top)) if path.startswith(top) else None
+            if file is None or file.key.endswith("/"):
+                reason = "this symbolic link does not lead to an exported file"
+                self.skipped.put(link._replace(content=reason))
+            else:
+                self._links.put(link._replace(content=file.key))
+                above = [Row(folder, content=FILLED) for folder in folders_of(link.key)[-1:]]
+                self.wanted.put(file._replace(key=link.key), *above)
+
+        async for page in self._links.pages():
+            top = await self._resolve(self._path, "") or child(self._path, "")
+            await in_parallel(page, partial(add, top), self._core.config.parallel)
+
+    async def _resolve(self, path: str, top: str) -> str:
+        """Return a path without links, with a final slash for a directory; or empty if it fails.
+
+        `top` is that result for the exported directory, once it is known. The cluster cannot
+        resolve the path, because each placed directory has a pin of its own.
+        """
+        done, todo, hops = "/", path.split("/"), 0
+        while todo and done.endswith("/") and hops <= SYMLINK_HOPS_MAX:
+            name = todo.pop(0)
+            step = done + name
+            key = step.removeprefix(top) if top and step.startswith(top) else ""
+            if name in ("", ".", ".."):
+                done = done[:-1].rpartition("/")[0] + "/" if name == ".." else done
+            elif key and key_flaw(key):
+                return ""
+            elif top.startswith(f"{step}/") or self.wanted.get(f"{key}/"):
+                done = f"{step}/"
+            else:
+                handle, where = self._handle(key), self.path_of(key) if key else step
+                try:
+                    kind = file_type(await handle.lstat(where))
+                except (*SKIPPED, NotFound, OutsideRoot):
+                    return ""
+                if kind == FileType.SYMLINK:
+                    target, hops = await handle.readlink(where), hops + 1
+                    done, todo = "/" if target[0] == "/" else done, target.split("/") + todo
+                else:
+                    done = step + "/" * (kind == FileType.DIRECTORY)
+        return "" if todo else done
 
     async def _identified(
         self, folder: str, files: list[Row]
@@ -180,7 +268,7 @@ class Tree:
 
 @asynccontextmanager
 async def tree_at(
-    fs: Versions, options: Options, path: str, snapshot: str | None
+    fs: Versions, options: Options, path: str, snapshot: str | None, database: sqlite3.Connection
 ) -> AsyncIterator[Tree]:
     """Yield a directory as a snapshot shows it, or else pinned on each of its shards."""
     async with AsyncExitStack() as stack:
@@ -192,7 +280,7 @@ async def tree_at(
             for placed in await fs.core.shards.below(encode_name(path)):
                 key = decode_name(placed.path).removeprefix(child(path, "")) + "/"
                 handles[key] = await stack.enter_async_context(fs.pinned(placed.path))
-        yield Tree(fs.core, options, path, handles)
+        yield Tree(fs.core, options, path, handles, database)
 
 
 def folders_of(key: str) -> list[str]:
@@ -200,25 +288,25 @@ def folders_of(key: str) -> list[str]:
     return [key[: at + 1] for at, character in enumerate(key) if character == "/"]
 
 
-def _refusal(place: Place, key: str, entry: Entry) -> Exported | None:
-    """Return why an entry gets no object; None if it gets one."""
-    assert entry.attr is not None
-    error: OSError
+def _why_skipped(entry: Entry) -> str:
+    """Return why a bucket cannot hold an entry; empty if it can."""
     if entry.name == MANIFEST or entry.path == f"/{reserved.NAME.decode()}":
         owner = "the manifest of an export" if entry.name == MANIFEST else "NoKV itself"
-        return Exported(key, "skipped", error=NotSupported(f"its name is reserved for {owner}"))
-    if not (entry.is_file() or entry.is_dir()):
-        error = NotSupported(f"a bucket cannot hold {_KINDS.get(entry.file_type, 'a device')}")
-        return Exported(key, "skipped", error=error)
-    whole = place.key_of(key + "x" * entry.is_dir())
+        return f"its name is reserved for {owner}"
+    if entry.is_file() or entry.is_dir() or entry.is_symlink():
+        return ""
+    return f"a bucket cannot hold {_KINDS.get(entry.file_type, 'a device')}"
+
+
+def _refusal(place: Place, key: str, size: int) -> OSError | None:
+    """Return why a file or directory cannot get an object; None if it can."""
+    whole = place.key_of(key + "x" * key.endswith("/"))
     # On SeaweedFS, `a\b` would replace the object `a/b`.
     if flaw := key_flaw(whole) or "some servers turn its backslash into a slash" * ("\\" in whole):
-        error = InvalidArgument(f"its path cannot be a key, because {flaw}", hint="rename it")
-    elif entry.attr.size > TARGET_BYTES_MAX:
-        error = FileTooLarge("an object cannot be larger than 5 TiB", hint="split the file")
-    else:
-        return None
-    return Exported(key, "failed", error=error)
+        return InvalidArgument(f"its path cannot be a key, because {flaw}", hint="rename it")
+    if size > TARGET_BYTES_MAX:
+        return FileTooLarge("an object cannot be larger than 5 TiB", hint="split the file")
+    return None
 
 
 def _encoded(index: int, chunk: StoredChunk) -> bytes:
