@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nokv.local.folder import ClusterFolder, NodePorts
+from nokv.types.formats import RELEASED_FORMATS
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 CREATE = """
@@ -25,12 +26,17 @@ create(Path(path), [NodePorts(*member) for member in members], settings=settings
 """
 
 
+def released_before(state_format: int) -> list[int]:
+    """Return the released formats that lack the features of a format."""
+    return [number for number in RELEASED_FORMATS if number < state_format]
+
+
 def unpack_released(folder: Path, state_format: int) -> dict[str, str]:
     """Unpack the packages of a release; return the environment that runs them."""
     with tarfile.open(FIXTURES / f"packages-format-{state_format}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
         archive.extractall(folder)
-    return {"PYTHONPATH": f"{folder / 'nokv'}:{folder / 'replication'}"}
+    return {"PYTHONPATH": ":".join(str(folder / name) for name in ("nokv", "replication", "fuse"))}
 
 
 def create_cluster(

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.cluster.builds import create_cluster, unpack_released
+from tests.cluster.builds import create_cluster, released_before, unpack_released
 from tests.cluster.conftest import Nokv
 from tests.cluster.test_backup import RestoredNode
 from tests.cluster.test_upgrade import until
@@ -25,7 +25,7 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts
 from nokv.local.ports import free_ports
 from nokv.testing.s3server import S3Server
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.sources import RemoveSource
 
 pytestmark = [pytest.mark.cluster, pytest.mark.s3]
@@ -211,7 +211,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("released", RELEASED_FORMATS)
+@pytest.mark.parametrize("released", released_before(FOREIGN_FORMAT))
 @pytest.mark.long
 def test_released_clients_never_misread_an_import(
     released: int, bucket: Bucket, tmp_path: Path

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from tests.cluster.builds import create_cluster, unpack_released
-from tests.fixtures import data_directory
+from tests.fixtures import data_directory, features
 
 from nokv.admin.restore import restore
 from nokv.client import AsyncClient, connect
@@ -26,8 +26,9 @@ from nokv.local.ports import free_ports
 from nokv.objects.local import LocalStore
 from nokv.server.config import load
 from nokv.testing.evidence import compare_digests
+from nokv.testing.s3server import S3Server
 from nokv.testing.writers import Writer, check_writers, writing
-from nokv.types.formats import FIRST_STATE_FORMAT, RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, FOREIGN_FORMAT, RELEASED_FORMATS, STATE_FORMAT
 from nokv.types.values import InodeFlag
 
 pytestmark = pytest.mark.cluster
@@ -146,6 +147,19 @@ def load_of(
         process.wait()
 
 
+@contextmanager
+def released_cluster(build: dict[str, str], released: int, home: Path) -> Iterator[LocalCluster]:
+    """Run three nodes of a released build."""
+    ports = free_ports(9, random.Random())
+    members = [NodePorts(i + 1, *ports[3 * i : 3 * i + 3]) for i in range(3)]
+    with LocalCluster(create_cluster(build, home, members, FAST)) as cluster:
+        for node in cluster.nodes:
+            cluster.start_node(node, build)
+        cluster.wait_ready(timeout_s=DEADLINE_S)
+        until(lambda: formats(cluster) == [(released, released)] * 3)
+        yield cluster
+
+
 async def fill_released(cluster: LocalCluster, *, sharded: bool) -> None:
     """Create `/other`, on a second shard if the release has them, with an immutable file."""
     async with connect(cluster.addresses, token=cluster.folder.token) as fs:
@@ -168,6 +182,7 @@ async def check_old_flags(cluster: LocalCluster, shard: int) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("released", RELEASED_FORMATS)
+@pytest.mark.long(keep=2)
 def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_path: Path) -> None:
     """No node stops, and clients of both builds work with nodes of both builds."""
     released_build = unpack_released(tmp_path / "released", released)
@@ -201,14 +216,7 @@ def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_
             await wait_for_work()
         await equal_digests(cluster)
 
-    ports = free_ports(9, random.Random())
-    members = [NodePorts(i + 1, *ports[3 * i : 3 * i + 3]) for i in range(3)]
-    folder = create_cluster(released_build, tmp_path / "cluster", members, FAST)
-    with LocalCluster(folder) as cluster:
-        for node in cluster.nodes:
-            cluster.start_node(node, released_build)
-        cluster.wait_ready(timeout_s=DEADLINE_S)
-        until(lambda: formats(cluster) == [(released, released)] * 3)
+    with released_cluster(released_build, released, tmp_path / "cluster") as cluster:
         asyncio.run(fill_released(cluster, sharded=sharded))
         assert (checked := fsck(cluster, {})).returncode == 0, checked.stderr
         with (
@@ -227,6 +235,43 @@ def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_
         cluster.restart(node, DEADLINE_S)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.s3
+@pytest.mark.parametrize("released", [one for one in RELEASED_FORMATS if one >= FOREIGN_FORMAT])
+def test_features_are_in_use_during_an_upgrade(released: int, s3: S3Server, tmp_path: Path) -> None:
+    """After each restart, each build's client goes on with the work that the other one began."""
+    builds = {"old": unpack_released(tmp_path / "released", released), "new": {}}
+
+    def use(build: str, top: str) -> None:
+        arguments = features.__file__, cluster.folder.path, top, data_directory.ENDPOINT
+        environ = os.environ | builds[build]
+        subprocess.run([sys.executable, *arguments], env=environ, check=True, timeout=DEADLINE_S)
+
+    async def lead(node: int) -> None:
+        async with cluster.admin(DEADLINE_S) as admin:
+            await admin.transfer(node)
+
+    with (
+        data_directory.imported_bucket(s3),
+        released_cluster(builds["old"], released, tmp_path / "cluster") as cluster,
+    ):
+        for node, leader in ((1, 1), (2, 3), (3, 2)):
+            use("old", f"/old-{node}")
+            use("new", f"/new-{node}")
+            assert cluster.stop(node) == 0
+            cluster.restart(node, DEADLINE_S)
+            asyncio.run(lead(leader))
+            if node == 3:
+                cluster.wait_upgraded(DEADLINE_S)
+            use("new", f"/old-{node}")
+            use("old", f"/new-{node}")
+            asyncio.run(equal_digests(cluster))
+        use("old", "/upgraded")
+        use("new", "/upgraded")
+        assert (checked := fsck(cluster, {})).returncode == 0, checked
+
+
 async def use_released_records(fs: AsyncClient) -> None:
     """Locks, flags and private copies of a fixture still have their effects."""
     for path in data_directory.LOCKED:
@@ -240,8 +285,11 @@ async def use_released_records(fs: AsyncClient) -> None:
 
 
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
+@pytest.mark.s3
 @pytest.mark.parametrize("kept", data_directory.kept(), ids=lambda path: path.name)
-def test_a_node_serves_from_a_data_directory_of_every_format(kept: Path, tmp_path: Path) -> None:
+def test_a_node_serves_from_a_data_directory_of_every_format(
+    kept: Path, s3: S3Server, tmp_path: Path
+) -> None:
     """The store of the directory is behind its log, whose tail has to be applied again."""
     home = tmp_path / "cluster"
     ports = NodePorts(1, *free_ports(3, random.Random()))
@@ -255,10 +303,19 @@ def test_a_node_serves_from_a_data_directory_of_every_format(kept: Path, tmp_pat
             if store is not None:
                 assert await data_directory.contents(fs) == text["contents"]
                 await use_released_records(fs)
+            if "secrets" in text:
+                assert await features.are_writes_held(fs, data_directory.HELD)
+                assert await features.is_delegated(fs, f"{data_directory.FEATURES}/delegated")
+                await features.go_on(
+                    fs, cluster.addresses, data_directory.FEATURES, text["secrets"]
+                )
             await fs.mkdir("/and-goes-on")
             return found
 
-    with LocalCluster(folder) as cluster:
+    with (
+        data_directory.imported_bucket(s3),
+        LocalCluster(folder) as cluster,
+    ):
         cluster.start_node(1)
         cluster.wait_ready()
         cluster.wait_upgraded()
@@ -275,8 +332,9 @@ def test_a_node_serves_from_a_data_directory_of_every_format(kept: Path, tmp_pat
 
 
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
+@pytest.mark.s3
 @pytest.mark.parametrize("kept", data_directory.kept()[1:], ids=lambda path: path.name)
-def test_a_backup_of_a_released_build_is_restored(kept: Path, tmp_path: Path) -> None:
+def test_a_backup_of_a_released_build_is_restored(kept: Path, s3: S3Server, tmp_path: Path) -> None:
     text = data_directory.unpack(kept, tmp_path)
     ports = NodePorts(1, *free_ports(3, random.Random()))
     folder = adopt(tmp_path / "new", ports, {"worker.enabled": False, "disk.reserve_bytes": 0})
@@ -296,7 +354,7 @@ def test_a_backup_of_a_released_build_is_restored(kept: Path, tmp_path: Path) ->
         async with connect(cluster.addresses, store=store) as fs:
             return await data_directory.contents(fs)
 
-    with LocalCluster(folder) as cluster:
+    with data_directory.imported_bucket(s3), LocalCluster(folder) as cluster:
         cluster.start_node(1)
         cluster.wait_ready(timeout_s=DEADLINE_S)
         assert asyncio.run(read()) == text["backup"]

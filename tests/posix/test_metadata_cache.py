@@ -256,7 +256,7 @@ def test_released_builds_write_into_delegated_directories(
     old = f"env PYTHONPATH={build['PYTHONPATH']} {sys.executable} -m nokv.cli"
     top = f"released-{released}"
     writes = {"client": f"printf new > /mnt/new; {old} put /mnt/new /{top}/client/f"}
-    if (tmp_path / "released/nokv/nokv/mount").exists():
+    if released > 1:
         space.shell(f"mkdir /mnt/old; {old} mount /mnt/old --daemon --log {space.log}")
         writes["mount"] = f"printf new > /mnt/old/{top}/mount/f"
     fs.publish(f"/{top}", {f"{name}/f": b"old" for name in writes})

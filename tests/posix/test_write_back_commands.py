@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.request import urlopen
 
 import pytest
-from tests.cluster.builds import unpack_released
+from tests.cluster.builds import released_before, unpack_released
 from tests.posix.conftest import NOKV, Namespace
 from tests.posix.test_fstab import fstab
 from tests.posix.test_metadata_cache import counter, until
@@ -24,7 +24,7 @@ from nokv.client.sync import Client
 from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
 from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import RELEASED_FORMATS, WRITE_BACK_FORMAT
 from nokv_fuse.process.workspace import SESSION_S
 
 __all__ = ["fstab"]
@@ -184,7 +184,7 @@ def test_the_variable_is_for_runs_only(namespace: Namespace, fs: Client) -> None
 @pytest.mark.mount
 def test_an_old_cluster(tmp_path: Path) -> None:
     with (
-        serving(tmp_path, RELEASED_FORMATS[-1]) as (old, _),
+        serving(tmp_path, released_before(WRITE_BACK_FORMAT)[-1]) as (old, _),
         Namespace(old.addresses, tmp_path) as space,
         nokv.connect_sync(old.addresses) as fs,
     ):

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
+from tests.cluster.builds import released_before
 from tests.unit.client.loopback import Cluster, cluster
 
 from nokv.client import AsyncClient
@@ -13,7 +14,7 @@ from nokv.client.moving import move
 from nokv.client.views import create_temporary
 from nokv.errors import NotADirectory, NotSupported, OutsideRoot
 from nokv.types.commands import ReserveNames
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, STATE_FORMAT
 from nokv.types.limits import LOG_RECORDS_MAX
 from nokv.types.values import Caller
 
@@ -94,7 +95,7 @@ def test_an_old_cluster_has_only_snapshots() -> None:
         found = await fs.lineage("/repo/d/plain")
         assert (found.maker, len(found.gaps)) == (None, 1)
 
-    run(test, RELEASED_FORMATS[-1])
+    run(test, released_before(MERGE_FORMAT)[-1])
 
 
 def test_each_file_has_its_own_maker() -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
+from tests.cluster.builds import released_before
 from tests.unit.client.loopback import client, cluster
 
 from nokv.client import AsyncClient
@@ -23,7 +24,7 @@ from nokv.errors import (
     Remedy,
 )
 from nokv.types.commands import DelegateWrites
-from nokv.types.formats import RELEASED_FORMATS
+from nokv.types.formats import WRITE_BACK_FORMAT
 from nokv.types.values import Caller, InodeFlag
 
 ALICE = Caller(1000, 1000)
@@ -251,7 +252,7 @@ def test_an_incomplete_copy_needs_force() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("released", RELEASED_FORMATS)
+@pytest.mark.parametrize("released", released_before(WRITE_BACK_FORMAT))
 def test_released_formats_have_nothing_incomplete(released: int) -> None:
     async def main() -> None:
         async with cluster(1, state_format=released) as running, running.connect() as fs:

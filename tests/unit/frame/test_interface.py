@@ -32,6 +32,7 @@ from nokv.types.formats import RELEASED_FORMATS
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 PARTS = ("Snapshots", "Workspaces", "TrashCan", "Runs", "ShardSet", "SnapshotView", "PinnedView")
 PARTS += ("AsyncReader", "AsyncWriter", "AsyncTextReader", "AsyncTextWriter", "AsyncLock", "Watch")
+PARTS += ("Sources", "Tokens")
 """Classes whose methods the reference shows without their names."""
 
 

@@ -23,9 +23,9 @@ def replicated(answer: bytes, state_format: int) -> object:
 
 
 def need_same_fields(old: Result, new: Result) -> None:
-    """A client finds in the text of a released node what this build sends as fields."""
+    """A client finds in the answer of a released node what this build sends as fields."""
     if new.fields is not None and new.message == old.message and new.message.isascii():
-        assert error_fields(old.message, old.hint) == new.fields, old
+        assert (old.fields or error_fields(old.message, old.hint)) == new.fields, old
 
 
 @pytest.mark.parametrize("released", RELEASED_FORMATS)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
+from tests.cluster.builds import released_before
 from tests.unit.rules import Rule
 from tests.unit.server.shard.test_recalls import Call as Answered
 from tests.unit.state.shard import ROOT, Shard, at
@@ -32,7 +33,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.delegations import Delegate, EndRecalls
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import DELEGATIONS_FORMAT, STATE_FORMAT
 from nokv.types.results import WritesDelegated
 from nokv.types.values import At
 from nokv.types.views import WorkspaceCreate
@@ -331,7 +332,7 @@ async def test_a_node_that_stops_leading_waits_for_no_writer(node: Node) -> None
     assert held.codes() + under_way.codes() == [NotReady.code] * 2
 
 
-@pytest.mark.parametrize("released", RELEASED_FORMATS)
+@pytest.mark.parametrize("released", released_before(DELEGATIONS_FORMAT))
 def test_released_formats_refuse_the_commands(released: int) -> None:
     node = Node(released)
     call = node.send(node.commands(Delegate(0, 1, 1), EndRecalls((1,))))

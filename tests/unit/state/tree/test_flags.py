@@ -4,6 +4,7 @@ import random
 from contextlib import suppress
 
 import pytest
+from tests.cluster.builds import released_before
 from tests.unit.state.counting import work
 from tests.unit.state.shard import ALICE, at
 from tests.unit.state.viewing import CENTURY_NS, Views, tree
@@ -28,7 +29,7 @@ from nokv.types.commands import (
     StageMode,
     StageSwap,
 )
-from nokv.types.formats import RELEASED_FORMATS, STATE_FORMAT
+from nokv.types.formats import FLAGS_BELOW_FORMAT, STATE_FORMAT
 from nokv.types.reads import ReadDir
 from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import InodeFlag
@@ -100,7 +101,7 @@ def test_a_flag_protects_the_tree_until_it_is_cleared(way, path, value):
 
 
 @pytest.mark.parametrize("at_once", [1, 1000])
-@pytest.mark.parametrize("released", RELEASED_FORMATS)
+@pytest.mark.parametrize("released", released_before(FLAGS_BELOW_FORMAT))
 def test_flags_of_a_released_format_count_from_the_upgrade_on(released, at_once, monkeypatch):
     monkeypatch.setattr(internal, "SCAN_AT_ONCE", at_once)
     monkeypatch.setattr(reap, "SCANNED_PER_RECORD", 2)
@@ -199,7 +200,7 @@ def test_the_search_is_bounded(monkeypatch):
 
 def test_the_names_of_unflagged_files_cost_nothing():
     def cost(names):
-        shard = tree(RELEASED_FORMATS[-1])
+        shard = tree(released_before(FLAGS_BELOW_FORMAT)[-1])
         for number in range(names):
             shard.mkdir(f"n{number}")
             shard.do(Link(at("a/x"), at(f"n{number}"), b"x"))
@@ -260,7 +261,7 @@ def test_the_index_finds_what_a_walk_finds(seed, monkeypatch):
     monkeypatch.setattr(reap, "SCANNED_PER_RECORD", 1)
     within = flags._ends_within  # so that small trees are searched by the index too
     monkeypatch.setattr(flags, "_ends_within", lambda search, _: within(search, 10**6))
-    rng, shard = random.Random(seed), tree(RELEASED_FORMATS[-1])
+    rng, shard = random.Random(seed), tree(released_before(FLAGS_BELOW_FORMAT)[-1])
     for name in ("kept", "ballast"):
         shard.create(name)
     flag(shard, "kept")
