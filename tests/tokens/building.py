@@ -628,6 +628,10 @@ REFUSED: dict[type, Builder] = {
         d.label(), bytes(32), UID, UID, (), tuple(d.world.paths), 0
     ),
     tokens.RevokeToken: lambda _: tokens.RevokeToken("agent"),
+    tokens.ExtendToken: lambda _: tokens.ExtendToken("agent", 0),
+    tokens.ContinueToken: lambda _: tokens.ContinueToken(bytes(32), bytes(32)),  # without a secret
+    tokens.ForgetNamed: lambda d: tokens.ForgetNamed(d.some_session(), 99),
+    tokens.ListNamed: lambda d: tokens.ListNamed(d.some_session(), 0, 99),
     Import: lambda d: Import(
         d.address(is_directory), 1, "", (ImportedFile("new", 4, 1, "etag", ""),), 0o666
     ),

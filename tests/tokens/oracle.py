@@ -40,7 +40,7 @@ _META_FOLLOWING = (
     *(keys.TRACK_PREFIX, keys.TRACKED_PREFIX, keys.GRAFT_PREFIX, keys.KEPT_PREFIX),
     *(keys.PACK_PREFIX, keys.LIVE_PREFIX, keys.CHANGED_PREFIX, keys.SESSION_PIN_PREFIX),
     *(keys.LOGGED_PREFIX, keys.LOG_RECORD_PREFIX, keys.TRASH_OF_PREFIX, keys.SCOPE_PREFIX),
-    *(keys.TOKEN_SESSION_PREFIX, keys.FLATTEN_PREFIX, keys.FLATTEN_TODO_PREFIX),
+    *(keys.TOKEN_SESSION_PREFIX, keys.FLATTEN_PREFIX, keys.FLATTEN_TODO_PREFIX, keys.NAMED_PREFIX),
 )
 """Indexes, counts and history, which change only with the rows that they follow."""
 

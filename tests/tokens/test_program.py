@@ -11,6 +11,7 @@ from tests.tokens.program import KINDS, Program
 
 from nokv.state.scopes.needs import NEEDS, never
 from nokv.types.commands import MergeStep
+from nokv.types.tokens import ContinueToken
 
 PROGRAMS = 20
 """Of each seed."""
@@ -21,7 +22,7 @@ SUCCESSES_MIN = 4
 def test_each_kind_has_a_builder_and_a_row_in_the_table() -> None:
     assert set(BUILDERS) == {*COMMANDS, *READS}
     assert set(NEEDS) == {*COMMANDS, *READS, *get_args(MergeStep)}
-    assert {kind for kind, need in NEEDS.items() if need is never} == set(REFUSED)
+    assert {kind for kind, need in NEEDS.items() if need is never} == set(REFUSED) - {ContinueToken}
 
 
 def _run(seed: int, programs: int, focused_steps: int) -> None:

@@ -13,7 +13,7 @@ from tests.tokens.world import DAY_NS, UID, built
 from nokv.state.check.invariants import checks
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.types.tokens import NEVER, CreateToken, RevokeToken
+from nokv.types.tokens import NEVER, CreateToken, ExtendToken, RevokeToken
 
 
 def _check(store: Store) -> None:
@@ -24,16 +24,17 @@ def _check(store: Store) -> None:
 def test_the_rows_of_tokens_remain_consistent(seed: int) -> None:
     world, random, done = built(0), Random(seed), Counter[type]()
     world.twins.restore()
-    for _ in range(60):
+    for _ in range(100):
         name, ttl_ns = random.choice("abc"), random.choice((NEVER, DAY_NS))
         create = CreateToken(name, random.randbytes(32), UID, UID, (), tuple(world.paths), ttl_ns)
-        op = create if random.randrange(3) else RevokeToken(name)
+        op = random.choice((create, create, RevokeToken(name), ExtendToken(name, 2 * ttl_ns)))
         world.twins.now_ns += random.choice((0, 0, DAY_NS, 4 * DAY_NS))
         with suppress(Refused):
             world.do(op)
             done[type(op)] += 1
         _check(world.twins.full.store)
     assert done[RevokeToken]
+    assert done[ExtendToken]
     assert world.twins.full.machine.counters.tokens < done[CreateToken], "some are forgotten"
 
 

@@ -36,7 +36,7 @@ from nokv.types.reads import (
     ScanDir,
 )
 from nokv.types.sources import Import, ImportedFile
-from nokv.types.tokens import FindScopes
+from nokv.types.tokens import NAMED_OBJECT, FindScopes, ForgetNamed, ListNamed
 from nokv.types.trash import EmptyTrash, Trash
 from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks
 from nokv.types.views import (
@@ -80,6 +80,20 @@ def test_requests_of_operators_and_nodes_are_forbidden() -> None:
     for kind, build in REFUSED.items():
         with refused(errors.Forbidden):
             (p.read if kind in READS else p.do)(build(p.draw))
+
+
+def test_the_objects_of_a_publish_are_listed_until_they_are_checked() -> None:
+    p = Program(0)
+    upload = p.do(c.LeaseUploads(1)).first
+    file = c.PublishPacked(
+        p.world.at("team/me"), b"packed", c.PublishMode.CREATE, 0o666, 4, upload, 0
+    )
+    p.do(c.Atomic((c.Pack(upload, 8, bytes(8)), file)))
+    listing = ListNamed(p.draw.session, upload, upload)
+    p.world.do(ForgetNamed(p.draw.session, upload - 1))
+    assert p.twins.ask(listing).uploads == ((upload, NAMED_OBJECT.pack(0, 0, 0, 8)),)
+    p.world.do(ForgetNamed(p.draw.session, upload))
+    assert not p.twins.ask(listing).uploads
 
 
 def test_a_node_learns_which_views_a_token_covers() -> None:

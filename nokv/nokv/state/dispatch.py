@@ -20,6 +20,7 @@ from nokv.state.ops import (
     merge,
     merge_steps,
     move_to_trash,
+    named_objects,
     place,
     publish,
     publish_packed,
@@ -58,6 +59,7 @@ from nokv.types.commands import (
 from nokv.types.delegations import Delegate
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
+from nokv.types.tokens import ContinueToken
 from nokv.types.views import CloneFirst
 
 __all__ = ["SESSIONLESS", "check_arguments", "check_caller", "run"]
@@ -71,6 +73,7 @@ SESSIONLESS: tuple[type, ...] = (
     MakeTree,
     Displace,
     Delegate,
+    ContinueToken,
     *INTERNAL_OPS,
 )
 """Operations that may run without a session."""
@@ -109,6 +112,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **merge.HANDLERS,
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
+    **named_objects.HANDLERS,
     **scope.HANDLERS,
     **import_objects.HANDLERS,
 }

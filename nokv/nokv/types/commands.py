@@ -26,7 +26,14 @@ from nokv.types.shards import (
     RemoveShard,
 )
 from nokv.types.sources import AddSource, Import, RemoveSource
-from nokv.types.tokens import CreateToken, MakeScope, RevokeToken
+from nokv.types.tokens import (
+    ContinueToken,
+    CreateToken,
+    ExtendToken,
+    ForgetNamed,
+    MakeScope,
+    RevokeToken,
+)
 from nokv.types.trash import EmptyTrash, ExpireTrash, KeepTrash, RestoreTrash, Trash
 from nokv.types.values import At, Caller, ChunkMap, Marks, Strict, Volume
 from nokv.types.views import (
@@ -738,6 +745,9 @@ Op = (
     | MakeScope
     | CreateToken
     | RevokeToken
+    | ExtendToken
+    | ContinueToken
+    | ForgetNamed
     | Import
     | AddSource
     | RemoveSource
@@ -749,6 +759,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     Reap,
     Collected,
     Swept,
+    ForgetNamed,
     Checkpoint,
     TrimEvents,
     RaiseFormat,
@@ -778,6 +789,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     MakeScope,
     CreateToken,
     RevokeToken,
+    ExtendToken,
     AddSource,
     RemoveSource,
 )
@@ -797,6 +809,9 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Reap,
     Collected,
     Swept,
+    ForgetNamed,
+    ExtendToken,
+    ContinueToken,
     TrimEvents,
     Checkpoint,
     RestoreVolume,

@@ -52,6 +52,15 @@ TOKEN_FORMAT: Final = 17
 FOREIGN_FORMAT: Final = 18
 """From this format on, files can consist of foreign objects."""
 
+RENEWAL_FORMAT: Final = 19
+"""From this format on, a token can be extended, and another one can continue its clients."""
+
+NAMED_OBJECTS_FORMAT: Final = 19
+"""From this format on, the collector deletes the objects that a token leaves out of a publish."""
+
+LINUX_RIGHTS_FORMAT: Final = 19
+"""From this format on, access lists, access times and the set-group-id bit follow Linux exactly."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

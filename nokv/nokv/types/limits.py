@@ -191,6 +191,15 @@ TOKEN_TTL_NS_MAX = 100 * 365 * 86_400 * 1_000_000_000
 TOKEN_KEEP_NS = 7 * 86_400 * 1_000_000_000
 """How long an ended token remains listed, and its private workspace exists."""
 
+RENEW_EXPIRED_NS = 86_400 * 1_000_000_000
+"""How long after the expiry of its token a client can still go on with a new one."""
+
+RENEW_REVOKED_NS = 60_000_000_000
+"""How long after the revocation of its token a client can still go on with a new one."""
+
+HEIRS_MAX = 256
+"""Tokens that continue the clients of one token. A further one replaces the oldest."""
+
 SCOPES_MAX = 16
 """Scopes of one token, without its private workspaces."""
 

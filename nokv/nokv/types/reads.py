@@ -29,7 +29,15 @@ from nokv.types.merges import (
 )
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
-from nokv.types.tokens import FindScopes, GetTokens, ListTokens, ScopesReply, TokensReply
+from nokv.types.tokens import (
+    FindScopes,
+    GetTokens,
+    ListNamed,
+    ListTokens,
+    NamedReply,
+    ScopesReply,
+    TokensReply,
+)
 from nokv.types.trash import ListTrash, TrashPage
 from nokv.types.values import At, Attr, Lenient, StoredChunk, Strict
 from nokv.types.views import (
@@ -284,6 +292,7 @@ Read = (
     | FindMerge
     | GetTokens
     | ListTokens
+    | ListNamed
     | FindScopes
     | ListSources
     | FindForeign
@@ -629,6 +638,7 @@ ReadValue = (
     | NodesReply
     | LogReply
     | TokensReply
+    | NamedReply
     | ScopesReply
     | SourcesReply
     | ForeignReply

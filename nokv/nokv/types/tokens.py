@@ -7,9 +7,11 @@ token's `Grant` into each request. The rules are in docs/namespace.md: Tokens.
 from __future__ import annotations
 
 import hashlib
+import struct
 from typing import ClassVar, Final
 
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import NAMED_OBJECTS_FORMAT, RENEWAL_FORMAT, TOKEN_FORMAT
+from nokv.types.limits import RENEW_EXPIRED_NS, RENEW_REVOKED_NS
 from nokv.types.values import At, Caller, Grant, Lenient, Scope, Strict
 
 SECRET_PREFIX: Final = "nokvt_"  # noqa: S105 - it is public
@@ -23,6 +25,9 @@ NEVER: Final = 0
 
 LABEL_CHARACTERS: Final = 12
 """A uid has fewer digits."""
+
+NAMED_OBJECT: Final = struct.Struct(">IHHI")
+"""Chunk, block, piece and length of an object in `NamedReply`."""
 
 _ID_BASE: Final = 1 << 48
 """Ids lie above all uids, so one number can stand for either."""
@@ -70,6 +75,11 @@ class Token(Strict, frozen=True):
         """Whether it is revoked or has expired."""
         return self.is_revoked or 0 < self.until_cluster_ns <= cluster_ns
 
+    def is_renewable(self, cluster_ns: int) -> bool:
+        """Whether its clients may still go on with another token."""
+        late_ns = RENEW_REVOKED_NS if self.is_revoked else RENEW_EXPIRED_NS
+        return self.until_cluster_ns == NEVER or cluster_ns < self.until_cluster_ns + late_ns
+
 
 class Ticket(Strict, frozen=True):
     """Lets one token read a range of one object (`nokv.objects.tickets`)."""
@@ -114,6 +124,40 @@ class RevokeToken(Strict, frozen=True, tag=100):
     name: str
 
 
+class ExtendToken(Strict, frozen=True, tag=105):
+    """Shard 0: let a token that has not ended last longer; operators only. Result: Done."""
+
+    SINCE: ClassVar[int] = RENEWAL_FORMAT
+
+    name: str
+    ttl_ns: int
+    """From now on, in cluster time, or NEVER. A later end remains."""
+
+
+class ContinueToken(Strict, frozen=True, tag=106):
+    """Shard 0: make the caller's token an heir of one with the same rights. Result: Done.
+
+    A connection that shows both secrets then acts as the first token, for as long as the heir
+    lasts. The command needs no session, and may be repeated.
+    """
+
+    SINCE: ClassVar[int] = RENEWAL_FORMAT
+
+    first: bytes
+    """`hash_secret` of the token with which the client began."""
+    last: bytes
+    """That of the token that it has used so far: the first one, or an heir."""
+
+
+class ForgetNamed(Strict, frozen=True, tag=107):
+    """Delete a session's first page of `ListNamed`, up to an upload; internal. Result: Done."""
+
+    SINCE: ClassVar[int] = NAMED_OBJECTS_FORMAT
+
+    session: int
+    last: int
+
+
 class ScopeMade(Lenient, frozen=True, tag=36):
     """A scope."""
 
@@ -135,7 +179,7 @@ class GetTokens(Strict, frozen=True, tag=73):
 class ListTokens(Strict, frozen=True, tag=74):
     """Shard 0: list a page of tokens by their ids; operators only. Reply: TokensReply.
 
-    It includes those that ended within TOKEN_KEEP_NS.
+    It includes those that ended within TOKEN_KEEP_NS, and those with a listed heir.
     """
 
     SINCE: ClassVar[int] = TOKEN_FORMAT
@@ -150,6 +194,8 @@ class TokensReply(Lenient, frozen=True, tag=47):
     cluster_ns: int
     """Cluster time of the last applied entry."""
     more: bool = False
+    heirs: tuple[tuple[int, tuple[int, ...]], ...] = ()
+    """The id of each of these tokens that has heirs (`ContinueToken`), with theirs."""
 
 
 class FindScopes(Strict, frozen=True, tag=75):
@@ -169,3 +215,23 @@ class ScopesReply(Lenient, frozen=True, tag=48):
 
     places: tuple[bytes, ...]
     """The path in this shard, or the name of the snapshot; empty if the scope has ended."""
+
+
+class ListNamed(Strict, frozen=True, tag=78):
+    """List a page of the uploads that a token's session has published. Reply: NamedReply.
+
+    It has only those that the collector has not checked yet. An empty page is the last one.
+    """
+
+    SINCE: ClassVar[int] = NAMED_OBJECTS_FORMAT
+
+    session: int
+    first: int
+    last: int
+
+
+class NamedReply(Lenient, frozen=True, tag=51):
+    """Published uploads, ascending."""
+
+    uploads: tuple[tuple[int, bytes], ...]
+    """The number of each, and a NAMED_OBJECT for each object that its publish has named."""

@@ -4,7 +4,8 @@
   the deletions are repeated.
 - A *sweep* deletes the objects of abandoned uploads. It relies only on the session's record, read
   before the listing begins: expired sessions stay expired, and unpublished uploads below the
-  watermark are never published later. Objects of unknown sessions are ignored.
+  watermark are never published later. Objects of unknown sessions are ignored. Of the uploads
+  that a token has published, it deletes the objects that the publish did not name.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from nokv.types.reads import (
     SessionsReply,
 )
 from nokv.types.results import Result
+from nokv.types.tokens import NAMED_OBJECT, ForgetNamed, ListNamed, NamedReply
 
 log = logging.getLogger("nokv.collector")
 
@@ -309,16 +311,40 @@ class Collector:
         spans = self._unpublished(told, 0 if forget else swept, end)
         async for infos in self._listed(session.session, spans):
             found += len(infos)
-            failed = await self._delete([info.name for info in infos])
-            gone = [info.length for info in infos if info.name not in failed]
-            self.orphans += len(gone)
-            self.orphan_bytes += sum(gone)
-        if found:
+            await self._delete_orphans(infos)
+        is_checked = not session.token or await self._sweep_unnamed(session.session, end)
+        if found or not is_checked:
             return swept
         if forget:
             await self._node.run(Swept(session.session, cluster_ns, self._grace_ns))
             self.sessions += 1
         return end
+
+    async def _delete_orphans(self, infos: list[ObjectInfo]) -> bool:
+        """Delete objects, and return whether all are gone."""
+        failed = await self._delete([info.name for info in infos])
+        gone = [info.length for info in infos if info.name not in failed]
+        self.orphans += len(gone)
+        self.orphan_bytes += sum(gone)
+        return not failed
+
+    async def _sweep_unnamed(self, session: int, end: int) -> bool:
+        """Delete what a token has left out of its publishes below `end`. Return whether it is gone.
+
+        An upload is published once, so no later command can name these objects.
+        """
+        request = ListNamed(session, 0, end - 1)
+        while uploads := (await self._node.read(request, NamedReply)).uploads:
+            named = {
+                format_name(ObjectName(self._volume, self._shard, session, upload, *one[:3]))
+                for upload, row in uploads
+                for one in NAMED_OBJECT.iter_unpack(row)
+            }
+            async for infos in self._listed(session, _spans(upload for upload, _ in uploads)):
+                if not await self._delete_orphans([i for i in infos if i.name not in named]):
+                    return False
+            await self._node.run(ForgetNamed(session, uploads[-1][0]))
+        return True
 
     async def _unpublished(
         self, told: _Told, first: int, end: int
@@ -373,6 +399,11 @@ class Collector:
                 if not page.more:
                     return
                 after = page.objects[-1].name
+
+
+async def _spans(uploads: Iterable[int]) -> AsyncGenerator[tuple[int, int], None]:
+    for upload in uploads:
+        yield upload, upload
 
 
 def blocks_of(

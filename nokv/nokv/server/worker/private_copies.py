@@ -1,8 +1,8 @@
 """Removes what has expired in `/.nokv`: private copies, workspaces of tokens, imported listings.
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
-workspace expires a week after its token; or with it, if it has only empty directories. One
-with citations remains, because these are kept for good.
+workspace expires a week after its token and that token's heirs. If it has only empty directories,
+it expires as soon as no client can use it any more. One with citations remains for good.
 The snapshots that the token has made there expire after that week, even if they are held.
 A listing expires with the directory that was imported from it.
 """
@@ -102,14 +102,15 @@ class PrivateCopies:
 
 
 async def _labels(fs: AsyncClient) -> dict[str, bool] | None:
-    """Return whether each listed token has ended, by its label; None before their format."""
+    """Return whether each listed token is out of use, by its label; None before their format."""
     if not await fs.core.speaks(TOKEN_FORMAT):
         return None
-    return {
-        label_of(id_of(one.digest)): one.has_ended(page.cluster_ns)
-        async for page in token_pages(fs.core)
-        for one in page.rows
-    }
+    pages = [page async for page in token_pages(fs.core)]
+    tokens = {id_of(one.digest): one for page in pages for one in page.rows}
+    heirs, now_ns = dict(one for page in pages for one in page.heirs), pages[0].cluster_ns
+    # After a revocation, the pause between two rounds leaves the time for a renewal.
+    used = {n for n, one in tokens.items() if not one.is_revoked and one.is_renewable(now_ns)}
+    return {label_of(n): used.isdisjoint((n, *heirs.get(n, ()))) for n in tokens}
 
 
 async def _ended(

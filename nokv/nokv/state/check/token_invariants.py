@@ -28,6 +28,8 @@ def _check_records(source: Present) -> None:
     ends = {keys.U64X2.unpack(key) for key, _ in meta_rows(source, keys.TOKEN_END_PREFIX)}
     timed = {(one.until_cluster_ns, number) for number, one in tokens.items()}
     assert ends == {one for one in timed if one[0] != NEVER}, "the index of the ends of tokens"
+    continued = {_number(key) for key, _ in meta_rows(source, keys.TOKEN_HEIRS_PREFIX)}
+    assert continued <= tokens.keys(), "a list of heirs has outlived its token"
     names = {key.decode(): _number(row) for key, row in meta_rows(source, keys.TOKEN_NAME_PREFIX)}
     for name, number in names.items():
         assert number in tokens, f"the name {name!r} has outlived its token"

@@ -34,6 +34,7 @@ from nokv.state.context import (
     need_inode,
     root_of,
 )
+from nokv.state.ops import named_objects
 from nokv.state.ops.create import count_entries, first_attributes
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store import keys
@@ -181,6 +182,7 @@ def publish(ctx: Context, op: Publish) -> Published:
     result = publish_body(ctx, op)
     if op.upload:
         consume_upload(ctx, op.upload)
+        named_objects.remember(ctx, op.upload, (part for one in op.chunks for part in one.parts))
     return result
 
 

@@ -9,6 +9,7 @@ from nokv.errors import InvalidArgument
 from nokv.state.bodies.extents import from_publish
 from nokv.state.bodies.packs import begin_hold, load_pack
 from nokv.state.context import Context
+from nokv.state.ops import named_objects
 from nokv.state.ops.publish import check_part, check_publish, publish_body
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store.records import PackRecord
@@ -59,6 +60,7 @@ def publish_packed(ctx: Context, op: PublishPacked) -> Published:
     if pack is None:
         check_upload(ctx, op.upload)
         consume_upload(ctx, op.upload)
+        named_objects.remember(ctx, op.upload, (part,))
         pack = PackRecord(ctx.version, b"", declared.sums)
     begin_hold(ctx.txn, obj, pack, ctx.version)
     return publish_body(ctx, _publish_of(op, op.upload, (chunk,)))

@@ -1,15 +1,17 @@
-"""Create, revoke and read tokens, which shard 0 keeps (docs/namespace.md: Tokens)."""
+"""Create, renew, revoke and read tokens, which shard 0 keeps (docs/namespace.md: Tokens)."""
 
 from __future__ import annotations
 
+import hmac
 import re
+import struct
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import AlreadyExists, InvalidArgument, NotFound, ResultTooLarge
+from nokv.errors import AlreadyExists, Forbidden, InvalidArgument, NotFound, ResultTooLarge
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
 from nokv.state.store import keys
@@ -19,6 +21,7 @@ from nokv.state.store.records import decode_token
 from nokv.state.store.txn import Txn
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import (
+    HEIRS_MAX,
     SCOPES_MAX,
     TOKEN_KEEP_NS,
     TOKEN_NAME_CHARACTERS_MAX,
@@ -31,7 +34,9 @@ from nokv.types.limits import (
 from nokv.types.results import Done
 from nokv.types.tokens import (
     NEVER,
+    ContinueToken,
     CreateToken,
+    ExtendToken,
     GetTokens,
     ListTokens,
     RevokeToken,
@@ -49,7 +54,7 @@ _DIGEST_BYTES = 32
 _META = Family.META
 
 
-def check_name(op: CreateToken | RevokeToken) -> None:
+def check_name(op: CreateToken | ExtendToken | RevokeToken) -> None:
     """Raise InvalidArgument for an invalid name."""
     if _NAME.fullmatch(op.name) is None:
         hint = "use up to 63 letters, digits and . _ @ : -, and begin with a letter or digit"
@@ -66,9 +71,7 @@ def check_create(op: CreateToken) -> None:
     if len(op.digest) != _DIGEST_BYTES:
         message = f"a hash must have {_DIGEST_BYTES} bytes, got {len(op.digest)}"
         raise InvalidArgument(message)
-    if op.ttl_ns != NEVER and not TOKEN_TTL_NS_MIN <= op.ttl_ns <= TOKEN_TTL_NS_MAX:
-        message = f"a token cannot last {op.ttl_ns} ns"
-        raise InvalidArgument(message, hint="choose from 1 second to 100 years")
+    _check_ttl(op.ttl_ns)
     private = sum(one.kind == ScopeKind.PRIVATE for one in op.scopes)
     if not 1 <= len(op.scopes) - private <= SCOPES_MAX or private > SCOPES_MAX:
         message = f"a token must have 1 to {SCOPES_MAX} scopes, got {len(op.scopes) - private}"
@@ -78,6 +81,18 @@ def check_create(op: CreateToken) -> None:
         if one.kind not in tuple(ScopeKind) or not in_range:
             message = f"invalid scope {one}"
             raise InvalidArgument(message)
+
+
+def check_extend(op: ExtendToken) -> None:
+    """Raise InvalidArgument for an invalid name or time to live."""
+    check_name(op)
+    _check_ttl(op.ttl_ns)
+
+
+def _check_ttl(ttl_ns: int) -> None:
+    if ttl_ns != NEVER and not TOKEN_TTL_NS_MIN <= ttl_ns <= TOKEN_TTL_NS_MAX:
+        message = f"a token cannot last {ttl_ns} ns"
+        raise InvalidArgument(message, hint="choose from 1 second to 100 years")
 
 
 def create_token(ctx: Context, op: CreateToken) -> Done:
@@ -104,14 +119,60 @@ def create_token(ctx: Context, op: CreateToken) -> Done:
     return Done()
 
 
+def extend_token(ctx: Context, op: ExtendToken) -> Done:
+    """Move the end of a token to a later time."""
+    token = _need_named(ctx, op.name)
+    if (before := token.until_cluster_ns) != NEVER:
+        until = NEVER if op.ttl_ns == NEVER else max(before, ctx.cluster_ns + op.ttl_ns)
+        ctx.txn.delete_row(_META, keys.token_end(before, id_of(token.digest)))
+        _store(ctx.txn, replace(token, until_cluster_ns=until))
+    return Done()
+
+
+def continue_token(ctx: Context, op: ContinueToken) -> Done:
+    """Make the caller's token an heir of the first one."""
+    txn, number = ctx.txn, ctx.caller.token
+    heir, first, last = load_token(txn, number), _proven(txn, op.first), _proven(txn, op.last)
+    hint = "connect or mount again"
+    if heir is None or first is None or heir.has_ended(ctx.cluster_ns):
+        raise Forbidden("one of the tokens is unknown, or has ended", hint=hint)
+    heirs = _heirs(txn, first)
+    line = id_of(op.first), *heirs
+    if number in line:
+        return Done()
+    if _rights(heir) != _rights(first):
+        message = "token {!r} has another user, other groups or other scopes than {!r}"
+        raise InvalidArgument(message, heir.name, first.name)
+    if last is None or id_of(op.last) not in line or not last.is_renewable(ctx.cluster_ns):
+        raise Forbidden("the former token ended too long ago", hint=hint)
+    row = b"".join(map(keys.pack, (*heirs, number)[-HEIRS_MAX:]))
+    txn.set_row(_META, keys.token_heirs(id_of(op.first)), row)
+    return Done()
+
+
+def _proven(txn: Txn, digest: bytes) -> Token | None:
+    """Return the token with exactly this hash. Its id alone is no secret."""
+    token = load_token(txn, id_of(digest))
+    return token if token is not None and hmac.compare_digest(token.digest, digest) else None
+
+
+def _rights(token: Token) -> tuple[object, ...]:
+    scopes = {one for one in token.scopes if one.kind != ScopeKind.PRIVATE}
+    return token.uid, token.gid, {token.gid, *token.groups}, scopes
+
+
 def revoke_token(ctx: Context, op: RevokeToken) -> Done:
     """End a token."""
-    token = _named(ctx, op.name)
+    _revoke(ctx, _need_named(ctx, op.name))
+    return Done()
+
+
+def _need_named(ctx: Context, name: str) -> Token:
+    token = _named(ctx, name)
     if token is None:
         message = "token {!r} does not exist, or has ended already"
-        raise NotFound(message, op.name, hint="list the tokens: nokv token list")
-    _revoke(ctx, token)
-    return Done()
+        raise NotFound(message, name, hint="list the tokens: nokv token list")
+    return token
 
 
 def revoke_all(ctx: Context) -> None:
@@ -141,17 +202,30 @@ def _store(txn: Txn, token: Token) -> None:
 
 
 def _forget(ctx: Context, cluster_ns: int, limit: int) -> None:
-    """Delete up to `limit` tokens that had ended at a time, the oldest first."""
+    """Delete up to `limit` tokens that were over at a time, the oldest first."""
     txn, end = ctx.txn, keys.token_end(max(0, cluster_ns + 1), 0)
-    for key, _ in list(islice(txn.scan(_META, keys.TOKEN_END_PREFIX, end), limit)):
-        number = int.from_bytes(key[-8:], "big")
-        token = load_token(txn, number)
-        assert token is not None, f"the end of token {number}, which does not exist"
+    ended = (_ending(txn, key) for key, _ in txn.scan(_META, keys.TOKEN_END_PREFIX, end))
+    for token in list(islice((one for one in ended if _is_over(txn, one, cluster_ns)), limit)):
+        number = id_of(token.digest)
         if txn.get(_META, keys.token_name(token.name)) == keys.pack(number):
             txn.delete_row(_META, keys.token_name(token.name))
-        txn.delete_row(_META, key)
+        txn.delete_row(_META, keys.token_end(token.until_cluster_ns, number))
         txn.delete_row(_META, keys.token(number))
+        if _heirs(txn, token):
+            txn.delete_row(_META, keys.token_heirs(number))
         ctx.counters.tokens -= 1
+
+
+def _ending(txn: Txn, key: bytes) -> Token:
+    token = load_token(txn, int.from_bytes(key[-8:], "big"))
+    assert token is not None, f"{key!r} is the end of a token that does not exist"
+    return token
+
+
+def _is_over(source: Rows, token: Token, cluster_ns: int) -> bool:
+    """Return whether a token and all its heirs had ended at a time."""
+    heirs = filter(None, (load_token(source, one) for one in reversed(_heirs(source, token))))
+    return all(0 < one.until_cluster_ns <= cluster_ns for one in chain([token], heirs))
 
 
 # ---------------------------------------------------------------- reads
@@ -161,6 +235,16 @@ def load_token(source: Rows, number: int) -> Token | None:
     """Return a token, even if it has ended, or None."""
     row = source.get(_META, keys.token(number)) if 0 < number < 2**64 else None
     return None if row is None else decode_token(row)
+
+
+def _heirs(source: Rows, token: Token) -> tuple[int, ...]:
+    row = source.get(_META, keys.token_heirs(id_of(token.digest))) or b""
+    return struct.unpack(f">{len(row) // 8}Q", row)
+
+
+def _reply(txn: Txn, tokens: tuple[Token, ...], *, more: bool = False) -> TokensReply:
+    heirs = ((id_of(one.digest), _heirs(txn.present, one)) for one in tokens)
+    return TokensReply(tokens, txn.counters.cluster_ns, more, tuple(one for one in heirs if one[1]))
 
 
 def tokens_of(source: Rows, after: int = 0) -> Iterator[Token]:
@@ -191,21 +275,27 @@ def get_tokens(txn: Txn, _caller: Caller, request: GetTokens) -> TokensReply:
         message = f"ask for at most {TOKENS_A_PAGE} tokens, got {len(request.ids)}"
         raise ResultTooLarge(message)
     found = (load_token(txn.present, number) for number in request.ids)
-    return TokensReply(tuple(filter(None, found)), txn.counters.cluster_ns)
+    return _reply(txn, tuple(filter(None, found)))
 
 
 def list_tokens(txn: Txn, _caller: Caller, request: ListTokens) -> TokensReply:
     """Answer `ListTokens`."""
     now_ns = txn.counters.cluster_ns
     found = tokens_of(txn.present, min(max(0, request.after), UINT63_MAX))
-    kept = (one for one in found if not 0 < one.until_cluster_ns <= now_ns - TOKEN_KEEP_NS)
+    kept = (one for one in found if not _is_over(txn.present, one, now_ns - TOKEN_KEEP_NS))
     page = tuple(islice(kept, TOKENS_A_PAGE + 1))
-    return TokensReply(page[:TOKENS_A_PAGE], now_ns, len(page) > TOKENS_A_PAGE)
+    return _reply(txn, page[:TOKENS_A_PAGE], more=len(page) > TOKENS_A_PAGE)
 
 
-CHECKS: dict[type, Callable[[Any], None]] = {CreateToken: check_create, RevokeToken: check_name}
+CHECKS: dict[type, Callable[[Any], None]] = {
+    CreateToken: check_create,
+    ExtendToken: check_extend,
+    RevokeToken: check_name,
+}
 HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     CreateToken: create_token,
+    ExtendToken: extend_token,
+    ContinueToken: continue_token,
     RevokeToken: revoke_token,
 }
 READS: dict[type, Callable[[Txn, Caller, Any], Any]] = {

@@ -27,7 +27,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import import_objects, scope, set_acl, set_lock, tokens
+from nokv.state.ops import import_objects, named_objects, scope, set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota, need_countable
@@ -414,6 +414,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **set_lock.READS_IN_SHARD,
     FindScopes: scope.find_scopes,
     **tokens.READS,
+    **named_objects.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,
 }

@@ -133,6 +133,7 @@ NEEDS: dict[type, Need] = {
     # sessions, locks and delegations
     c.OpenSession: own,
     c.ExpireSession: lambda guard, op: guard.session(op.target),
+    tokens.ContinueToken: own,  # its handler needs the hashes of the other secrets
     c.LeaseUploads: own,
     c.PinView: filtered,
     c.UnpinView: own,
@@ -198,6 +199,7 @@ NEEDS: dict[type, Need] = {
     r.GetSession: lambda guard, request: guard.session(request.session),
     locks.WaitLocks: lambda guard, request: guard.session(request.session),
     r.GetDrops: never,
+    tokens.ListNamed: never,
     r.ListSessions: never,
     r.GetPending: never,
     r.ListBodies: never,

@@ -58,6 +58,8 @@ TOKEN_PREFIX = b"token/"
 TOKEN_NAME_PREFIX = b"token-name/"
 TOKEN_END_PREFIX = b"token-end/"
 TOKEN_SESSION_PREFIX = b"token-session/"
+TOKEN_HEIRS_PREFIX = b"token-heirs/"
+NAMED_PREFIX = b"named/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
 
@@ -251,6 +253,16 @@ def token_end(until_cluster_ns: int, number: int) -> bytes:
 def token_session(number: int, session_id: int) -> bytes:
     """Return the META key that lists a live session by its token."""
     return TOKEN_SESSION_PREFIX + pack2(number, session_id)
+
+
+def token_heirs(number: int) -> bytes:
+    """Return the META key of the ids of a token's heirs, 8 bytes each, the oldest first."""
+    return TOKEN_HEIRS_PREFIX + pack(number)
+
+
+def named(session_id: int, upload: int) -> bytes:
+    """Return the META key of the objects that a token has published of an upload."""
+    return NAMED_PREFIX + pack2(session_id, upload)
 
 
 def scope(number: int) -> bytes:
