@@ -17,7 +17,7 @@ from nokv.wire.address import format_address, parse_address
 
 HEAD_BYTES_MAX: Final = 8 * 1024
 IDLE_S: Final = 10.0
-"""A connection that sends no complete request for this long is closed."""
+"""How long a client has to read an answer and to send its next request."""
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
@@ -174,6 +174,7 @@ class HttpConnection(asyncio.Protocol):
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._is_local = True
+        self._is_paused = False
         self._buffer = bytearray()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -200,7 +201,7 @@ class HttpConnection(asyncio.Protocol):
         buffer = self._buffer
         buffer += data
         try:
-            while self._transport is not None and not self._transport.is_closing():
+            while self._transport and not (self._is_paused or self._transport.is_closing()):
                 end = buffer.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX + 4)
                 if end < 0:
                     if len(buffer) > HEAD_BYTES_MAX:
@@ -216,9 +217,20 @@ class HttpConnection(asyncio.Protocol):
             self._send(head, Answer(error.status, TEXT, f"{error}\n".encode()))
 
     def pause_writing(self) -> None:
-        """Close the connection if the client sends requests without reading the answers."""
-        if self._transport is not None:
-            self._transport.abort()
+        """Take no further request until the client has read the answers."""
+        assert self._transport is not None
+        self._is_paused = True
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        """Answer the waiting requests, after the transport has finished its own callback."""
+        asyncio.get_running_loop().call_soon(self._resume)
+
+    def _resume(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._is_paused = False
+            self._transport.resume_reading()
+            self.data_received(b"")
 
     def _wait(self) -> None:
         if self._timer is not None:
@@ -244,6 +256,6 @@ class HttpConnection(asyncio.Protocol):
             self._transport.close()
 
     def end(self) -> None:
-        """Close the connection."""
+        """Close the connection, even if the client has not read its answer."""
         if self._transport is not None:
-            self._transport.close()
+            self._transport.abort()

@@ -8,6 +8,7 @@ import socket
 from http import HTTPStatus
 
 import pytest
+import uvloop
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -63,6 +64,44 @@ def test_a_page() -> None:
 def test_pieces_and_pipelining() -> None:
     request = b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"
     assert ask(request[:7], request[7:] + request).count(b"200 OK") == 2
+
+
+LARGE = bytes(16 << 20)
+"""More than the socket buffers of loopback hold."""
+GET_LARGE = b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n"
+LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+
+
+@LOOPS
+@pytest.mark.parametrize("last", [GET_LARGE, b"GET /large HTTP/1.0\r\n\r\n"])
+def test_large_pages_arrive_whole(run, last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(PAGES, "/large", lambda: Answer(HTTPStatus.OK, TEXT, LARGE))
+    answers = run(talk(GET_LARGE * 2 + last)).split(b"HTTP/1.1 200 OK")[1:]
+    assert [len(one.partition(b"\r\n\r\n")[2]) for one in answers] == [len(LARGE)] * 3
+
+
+@LOOPS
+def test_a_client_that_does_not_read_costs_one_page_until_the_deadline(run, monkeypatch) -> None:
+    made = []
+
+    def page() -> Answer:
+        made.append(1)
+        (connection,) = server.connections
+        monkeypatch.setattr("nokv.monitoring.http.IDLE_S", 0.01)
+        connection._wait()
+        return Answer(HTTPStatus.OK, TEXT, LARGE)
+
+    async def main() -> None:
+        host, _, port = (await server.start()).rpartition(":")
+        with socket.create_connection((host, int(port))) as client:
+            client.sendall(GET_LARGE * 10)
+            while server.connections or not made:  # noqa: ASYNC110 - the end has no event
+                await asyncio.sleep(0)
+        await server.stop()
+
+    server = HttpServer("127.0.0.1:0", {"/large": page})
+    run(main())
+    assert made == [1]
 
 
 def test_head_has_no_body() -> None:
