@@ -33,6 +33,8 @@ def request(method: str, path: str, body: object = None, *, group: str = "api") 
         "Content-Type": "application/json",
     }
     context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    # Python 3.13 demands extensions that the authorities of MicroK8s and older EKS clusters lack.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
     try:
         connection.request(method, url, msgspec.json.encode(body) if body else None, headers)

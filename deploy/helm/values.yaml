@@ -59,6 +59,8 @@ driver:
   # The machines that can use volumes.
   nodeSelector:
     kubernetes.io/os: linux
+  # Set this where SELinux denies unprivileged containers the plugin's socket.
+  privilegedRegistrar: false
   images:
     provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
     resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1

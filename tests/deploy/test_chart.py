@@ -25,6 +25,7 @@ MOST = (
     "nodes.settings.disk.reserve_bytes=2147483648,nodes.settings.worker.digest=false,"
     "storageClass.parameters.cache=true,storageClass.parameters.maxEntries=20000000,"
     "driver.kubeletDir=/var/lib/k0s/kubelet/,monitoring.prometheus=true,monitoring.grafana=true,"
+    "driver.privilegedRegistrar=true,"
     "monitoring.labels.release=metrics,monitoring.manual=https://example.org/docs/"
 )
 EXTERNAL = "external.addresses={a:7101,b:7101},external.tlsSecret=client,bucket.secret="
@@ -130,6 +131,23 @@ def test_each_pod_gets_only_the_secrets_that_it_needs():
         "DaemonSet/nokv-plugin": set(),
         "Job": set(),
     }
+
+
+@ALL
+def test_each_priority_has_the_quota_that_gke_demands(values):
+    objects = render(values)
+    (scope,) = objects["ResourceQuota/nokv-critical"]["spec"]["scopeSelector"]["matchExpressions"]
+    used = {pod.get("priorityClassName") for pod in pods(objects).values()}
+    assert used - {None} == set(scope["values"])
+
+
+def test_the_registrar_is_privileged_on_request():
+    least, most = (
+        pods(render(values))["DaemonSet/nokv-plugin"]["containers"][1]["securityContext"]
+        for values in (LEAST, MOST)
+    )
+    assert (least.get("privileged"), least["allowPrivilegeEscalation"]) == (None, False)
+    assert (most["privileged"], most.get("allowPrivilegeEscalation")) == (True, None)
 
 
 def test_snapshots_need_their_api():

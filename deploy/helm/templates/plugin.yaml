@@ -50,8 +50,12 @@ spec:
           securityContext:
             runAsUser: 0
             readOnlyRootFilesystem: true
+            {{- if .Values.driver.privilegedRegistrar }}
+            privileged: true
+            {{- else }}
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
+            {{- end }}
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: registry, mountPath: /registration}
