@@ -36,7 +36,8 @@ class Child:
     def __init__(self, volume: str, directory: str) -> None:
         self._volume = volume
         self._directory = directory
-        self._port = _free_port()
+        self._reserved = _reserve_port()
+        self._port: int = self._reserved.getsockname()[1]
         self._lines: deque[str] = deque(maxlen=LINES_KEPT)
         self._ready = asyncio.Event()
         self._process: asyncio.subprocess.Process | None = None
@@ -93,6 +94,7 @@ class Child:
         await self._process.wait()
         await asyncio.wait([logging_lines], timeout=LINGER_S)  # its children may have the pipe
         pipe.close()
+        self._reserved.close()
         self._ready.set()
 
     async def _log(self, output: asyncio.StreamReader) -> None:
@@ -121,6 +123,7 @@ class Child:
         """Unmount, and wait until the process has stored everything and ended."""
         binds.detach(self._directory)
         if self._process is None:
+            self._reserved.close()
             return
         was_running = self.is_running
         if self.device:
@@ -149,7 +152,12 @@ class Child:
         return ""
 
 
-def _free_port() -> int:
-    """Return a port of loopback. If another process takes it first, that start fails."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
+def _reserve_port() -> socket.socket:
+    """Return a socket that holds a port of loopback, but does not listen.
+
+    Linux picks that port for no other socket, yet each process of the mount can bind it.
+    """
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
