@@ -18,14 +18,40 @@ IMAGE = os.environ.get("NOKV_TEST_IMAGE", "nokv:0.3.0")
 BUSYBOX = "busybox:1.37"
 WAIT_S = 300
 LIMIT = f"--timeout={WAIT_S}s"
+CALL_S = WAIT_S + 60
+"""The deadline of each call. A command with `LIMIT` reports its own timeout first."""
+STATE_S = 20
+
+
+def _call(name, arguments, timeout_s, text=None):
+    command = [shutil.which(name) or program(name), "--namespace", NAME, *arguments]
+    return subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False
+    )
+
+
+def state():
+    """Return the machines, pods, claims and last warnings, as far as the cluster answers."""
+    lines = []
+    for arguments in (("get", "nodes,pods,pvc", "--output=wide"), ("events", "--types=Warning")):
+        try:
+            done = _call("kubectl", arguments, STATE_S)
+            lines += (done.stdout + done.stderr).splitlines()[-60:]
+        except subprocess.TimeoutExpired as error:
+            lines.append(str(error))
+    return "\n".join(lines)
 
 
 def run(name, *arguments, text=None):
     """Run kubectl or helm in the tests' namespace, and return the output."""
-    command = [shutil.which(name) or program(name), "--namespace", NAME, *arguments]
-    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    try:
+        done = _call(name, arguments, CALL_S, text)
+    except subprocess.TimeoutExpired as error:
+        output = ((error.stdout or b"") + (error.stderr or b"")).decode(errors="replace")
+        raise AssertionError(f"{error}\n{output}\n{state()}") from None
     if done.returncode:
-        raise Refused(f"{name} {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}")
+        output = done.stdout + done.stderr + (state() if LIMIT in arguments else "")
+        raise Refused(f"{name} {' '.join(map(str, arguments))}\n{output}")
     return done.stdout
 
 
@@ -56,9 +82,22 @@ def until(condition, what):
         except Refused as error:
             last = error
         time.sleep(1)
-    state = kubectl("get", "pods,pvc", "--output=wide")
-    events = kubectl("events", "--types=Warning").splitlines()[-20:]
-    raise AssertionError("\n".join([f"{what}: not after {WAIT_S} s: {last}", state, *events]))
+    raise AssertionError(f"{what}: not after {WAIT_S} s: {last}\n{state()}")
+
+
+def delete_pods(*which):
+    """Delete pods, and wait until they have ended.
+
+    kubectl 1.34 waits by name, so it can wait for ever for the new pod of a StatefulSet.
+    """
+
+    def uids(*chosen):
+        listed = kubectl("get", "pods", *chosen, "--no-headers", "-o=custom-columns=:metadata.uid")
+        return set(listed.split())
+
+    old = uids(*which)
+    kubectl("delete", "pods", *which, "--wait=false")
+    until(lambda: not old & uids(), f"the end of the pods {which}")
 
 
 def shell(pod, script):

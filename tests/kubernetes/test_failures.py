@@ -52,7 +52,7 @@ def mounts_of(mounter):
 
 
 def replace(component, machine):
-    kubectl("delete", "pod", *cluster.pods_of(component, machine))
+    cluster.delete_pods(*cluster.pods_of(component, machine))
     until(lambda: cluster.pods_of(component, machine), f"another {component}")
     kubectl(
         "wait", "pod", *cluster.pods_of(component, machine), "--for=condition=Ready", cluster.LIMIT
@@ -61,7 +61,7 @@ def replace(component, machine):
 
 def lose_disks(*pods):
     kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
-    kubectl("delete", "pod", *pods)
+    cluster.delete_pods(*pods)
 
 
 def test_writers_lose_nothing_that_they_synced(machines):
@@ -117,7 +117,7 @@ def test_writers_lose_nothing_that_they_synced(machines):
         replace("mounter", here)
 
     counts = {pod: printed(pod)[0] for pod in WRITERS}
-    kubectl("delete", "pod", *WRITERS)
+    cluster.delete_pods(*WRITERS)
     for name, count in counts.items():
         start(
             f"{name}-check",
@@ -151,9 +151,9 @@ def test_the_data_outlasts_the_chart_and_a_backup_all_disks(machines):
     apply(claim("kept"))
     start("before", "kept", machines[0])
     digest = shell("before", "head -c 5000000 /dev/urandom | tee /data/f | sha256sum")
-    kubectl("delete", "pod", "before")
+    cluster.delete_pods("before")
 
-    cluster.run("helm", "uninstall", "nokv", "--wait", "--cascade=foreground")
+    cluster.run("helm", "uninstall", "nokv", "--wait", cluster.LIMIT, "--cascade=foreground")
     cluster.install_first()
     nokv("backup", "create", "--name", "last")
 
@@ -168,7 +168,7 @@ def test_the_data_outlasts_the_chart_and_a_backup_all_disks(machines):
     kubectl("delete", "pvc", "data-nokv-0", "data-nokv-1", "data-nokv-2", "--wait=false")
     kubectl("delete", "secret", "nokv-cluster", "nokv-authority", "nokv-node", "nokv-client")
     cluster.install("nodes.restore=last", wait=False)
-    kubectl("delete", "pod", "--selector=app.kubernetes.io/component in (node,controller,mounter)")
+    cluster.delete_pods("--selector=app.kubernetes.io/component in (node,controller,mounter)")
     cluster.members()
     nokv("volume", "adopt", "--gone", original)
     start("after", "kept", machines[1])
