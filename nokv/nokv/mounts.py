@@ -20,6 +20,7 @@ from nokv.errors import ConfigError
 FILESYSTEM: Final = "fuse.nokv"
 """The type of the mounts in /proc/mounts."""
 DEVICE: Final = "/dev/fuse"
+CONNECTIONS: Final = Path("/sys/fs/fuse/connections")
 SETTINGS: Final = Path("/etc/fuse.conf")
 HELPER: Final = "fusermount3"
 """The set-user-id program of the package fuse3."""
@@ -361,9 +362,11 @@ def _help(directory: str, *options: str, channel: int = -1) -> None:
 def unmount(directory: str, *, force: bool = False) -> None:
     """Unmount a directory that no program uses.
 
-    `force`: also if programs use it; as root, their requests fail with ENOTCONN.
+    `force`: also if programs use it; their requests fail with ENOTCONN.
     """
     if os.geteuid():
+        if force:
+            _abort_as_owner(directory)
         _help(directory, "-uz" if force else "-u")
     else:
         flags = MNT_FORCE | MNT_DETACH if force else 0
@@ -376,6 +379,15 @@ def abort(root: int) -> None:
     As it is in use, it remains. Otherwise programs would write to the directory below it.
     """
     ctypes.CDLL(None).umount2(b"/proc/self/fd/%d" % root, MNT_FORCE)
+    _abort_as_owner(str(Path(f"/proc/self/fd/{root}").readlink()))
+
+
+def _abort_as_owner(directory: str) -> None:
+    """Abort a mount through fusectl, if that is mounted. Unlike MNT_FORCE, this needs no root."""
+    mounted = find_mount(directory)
+    if mounted is not None and mounted.filesystem == FILESYSTEM:
+        with suppress(OSError):
+            (CONNECTIONS / mounted.device.partition(":")[2] / "abort").write_bytes(b"1")
 
 
 def pidfd_open(process: int) -> int:

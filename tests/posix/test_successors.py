@@ -302,10 +302,7 @@ assert mount.wait() == 0"""
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.mount
-def test_a_killed_process_whose_notification_waits(space: Namespace, tmp_path: Path) -> None:
-    """Its thread ends only after the successor has answered a READ, or the mount is aborted."""
-    (tmp_path / "sitecustomize.py").write_text("""import asyncio, os
+HANGING = """import asyncio, os
 from nokv_fuse.fs.io import Io
 read = Io.read
 async def hang(self, handle, *rest):
@@ -314,7 +311,14 @@ async def hang(self, handle, *rest):
     os.unlink("/mnt/hang")
     self.table.shared.kernel.invalidate(self.table.get(handle)[0].node)
     await asyncio.sleep(1000)
-Io.read = hang""")
+Io.read = hang"""
+"""A sitecustomize.py: the next read after `touch /mnt/hang` blocks a notification."""
+
+
+@pytest.mark.mount
+def test_a_killed_process_whose_notification_waits(space: Namespace, tmp_path: Path) -> None:
+    """Its thread ends only after the successor has answered a READ, or the mount is aborted."""
+    (tmp_path / "sitecustomize.py").write_text(HANGING)
     mount_with(space, tmp_path)
     space.shell("seq 100000 > $M/hanging")
     for whom, result in (("process", "read"), ("keeper", "failed")):

@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 from tests.posix.conftest import NOKV, Namespace
+from tests.posix.test_successors import HANGING
 from tests.unit.client.loopback import served
+
+from nokv.mounts import CONNECTIONS, PROCESS_XATTR
 
 pytestmark = [
     pytest.mark.fuse,
@@ -74,6 +77,45 @@ def test_mounting_without_root(namespace: Namespace, user: tuple[str, ...]) -> N
     assert (done.returncode, "user_allow_other" in done.stderr) == (0, False), done.stderr
     namespace.shell("ls $M")
     assert namespace.run(*user, "umount", own).returncode == 0
+
+
+ENDS = {
+    "keeper": ("", "kill -9 $keeper"),
+    "detached": ("", "fusermount3 -uz $M; kill -9 $keeper"),
+    "no successor": ("", "echo 'import os; os._exit(75)' > /mnt/sitecustomize.py; kill -9 $server"),
+    "two signals": ("", "kill $keeper; kill -HUP $keeper"),
+    "pyfuse3": ("--binding pyfuse3", "kill -9 $server"),
+}
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("end", ENDS)
+def test_the_end_of_a_users_mount_frees_its_programs(
+    namespace: Namespace, user: tuple[str, ...], end: str
+) -> None:
+    """A program waits for a read, and a thread of the mount for the page of that read."""
+    options, ending = ENDS[end]
+    namespace.set_variable("HANGING", HANGING)
+    namespace.shell(f"""
+        chown {UID} $M; seq 100000 > /mnt/f; {" ".join(NOKV)} put /mnt/f /f
+        cp /etc/passwd /mnt/passwd; mount --bind /mnt/passwd /etc/passwd
+        echo user:x:{UID}:{UID}::/mnt:/bin/sh >> /etc/passwd
+        mknod -m 666 /mnt/fuse c 10 229; mount --bind /mnt/fuse /dev/fuse
+        mountpoint -q {CONNECTIONS} || mount -t fusectl none {CONNECTIONS}""")
+    script = f"""
+        echo "$HANGING" > /mnt/sitecustomize.py; touch /mnt/hang
+        PYTHONPATH=/mnt {" ".join(NOKV)} mount $M {options} > /mnt/log 2>&1 & keeper=$!
+        until grep -q 'is ready' /mnt/log; do kill -0 $keeper; sleep 0.05; done
+        server=$({NOKV[0]} -c "import os; print(int(os.getxattr('$M', '{PROCESS_XATTR}')))")
+        switch={CONNECTIONS}/$(stat -c %d $M)/abort
+        (cat $M/f || touch /mnt/failed) &
+        until [ ! -e /mnt/hang ] && grep -q '^State:.D' /proc/$server/task/*/status; do
+            sleep 0.05
+        done
+        {ending}
+        timeout 30 sh -c 'until [ -e /mnt/failed ]; do sleep 0.05; done' || ! echo > $switch"""
+    done = namespace.run(*user[: -len(NOKV)], "sh", "-ec", script, timeout_s=60)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.mount

@@ -58,11 +58,18 @@ def is_connected(connection: int) -> bool:
     return not poll.poll(0)
 
 
-def abort(directory: str, device: str) -> None:
-    """Abort the mount of a device, if it is still at its directory. It remains there.
+def abort(connection: int, directory: str, device: str) -> None:
+    """Abort the mount of a connection. It remains at its directory.
 
     Closing the connection is not enough if a thread of a killed process waits for a reply.
+    The first way needs the filesystem fusectl, and the second one needs root.
     """
+    control = f"/sys/fs/fuse/connections/{device.partition(':')[2]}/abort"
+    with suppress(OSError), open(control, "wb") as switch:
+        if is_connected(connection):  # otherwise another mount may have the device by now
+            switch.write(b"1")
+    if not is_connected(connection):
+        return
     with suppress(OSError):
         root = os.open(directory, os.O_PATH)
         with open(f"/proc/self/fdinfo/{root}", "rb") as file:
@@ -237,7 +244,7 @@ class Keeper:
         if self._server is None and self._successor is successor and successor.is_late:
             _say(f"process {successor.process} did not start in {START_S:g} s: giving up the mount")
             self._drop_successor()
-            abort(self._directory, self._device)
+            abort(self._files[0], self._directory, self._device)
             end_as(1)
 
     def _listen(self, child: Child) -> None:
@@ -333,7 +340,7 @@ class Keeper:
                 return
         if self._resends:
             _say(f"process {child.process} has ended with {how}: giving up the mount")
-        abort(self._directory, self._device)
+        abort(self._files[0], self._directory, self._device)
         end_as(1 if child.code == GIVEN_UP else self._code)
 
 

@@ -44,9 +44,8 @@ class Link:
         poll = select.poll()
         poll.register(self._channel, 0)
         poll.poll()
-        made = self.made
-        if made is not None and keeper.is_connected(made.connection):
-            keeper.abort(self._directory, made.device)
+        if (made := self.made) is not None:
+            keeper.abort(made.connection, self._directory, made.device)
         os.kill(os.getpid(), signal.SIGKILL)
 
     def listen(self) -> None:
