@@ -32,12 +32,13 @@ from nokv.types.limits import (
     SNAPSHOT_NAME_CHARACTERS_MAX,
     SNAPSHOT_TTL_NS_MAX,
     SNAPSHOT_TTL_NS_MIN,
+    STAGED_RANGES_MAX,
     SUM_BYTES,
     SYMLINK_TARGET_BYTES_MAX,
     UINT63_MAX,
     XATTR_VALUE_BYTES_MAX,
 )
-from nokv.types.merges import Bring, Refill
+from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.sources import AddSource, Import
 from nokv.types.values import FileType
 from nokv.types.write_back import INODES_MAX
@@ -89,7 +90,8 @@ def check_xattr_name(name: bytes) -> None:
 def check_merge(op: c.Merge | c.MergeSteps) -> None:
     """Check the arguments of a merge, and those of its steps."""
     checks = op.checks if isinstance(op, c.Merge) else ()
-    if len(op.steps) > MERGE_STEPS_MAX or len(checks) > MERGE_CHECKS_MAX:
+    has_too_many = isinstance(op, c.Merge) and len(op.staged) > STAGED_RANGES_MAX
+    if has_too_many or len(op.steps) > MERGE_STEPS_MAX or len(checks) > MERGE_CHECKS_MAX:
         message = "a merge over its limits"
         raise TooLarge(message)
     if isinstance(op, c.Merge):
@@ -100,7 +102,7 @@ def check_merge(op: c.Merge | c.MergeSteps) -> None:
     for name in (check.name for check in checks if check.name):
         check_name(name)
     for step in op.steps:
-        if isinstance(step, Bring):
+        if isinstance(step, Bring | BringStaged):
             check_at(step.source)
             check_name(step.source_name)
             check_at(step.parent)

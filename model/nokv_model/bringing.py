@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nokv.errors import AlreadyExists, CopyTooLarge, NotFound
+from nokv.errors import AlreadyExists, CopyTooLarge, CrossesView, NotADirectory, NotFound
 from nokv.types.events import EventKind
+from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX
-from nokv.types.merges import Bring, Refill
+from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.values import At, InodeFlag
 from nokv_model import access, views
 from nokv_model.access import FROZEN, R, Resolver, W, X
@@ -33,10 +34,14 @@ def bring(step: Step, op: Bring) -> None:
     if op.name in parent.entries:
         message = "the name is taken"
         raise AlreadyExists(message)
-    if step.merging.brought.get(parent.key) != directory.key or op.name != op.source_name:
-        access.require(step.caller, parent, W)
+    is_staged = step.state.format >= SAFE_MERGE_FORMAT and step.forest.owner_session(parent)
+    is_alike = len({(one.mode, one.uid, one.gid) for one in (parent, directory)}) == 1
+    is_copy = step.merging.brought.get(parent.key) == directory.key or (is_staged and is_alike)
+    if not is_copy or op.name != op.source_name:
+        access.require(step.merging.writer, parent, W)
     access.require_flags_clear(parent, InodeFlag.IMMUTABLE)
-    access.require_unstaged(step.forest, parent)
+    if not is_staged or source.view != directory.view:
+        access.require_unstaged(step.forest, parent)
     if source.view != directory.view:
         access.require(step.caller, source, R | X)
         version = step.merging.source.version
@@ -70,12 +75,43 @@ def bring(step: Step, op: Bring) -> None:
     step.event(kind, inode, (parent, op.name))
 
 
+def bring_staged(step: Step, op: BringStaged) -> None:
+    """Move a directory from a staged root into the tree of its view."""
+    assert step.merging is not None
+    forest, stage = step.forest, step.resolver.parent(op.source)
+    access.require(step.caller, stage, X)
+    parent = step.resolver.parent(op.parent)
+    access.require(step.caller, parent, X)
+    if stage.key not in forest.staged or stage.view != parent.view or forest.owner_session(parent):
+        message = "not from a staged root into its view"
+        raise CrossesView(message)
+    if op.source_name not in stage.entries:
+        message = "no such name"
+        raise NotFound(message)
+    inode = forest.inodes[stage.entries[op.source_name]]
+    if not inode.is_directory:
+        message = "it is not a directory"
+        raise NotADirectory(message)
+    if op.name not in parent.entries:
+        access.require_deletable_entry(step.caller, stage, inode)
+    access.require_makeable(step.merging.writer, parent, op.name)
+    step.attach(parent, op.name, step.detach(stage, op.source_name))
+    step.touch(inode)
+    step.merging.stages.append(stage)
+    step.event(EventKind.MOVE_IN, inode, (parent, op.name))
+
+
 def _number(step: Step, view: int, number: int) -> int:
     """Return the same number if the view can use it, or else a new one."""
     state = step.state
     then = ((view, step.version), *state.views[view].origins)
     was_used = any(state.appeared.get((one, number), at + 1) <= at for one, at in then)
     is_refused = was_used and step.version in step.choices.renumbered
+    if state.format >= SAFE_MERGE_FORMAT:
+        assert step.merging is not None
+        # Copies forget what they have inherited, so other new numbers are an open choice.
+        is_open = step.merging.dry_run or step.version in step.choices.renumbered
+        is_refused = is_open or (view, number) in state.appeared
     if (view, number) in step.forest.inodes or is_refused:
         number, state.next_inode = state.next_inode, state.next_inode + 1
     return number
@@ -83,12 +119,13 @@ def _number(step: Step, view: int, number: int) -> int:
 
 def refill(step: Step, op: Refill) -> None:
     """Give a file the contents of another one."""
+    assert step.merging is not None
     resolver = step.resolver if op.is_staged else _in_source(step, op.source)
     source = resolver.resolve(op.source).copy()
     access.require_regular(source)
-    access.require(step.caller, source, R)
+    access.require(step.merging.writer, source, R)
     inode = step.resolver.resolve(op.target)
-    access.require_writable_file(step.caller, inode, FROZEN)
+    access.require_writable_file(step.merging.writer, inode, FROZEN)
     if inode.size != source.size:
         step.resized(inode)
     _fill(step, source, inode)

@@ -87,6 +87,11 @@ class Table:
         """Return an independent copy."""
         return Table(list(self.done), list(self.queue))
 
+    def is_held(self) -> bool:
+        """Return whether any byte is locked."""
+        edges = {byte for one in self.done for byte in (one.start, one.end)}
+        return any(self.last(one.owner, byte) for one in self.done for byte in edges)
+
     def last(self, owner: Owner, byte: int) -> Request | None:
         """Return the request by which an owner has locked a byte, or None."""
         for one in reversed(self.done):

@@ -8,11 +8,31 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from nokv.errors import InvalidArgument, NotFound, NotPermitted, PredicateFailed, ResultTooLarge
+from nokv.errors import (
+    InvalidArgument,
+    LockHeld,
+    NokvError,
+    NotFound,
+    NotPermitted,
+    PredicateFailed,
+    ResultTooLarge,
+)
 from nokv.types.commands import Merge, MergeStep, MergeSteps
+from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
-from nokv.types.merges import BASE_PREFIX, BEFORE_SUFFIX, UNDO_PREFIX, Aspect, Check, Merged
+from nokv.types.merges import (
+    BASE_PREFIX,
+    BEFORE_SUFFIX,
+    JOURNAL_SUFFIXES,
+    UNDO_PREFIX,
+    Aspect,
+    Bring,
+    BringStaged,
+    Check,
+    Merged,
+    Refill,
+)
 from nokv.types.results import Done
 from nokv.types.values import At, Caller
 from nokv.types.views import Accept
@@ -21,6 +41,7 @@ from nokv_model.access import Merger, R, W, X
 from nokv_model.state import Origin, Snapshot, State, Undo
 from nokv_model.step import Merging, Step
 from nokv_model.tree import Forest, Inode, Key
+from nokv_model.updating import Side, Update
 from nokv_model.visiting import may_reach, require_open
 
 Run = Callable[[Step, MergeStep], Any]
@@ -28,7 +49,7 @@ Run = Callable[[Step, MergeStep], Any]
 
 def merge_steps(step: Step, op: MergeSteps, run: Run) -> Done:
     """Apply steps, the first one at the step's version."""
-    _apply(step, _readable(step, op.source), op.steps, run)
+    _apply(step, _readable(step, op.source), op, run, None)
     return Done()
 
 
@@ -50,16 +71,22 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     fields = {} if undone else views.source_fields(step, source, origin)
     prepared = state.snapshots.get(op.replacement)
     fields["first"] = state.views[prepared.root[0]].created if prepared else step.version
+    into = undone.clone if undone else clone
     clone, base = _restored(step, undone) if undone else (clone, source.number)
     _evict(step, op.undoes)
     name, until = f"{UNDO_PREFIX}{last}", step.cluster_ns + op.keep_ns
     step.taken.add(target.view)
+    locked = _locked(step, target)
     if op.replacement:
         target = _replaced(step, op, target, seen, name + BEFORE_SUFFIX)
     else:
         views.take(step, target, name + BEFORE_SUFFIX, seen.path, until, automatic=True)
-        _apply(replace(step, version=step.version + 1), source, op.steps, run)
+        update = _update(step, op, seen, source) if into == target.view else None
+        _apply(replace(step, version=step.version + 1), source, op, run, update)
         _require(may_reach(step.forest, Caller(), target.key), "the steps removed the target")
+    if any(_protected(step.forest, *name) != before for name, before in locked.items()):
+        message = "a locked file would change"
+        raise LockHeld(message)
     end = replace(step, version=last)
     views.take(end, target, name, seen.path, until, automatic=True)
     state.undos[last] = Undo(step.caller.uid)
@@ -68,7 +95,7 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
         fields |= {"clone": clone, "bases": (state.origins[clone].base, base)}
         _move_base(end, clone, base, until)
     fields |= {"message": op.message, "undoes": op.undoes, "is_replaced": bool(op.replacement)}
-    logs.add(end, target, RecordKind.MERGE, before=name + BEFORE_SUFFIX, **fields)
+    logs.add(end, target, RecordKind.MERGE, before=name + BEFORE_SUFFIX, staged=op.staged, **fields)
     return Merged(last, moved_base="clone" in fields)
 
 
@@ -77,11 +104,69 @@ def _require(condition: object, message: str) -> None:
         raise PredicateFailed(message)
 
 
-def _apply(step: Step, source: Snapshot, steps: tuple[MergeStep, ...], run: Run) -> None:
+def _apply(
+    step: Step, source: Snapshot, op: Merge | MergeSteps, run: Run, update: Update | None
+) -> None:
     caller = Merger(*astuple(step.caller))
-    step = replace(step, caller=caller, merging=Merging(source))
-    for version, one in enumerate(steps, step.version):
-        run(replace(step, version=version, places=set(), continued={}), one)
+    merging = Merging(source, op.dry_run, caller)
+    step = replace(step, caller=caller, merging=merging)
+    for version, one in enumerate(op.steps, step.version):
+        is_repeated = update and update.repeats(replace(step, version=version), one)
+        merging.writer = Caller() if is_repeated else caller
+        actor = caller if isinstance(one, Bring | BringStaged | Refill) else merging.writer
+        run(replace(step, caller=actor, version=version, places=set(), continued={}), one)
+    if update:
+        update.require_whole(step)
+    if any(stage.entries for stage in merging.stages):
+        message = "a staged root has entries left"
+        raise InvalidArgument(message)
+
+
+def _update(step: Step, op: Merge, seen: Snapshot, source: Snapshot) -> Update | None:
+    """Return what a merge into a clone may repeat, if the clone is the caller's and has a base."""
+    state, uid = step.state, step.caller.uid
+    origin = views.origin_of(state, seen.root)
+    if state.format < SAFE_MERGE_FORMAT or origin is None:
+        return None
+    if origin.uid not in {0, uid} and step.forest.inodes[seen.root].uid != uid:
+        return None
+    if not uid or (not op.undoes and source.version < origin.version):
+        return None
+    start = state.snapshots.get(op.start)
+    base: Snapshot | Origin = origin
+    try:
+        if op.undoes:
+            base = _readable(step, f"{UNDO_PREFIX}{op.undoes}")
+        elif origin.base:
+            base = views.known(step, f"{BASE_PREFIX}{origin.base}")
+        elif start and start.identity == seen.identity and origin.uid == uid:
+            base = _readable(step, op.start)
+    except NokvError:
+        return None
+    return Update(seen.root, Side(base.shown, base.root), Side(source.shown, source.root))
+
+
+def _locked(step: Step, target: Inode) -> dict[tuple[Key, bytes], object]:
+    """Return each name of a locked inode below the target, with what must not change."""
+    if step.state.format < SAFE_MERGE_FORMAT:
+        return {}
+    locked = {key[:2] for key, table in step.state.locks.items() if table.is_held()}
+    return {
+        (directory.key, name): _protected(step.forest, directory.key, name)
+        for directory in step.forest.walk(target)
+        for name, key in directory.entries.items()
+        if key in locked
+    }
+
+
+def _protected(forest: Forest, key: Key, name: bytes) -> object:
+    directory = forest.inodes.get(key)
+    if directory is None or name not in directory.entries:
+        return None
+    others = () if forest.is_subdirectory(directory, name) else (b"-shm", *JOURNAL_SUFFIXES)
+    entries = [directory.entries.get(name + suffix) for suffix in (b"", *others)]
+    inodes = [forest.inodes[one] for one in entries if one]
+    return forest.path(directory), entries, [one.version for one in inodes if not one.is_directory]
 
 
 def _replaced(step: Step, op: Merge, target: Inode, seen: Snapshot, before: str) -> Inode:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from nokv.errors import Delegated, InvalidArgument, NokvError, TooLarge, WindowFull
+from nokv.errors import Delegated, DryRunPassed, InvalidArgument, NokvError, TooLarge, WindowFull
 from nokv.types import commands as c
 from nokv.types import delegations as d
 from nokv.types import locks as k
@@ -16,7 +16,7 @@ from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import ATOMIC_MAX
-from nokv.types.merges import Bring, Refill
+from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.sources import AddSource, Import, RemoveSource
@@ -73,6 +73,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     Copy: copying.copy,
     CopyRange: copying.copy_range,
     Bring: bringing.bring,
+    BringStaged: bringing.bring_staged,
     Refill: bringing.refill,
     c.StageBegin: publishing.stage_begin,
     c.StageSwap: publishing.stage_swap,
@@ -267,6 +268,8 @@ class Model:
         _note_inodes(step)
         step.check_depth()
         quotas.require_room(step.forest, step.limited)
+        if isinstance(op, c.Merge) and op.dry_run:
+            raise DryRunPassed
         return value
 
 

@@ -45,6 +45,10 @@ class Merging:
     """What the steps of one merge share."""
 
     source: Snapshot
+    dry_run: bool
+    writer: Caller
+    """Whose rights the running step has in the target."""
+    stages: list[Inode] = field(default_factory=list)
     brought: dict[Key, Key] = field(default_factory=dict)
     """New inode -> its source."""
     holds: int = 0

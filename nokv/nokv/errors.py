@@ -529,6 +529,12 @@ class Delegated(NokvError):
     refused = True
 
 
+class DryRunPassed(NokvError):
+    """A command that was only tried would succeed, and is undone. The SDK never raises this."""
+
+    code, errno_value = 106, errno.ECANCELED
+
+
 class ChangeRefused(NokvError):
     """This change of members or leader is not possible now; nothing was changed."""
 

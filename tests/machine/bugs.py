@@ -20,7 +20,6 @@ from nokv.state.ops import (
     collect,
     copy,
     merge,
-    merge_steps,
     move_to_trash,
     publish,
     reap,
@@ -48,7 +47,7 @@ from nokv.state.store.records import (
     is_whiteout,
 )
 from nokv.state.tree import access, acl, resolve, trash
-from nokv.state.views import bases, flatten, flatten_copy, lifecycle
+from nokv.state.views import bases, flatten, flatten_copy, lifecycle, numbers
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import BodyMap
@@ -649,9 +648,9 @@ def trash_is_not_searched(original: Any, *arguments: Any) -> Any:
 # ---------------------------------------------------------------- merges
 
 
-@plant("merges", "an inode takes a number that has a whiteout", (merge_steps, "_is_unused"))
-def number_of_a_whiteout(original: Any, ctx: Context, view: int, ino: int) -> bool:
-    del original
+@plant("merges", "an inode takes a number that has a whiteout", (numbers, "take_number"))
+def number_of_a_whiteout(original: Any, ctx: Context, source: int, view: int, ino: int) -> bool:
+    del original, source
     return context.load_inode(ctx.txn, view, ino) is None
 
 

@@ -16,8 +16,10 @@ from tests.machine.rules import Outcomes, rule
 from tests.machine.world import ROOT, tried
 
 from nokv.types import commands as c
+from nokv.types.locks import LockKind, SetLock
 from nokv.types.logs import RecordKind
-from nokv.types.merges import Bring, Check, Refill
+from nokv.types.merges import Bring, BringStaged, Check, Refill
+from nokv.types.results import Made
 from nokv.types.trash import EmptyTrash
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, SnapshotCreate, SnapshotDelete, ViewMade
@@ -32,6 +34,7 @@ PLAIN_STEPS = (
 )
 REMOVALS = building.remove_tree, building.remove_tree, building.unlink, building.trash
 OWN_RULES = ("merge", "merge", "undo_merge", "merge_steps", "bring_back", "compare_states")
+OWN_RULES += ("bring_staged", "update")
 """Each example has these, besides those that it draws."""
 
 KEPT_MAX = 7
@@ -89,6 +92,64 @@ class MergeMachine(CarefulMachine):
         op = c.Merge("seen", "source", (), (), _lease(draw), draw.one(("", "why")))
         op = replace(op, force=draw.chance(4), ignored=tuple(draw.some(PATTERNS, 0, 1)))
         self._send(draw, "merge", caller, op, "source")
+
+    @rule
+    def update(self, draw: Drawing) -> None:
+        """Let a user repeat changes of root in a new clone, whose files may be locked."""
+        self.flush(draw)
+        if draw.crowded():
+            return
+        forest, caller = self.world.model.state.forest, draw.one(CALLERS)
+        source = draw.one([one.key for one in forest.inodes.values() if one.is_directory])
+        self.act(c.SetAttr(At(*source), mode=0o777))
+        made = self.act(Clone(At(*source), *draw.place(), keep_base=draw.chance(2))).value
+        if not isinstance(made, ViewMade):
+            return
+        target = made.view, made.inode
+        changes = [
+            draw.one(PLAIN_STEPS)(self._below(draw, self.world.model, source), 0) for _ in range(3)
+        ]
+        changes = [one for one in changes if not self.act(one).code]
+        self._work(draw, source)
+        if draw.chance(3):
+            locked = self._below(draw, self.world.model, target).at()
+            self.act(SetLock(locked, LockKind.FLOCK, 1, write=False))
+        self._snapshot("source", source, caller)
+        self._snapshot("seen", target, caller)
+        state = self.world.model.state
+        if "source" in state.snapshots and not self._has_open_base("seen"):
+            steps = [*(_in_view(one, made.view) for one in changes)]
+            steps += _copying(state.snapshots["source"], made.view)
+            for step in draw.some(steps, 0, min(len(steps), 6)):
+                op = c.Merge("seen", "source", (), (step,), LEASE_NS, dry_run=not draw.chance(4))
+                self._run(draw, "update", caller, op)
+
+    @rule
+    def bring_staged(self, draw: Drawing) -> None:
+        """Build a directory out of sight, and move it into the tree."""
+        self.flush(draw)
+        if draw.crowded():
+            return
+        caller, forest = _caller(draw), self.world.model.state.forest
+        directories = [one.key for one in forest.inodes.values() if one.is_directory]
+        target = draw.one(directories)
+        self._snapshot("source", draw.one(directories), caller)
+        snapshot = self.world.model.state.snapshots.get("source")
+        made = self.act(c.StageBegin(target[0], 0o40700), caller).value
+        if not isinstance(made, Made):
+            return
+        stage = At(made.attr.view, made.attr.inode)
+        for name in (b"a", b"b")[: draw.number(1, 2)] if snapshot else ():
+            trees = [_bringing(draw, forest, snapshot, (stage, name)) for _ in range(4)]
+            if len(tree := max(trees, key=len)) == 1 and not draw.chance(4):
+                self.act(c.Mkdir(stage, name, 0o755), caller)
+                tree = _bringing(draw, forest, snapshot, (replace(stage, path=(name,)), name))
+            for step in tree:
+                self.act(c.MergeSteps("source", (step,)), caller)
+        steps = [BringStaged(stage, name, At(*target), draw.name()) for name in (b"a", b"b")]
+        for count in (1, 2):
+            self._run(draw, "bring_staged", caller, c.MergeSteps("source", tuple(steps[:count])))
+        self.act(c.StageDrop(stage.view, stage.inode))
 
     @rule
     def undo_merge(self, draw: Drawing) -> None:
@@ -216,8 +277,21 @@ class MergeMachine(CarefulMachine):
             aspects = 3 if self.world.model.state.loosened else 7
             checks = tuple(_check(draw, seen, aspects) for _ in range(draw.number(0, 3)))
             op = replace(op, checks=checks)
-        if not any(map(self._has_open_origin, ("seen", op.source))):
-            self._run(draw, name, caller, op)
+        is_open = caller.uid and self._has_open_base("seen")
+        if not is_open and not any(map(self._has_open_origin, ("seen", op.source))):
+            self._run(draw, name, caller, replace(op, dry_run=draw.chance(10)))
+
+    def _has_open_base(self, name: str) -> bool:
+        """Whether a snapshot shows a clone whose first base may be gone, in part or whole."""
+        state = self.world.model.state
+        if name not in state.snapshots:
+            return False
+        view = state.views[state.snapshots[name].root[0]]
+        origin = state.origins.get(view.number, view.inherited)
+        if origin is None or origin.base:
+            return False
+        has_views = len({key[0] for key in origin.shown.inodes}) > 1
+        return has_views or view.is_flattened or view.created != origin.created
 
     def _has_open_origin(self, name: str) -> bool:
         """Whether a snapshot shows a clone without a record, whose origin the rules leave open."""
@@ -256,7 +330,7 @@ class MergeMachine(CarefulMachine):
             elif draw.chance(4):
                 steps = [_refill(below, snapshot, self.alive()[0])]
             else:
-                steps = _bringing(below, model.state.forest, snapshot)
+                steps = _bringing(below, model.state.forest, snapshot, below.place())
             longer = replace(op, steps=(*op.steps, *steps))
             if after := tried(self.world.model, self.alive()[0], longer, caller):
                 op, model = longer, after
@@ -299,9 +373,30 @@ def _refill(draw: Below, snapshot: Snapshot, session: int) -> Refill:
     return Refill(At(*draw.one(files or _shown(snapshot)).key), target)
 
 
-def _bringing(draw: Below, forest: Forest, snapshot: Snapshot) -> list[c.MergeStep]:
+def _in_view(step: c.MergeStep, view: int) -> c.MergeStep:
+    """Return a step for the same inode numbers in another view."""
+    fields = {name: getattr(step, name) for name in step.__struct_fields__}
+    moved = {name: replace(at, view=view) for name, at in fields.items() if isinstance(at, At)}
+    if isinstance(step, c.Rename):
+        moved["flags"] = int(c.RenameFlag.NOREPLACE)
+    return replace(step, **moved)
+
+
+def _copying(snapshot: Snapshot, view: int) -> list[c.MergeStep]:
+    """Return steps that copy the newest inodes of a snapshot to their places in a clone."""
+    steps: list[c.MergeStep] = []
+    for one in sorted(_shown(snapshot)[1:], key=lambda one: one.version)[-2:]:
+        above, name = min(one.names)
+        steps.append(Bring(At(*above), name, At(view, above[1]), name))
+        steps.append(Refill(At(*one.key), At(view, one.number)))
+    return steps
+
+
+def _bringing(
+    draw: Drawing, forest: Forest, snapshot: Snapshot, place: tuple[At, bytes]
+) -> list[c.MergeStep]:
     """Return steps that bring an inode, and some of its entries. Most keep their numbers."""
-    parent, name = draw.place()
+    parent, name = place
     entries = [(one, name) for one in _shown(snapshot) for name in sorted(one.entries)]
     absent = [e for e in entries if (parent.view, e[0].entries[e[1]][1]) not in forest.inodes]
     if not entries:

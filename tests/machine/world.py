@@ -25,12 +25,12 @@ from nokv.errors import (
 )
 from nokv.state.effects import WayChanged
 from nokv.state.machine import StateMachine
-from nokv.state.ops import merge_steps
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.port import KV
 from nokv.state.store.records import Position, body_of, decode_chunk, is_whiteout
 from nokv.state.tree.logs import load_record
+from nokv.state.views import numbers
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
@@ -510,7 +510,7 @@ class World:
 @contextmanager
 def _renumbering(model: Model) -> Iterator[None]:
     """Report to the model which steps take a new inode number, also in commands that fail."""
-    original = merge_steps._is_unused
+    original = numbers.take_number
 
     def is_unused(ctx: Any, *rest: Any) -> bool:
         answer = original(ctx, *rest)
@@ -518,11 +518,11 @@ def _renumbering(model: Model) -> Iterator[None]:
             model.choices.renumbered.add(ctx.version)
         return answer
 
-    merge_steps._is_unused = is_unused
+    numbers.take_number = is_unused
     try:
         yield
     finally:
-        merge_steps._is_unused = original
+        numbers.take_number = original
 
 
 OF_TRASH = (EmptyTrash, ExpireTrash)

@@ -63,7 +63,7 @@ RULES = {
     "check nothing else": (Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
     "check before replacing": (_Attempt._replace, "if await differs", "if 0 and differs"),
     "move the base without steps": (_Attempt.run, "(is_empty and", "(not result.changes and"),
-    "ignore in both directions": (_Attempt.run, "[*ignore.texts, *inherited]", "ignore.texts"),
+    "ignore in both directions": (_Attempt._patterns, "sides.ignored", "()"),
     "delete temporary snapshots": (_Attempt._clean_up, "await core.propose", "slice"),
 }
 

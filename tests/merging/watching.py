@@ -21,8 +21,8 @@ from nokv.wire.rpc import Propose
 
 
 def count_merges(cluster: Cluster) -> int:
-    """Return how many `Merge` commands have arrived."""
-    return sum(isinstance(command.op, Merge) for command in cluster.commands)
+    """Return how many `Merge` commands have arrived, without dry runs."""
+    return sum(isinstance(one.op, Merge) and not one.op.dry_run for one in cluster.commands)
 
 
 @contextmanager

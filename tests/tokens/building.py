@@ -248,6 +248,11 @@ def _steps(d: Draw, target: Node, source: str) -> tuple[c.MergeStep, ...]:
             assert node.parent is not None
             parent = d.address(is_directory) if d.strays() else d.within(ours, is_directory)
             steps.append(merges.Bring(node.parent.handle, node.path[-1], parent, d.name()))
+        elif kind is merges.BringStaged:
+            stage = At(*_stage(d, target.view))
+            d.do(c.Mkdir(stage, b"built", 0o777))
+            parent = d.address(is_directory) if d.strays() else d.within(ours, is_directory)
+            steps.append(merges.BringStaged(stage, b"built", parent, d.name()))
         elif kind is merges.Refill:
             file = d.address(is_file) if d.strays() else d.within(ours, is_file)
             is_staged = d.chance(3)

@@ -118,7 +118,8 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
             message=wanted.message,
         )
     except MergeConflict as error:
-        note = "nothing was changed; merge again with text, ours, theirs or ignore"
+        cure = error.own_hint or "merge again with text, ours, theirs or ignore"
+        note = f"nothing was changed; {cure}"
         return Merged(merged=False, conflicts=_conflicts(error.conflicts), note=note)
     except ResultTooLarge as error:
         hint = f"ignore some of it, or ask the user to run: nokv run --merge {run.name} --replace"

@@ -1140,7 +1140,7 @@ class AsyncClient(ReadHandle):
         Args:
             source: the directory whose changes are taken. It remains as it is.
             target: the directory that changes.
-            dry_run: only find the changes and conflicts.
+            dry_run: only find the changes and conflicts, and check rights, quotas and locks.
             ours: patterns, as in `.gitignore` but without `!`, of conflicts that the target wins.
             theirs: those that the source wins. The longer pattern decides, then `ours`.
             ignore: patterns of what to leave out.
@@ -1152,8 +1152,8 @@ class AsyncClient(ReadHandle):
             force: merge the source even if it is incomplete (`workspaces.is_incomplete`).
 
         Raises:
-            InvalidArgument: neither directory is a clone of the other.
-            MergeConflict: its `conflicts` lists them all.
+            InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
+            MergeConflict: its `conflicts` lists them all. A locked file is one too.
             NotFound: the base is gone, because the clone was flattened.
             PermissionDenied: the caller may not read a change, or may not make it in the target.
             PredicateFailed: the target has changed again and again where the merge depends on it.

@@ -256,7 +256,7 @@ class Logs(Part):
                 if kind == RecordKind.CLONE:
                     return record, way[-1].path[len(way[depth].path) :]
                 shown = record.base
-            elif record.first and record.first <= generation:
+            elif _may_have_made(record, generation):
                 if trace.maker is None or trace.maker.version == record.version:
                     trace.maker = record
                     return None
@@ -367,6 +367,12 @@ class Logs(Part):
     def _unrecorded(self, row: SnapshotReply) -> LogEntry:
         made = row.snapshot, "snapshot", row.created_wall_ns, row.maker, self._if_inside(row.path)
         return LogEntry(*made, message=row.message, snapshot=row.name)
+
+
+def _may_have_made(record: LogRecord, generation: int) -> bool:
+    """Return whether a generation is from the work that a later record has made visible."""
+    is_staged = any(first <= generation <= last for first, last in record.staged)
+    return is_staged or 0 < record.first <= generation
 
 
 def _is_in_place(record: LogRecord) -> bool:

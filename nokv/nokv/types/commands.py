@@ -13,7 +13,7 @@ from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.locks import CancelLock, SetLock, Unlock
-from nokv.types.merges import Bring, Check, Refill
+from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -538,7 +538,17 @@ class ReturnWrites(Strict, frozen=True, tag=95):
 # ---------------------------------------------------------------- merges
 
 MergeStep = (
-    Bring | Refill | Link | Rename | Unlink | Rmdir | RemoveTree | SetAttr | SetXattr | RemoveXattr
+    Bring
+    | BringStaged
+    | Refill
+    | Link
+    | Rename
+    | Unlink
+    | Rmdir
+    | RemoveTree
+    | SetAttr
+    | SetXattr
+    | RemoveXattr
 )
 
 
@@ -567,16 +577,24 @@ class Merge(Strict, frozen=True, tag=96):
     """Merge the source even if it is incomplete (NotPermitted otherwise)."""
     ignored: tuple[bytes, ...] = ()
     """Patterns of what the merge has left out, which merges in the other direction must know."""
+    dry_run: Annotated[bool, since(19)] = False
+    """Fail with DryRunPassed instead of succeeding."""
+    start: Annotated[str, since(19)] = ""
+    """As in `GetSides`, for a merge into a clone that the caller has made."""
+    staged: Annotated[tuple[tuple[int, int], ...], since(19)] = ()
+    """The first and last version of the commands that have built its new directories."""
 
 
 class MergeSteps(Strict, frozen=True, tag=97):
-    """Apply steps and nothing else, to prepare the `replacement` of a merge. Result: Done."""
+    """Apply steps and nothing else, to prepare a large merge. Result: Done."""
 
     SINCE: ClassVar[int] = MERGE_FORMAT
 
     source: str
     """The snapshot that the steps copy from."""
     steps: tuple[MergeStep, ...]
+    dry_run: Annotated[bool, since(19)] = False
+    """It prepares a dry run, so it leaves the source's inode numbers to the real merge."""
 
 
 # ---------------------------------------------------------------- internal: leader and worker only

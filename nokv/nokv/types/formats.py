@@ -61,6 +61,9 @@ NAMED_OBJECTS_FORMAT: Final = 19
 LINUX_RIGHTS_FORMAT: Final = 19
 """From this format on, access lists, access times and the set-group-id bit follow Linux exactly."""
 
+SAFE_MERGE_FORMAT: Final = 19
+"""From this format on, merges respect locks, stage directories, and can be tried."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

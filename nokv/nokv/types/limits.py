@@ -158,6 +158,12 @@ MERGE_WALK_MAX = 16_384
 """Entries of removed directories that one merge compares. Beyond them it reads the recent changes
 of their views."""
 
+MERGE_LOCKS_MAX = 65_536
+"""Lock tables in the views of a merge's target."""
+
+STAGED_RANGES_MAX = 256
+"""Commands with the new directories of a merge that its record lists, for the lineage of files."""
+
 IGNORED_BYTES_MAX = 16_384
 """All patterns that the merges of a clone have ignored, in one direction."""
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, since
 from nokv.types.values import At, Lenient, Strict
 
 
@@ -66,6 +66,8 @@ class LogRecord(Strict, frozen=True):
     """For a merge: the view whose base it moved, or 0."""
     bases: tuple[int, int] = (0, 0)
     """The ids of that view's base before and after; 0: the state that was cloned."""
+    staged: Annotated[tuple[tuple[int, int], ...], since(19)] = ()
+    """For a merge: `Merge.staged`."""
 
 
 class ReadLog(Strict, frozen=True, tag=71):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntFlag
 from typing import ClassVar, Final
 
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, SAFE_MERGE_FORMAT
 from nokv.types.values import At, Lenient, Strict
 
 BASE_PREFIX: Final = "base+"
@@ -20,6 +20,12 @@ UNDO_PREFIX: Final = "merge+"
 
 BEFORE_SUFFIX: Final = ".before"
 """After that name: the snapshot of the target before the merge."""
+
+ASIDE_PREFIX: Final = b".merge-"
+"""Begins the temporary name of an entry that is in the way of a step."""
+
+JOURNAL_SUFFIXES: Final = (b"-wal", b"-journal", b".wal")
+"""After the name of a database of SQLite or DuckDB: a file with changes that belong to it."""
 
 
 class Bring(Strict, frozen=True, tag=25):
@@ -38,6 +44,18 @@ class Bring(Strict, frozen=True, tag=25):
     name: bytes
     is_rewritten: bool = False
     """It takes the place of a file, so its mtime is the time of the merge."""
+
+
+class BringStaged(Strict, frozen=True, tag=27):
+    """A step: move a directory that earlier commands have built into the target."""
+
+    SINCE: ClassVar[int] = SAFE_MERGE_FORMAT
+
+    source: At
+    """A staged root of the session. The steps of the command must take all its entries."""
+    source_name: bytes
+    parent: At
+    name: bytes
 
 
 class Refill(Strict, frozen=True, tag=26):
@@ -119,6 +137,8 @@ class SidesReply(Lenient, frozen=True, tag=43):
     ignored: tuple[bytes, ...] = ()
     """`Merge.ignored` of earlier merges in the other direction. The base has changes there that
     the source never got, so they would look as if the source had reversed them."""
+    is_update: bool = False
+    """The target is the caller's own clone, so the source's changes need no rights there."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

@@ -90,8 +90,14 @@ def chosen(options: argparse.Namespace) -> dict[str, Any]:
 
 def _in_namespace(pattern: str) -> str:
     """Return a pattern that is an absolute path in a mount as a path of the namespace."""
+    from nokv.client.merging.patterns import MountedPath
+
     place = relative.find_as_written(pattern) if pattern.startswith("/") else None
-    return pattern if place is None else place.path + "/" * pattern.endswith("/")
+    if place is None:
+        return pattern
+    found = MountedPath(place.path + "/" * pattern.endswith("/"))
+    found.written = pattern
+    return found
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -139,7 +145,7 @@ async def perform(
         else:
             for conflict in error.conflicts:
                 say(_conflict_line(conflict))
-        error.hint = cure
+        error.hint = error.own_hint or cure
         if cure == _CURE and any(".git" in one.path.split("/") for one in error.conflicts):
             error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)

@@ -300,4 +300,4 @@ def _is_touched(base: Item, source: Item) -> bool:
     """Whether the source has set the mtime of a file without writing it."""
     a, b = base.node, source.node
     is_same = (a.inode, a.generation) == (b.inode, b.generation)
-    return is_same and not base.is_directory and a.mtime_ns != b.mtime_ns
+    return is_same and stat.S_ISREG(a.mode) and a.mtime_ns != b.mtime_ns

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from nokv.client.merging.parts import BASE, SIDES, SOURCE, TARGET
-from nokv.client.merging.patterns import Patterns
-from nokv.client.merging.results import REMOVED_AND_CHANGED, Conflict
+from nokv.client.merging.patterns import GIT, Patterns
+from nokv.client.merging.results import DATABASE_AND_JOURNAL, LOCKED, REMOVED_AND_CHANGED, Conflict
 from nokv.client.merging.states import States
-from nokv.client.merging.things import Thing
+from nokv.client.merging.things import Thing, slot_path
 from nokv.client.paths import Components, decode_name
 from nokv.errors import MergeConflict
 
 _RESOLUTIONS: Final = {None: "", SOURCE: "theirs", TARGET: "ours"}
+
+_HINTS: Final = {
+    LOCKED: "stop the program that holds the lock, or ignore the file with its journals",
+    DATABASE_AND_JOURNAL: "stop the programs that use the database, and open and close it once on"
+    " each side; or ignore it with its journals",
+}
+"""For the conflicts that no side can win."""
 
 
 class Conflicts:
@@ -34,19 +42,27 @@ class Conflicts:
 
     def raise_remaining(self, target: str) -> None:
         """Raise MergeConflict if any conflict is not resolved."""
-        remaining = self.found(resolved=False)
-        if remaining:
-            first, more = remaining[0], len(remaining) - 1
-            text = f"{first.path!r}: {first.kind}" + (f", and {more} more" if more else "")
-            error = MergeConflict("the merge into {} has conflicts: {}", target, text)
-            error.conflicts = remaining
-            raise error
+        if remaining := self.found(resolved=False):
+            raise _error(target, remaining)
+
+    def of_locks(self, target: str, paths: Iterable[str], things: list[Thing]) -> MergeConflict:
+        """Return the error for locked paths of the target, in the form of `LockHeld.paths`."""
+        known = {slot_path(slot, is_old=True): one for one in things for slot in one.names[TARGET]}
+        rows = []
+        for path in (one.removeprefix("./") or "." for one in paths):
+            ours, theirs = _generations(known[path], known[path]) if path in known else (0, 0)
+            rows.append(Conflict(LOCKED, path, None if theirs is None else path, ours, theirs))
+        return _error(target, tuple(rows) or (Conflict(LOCKED, ".", ".", 0, 0),))
 
     def winner(self, *things: Thing) -> int | None:
         """Return the side with the longest pattern that matches any path of the things, or None."""
         paths = [(one, path) for one in things for side in SIDES for path in self._paths(one, side)]
+        is_of_git = any(GIT.encode() in path for _, path in paths)
         ours, theirs = (
-            max(rules.longest(path, is_directory=one.item.is_directory) for one, path in paths)
+            max(
+                rules.longest(path, is_directory=one.item.is_directory, is_of_git=is_of_git)
+                for one, path in paths
+            )
             for rules in self._patterns
         )
         return SOURCE if theirs > ours else TARGET if ours else None
@@ -72,8 +88,7 @@ class Conflicts:
     def _add(self, kind: str, ours: Thing, theirs: Thing, resolution: str) -> None:
         here, there = self._text(ours, TARGET), self._text(theirs, SOURCE)
         path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
-        items = ours.items[TARGET], theirs.items[SOURCE]
-        one, other = (None if item is None else item.node.generation for item in items)
+        one, other = _generations(ours, theirs)
         self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
 
     def _paths(self, thing: Thing, side: int) -> list[Components]:
@@ -83,3 +98,17 @@ class Conflicts:
     def _text(self, thing: Thing, side: int) -> str | None:
         paths = self._paths(thing, side)
         return decode_name(b"/".join(paths[0])) or "." if paths else None
+
+
+def _generations(ours: Thing, theirs: Thing) -> list[int | None]:
+    items = ours.items[TARGET], theirs.items[SOURCE]
+    return [None if item is None else item.node.generation for item in items]
+
+
+def _error(target: str, conflicts: tuple[Conflict, ...]) -> MergeConflict:
+    first, more = conflicts[0], len(conflicts) - 1
+    text = f"{first.path!r}: {first.kind}" + (f", and {more} more" if more else "")
+    hint = _HINTS.get(first.kind, "")
+    error = MergeConflict("the merge into {} has conflicts: {}", target, text, hint=hint)
+    error.conflicts = conflicts
+    return error

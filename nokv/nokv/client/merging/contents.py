@@ -77,6 +77,17 @@ class Contents:
         options = self._loader.options(item.version)
         return (await read_at(self._loader.core, options, item.at, offset, length))[1]
 
+    def beginning(self, item: Item, length: int) -> bytes:
+        """Return the first bytes of a file; nothing if they cannot be read."""
+
+        async def read() -> bytes:
+            try:
+                return await self._read(item, 0, length)
+            except (PermissionDenied, ImportedObjectChanged):
+                return b""
+
+        return self._loader.fact((item.at, item.version, length), read)
+
     def xattr(self, item: Item, name: bytes) -> bytes:
         """Return the value of an extended attribute."""
         read = GetXattr(item.at, name, item.version)

@@ -6,8 +6,8 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack, suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -17,29 +17,35 @@ from nokv.client.arguments import Globs
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.stage import staged
+from nokv.client.files.stage import Stage, staged
 from nokv.client.files.upload import uploading
 from nokv.client.merging.comparing import Comparison
 from nokv.client.merging.conflicts import Conflicts
 from nokv.client.merging.contents import Contents
+from nokv.client.merging.databases import Databases
 from nokv.client.merging.loading import Loader
 from nokv.client.merging.parts import SOURCE, match_parts
-from nokv.client.merging.patterns import Patterns
+from nokv.client.merging.patterns import Patterns, relative
 from nokv.client.merging.report import changes_of
 from nokv.client.merging.results import MergeResult
 from nokv.client.merging.shaping import Shaping
+from nokv.client.merging.staging import Planned, split
 from nokv.client.merging.states import States
 from nokv.client.merging.steps import Steps, new_xattrs
 from nokv.client.merging.things import Thing, Things, path_of
-from nokv.client.paths import AnyPath, decode_name, encode_name
+from nokv.client.merging.times import Times
+from nokv.client.paths import AnyPath, components, decode_name
 from nokv.client.paths import at as address
 from nokv.client.reads import Part
 from nokv.client.views import differs, lease_ns, plain_path, temporary_snapshot
 from nokv.errors import (
     CopyTooLarge,
     DeadlineExceeded,
+    DryRunPassed,
     InvalidArgument,
+    LockHeld,
     NokvError,
+    NotADirectory,
     NotFound,
     NotSupported,
     PredicateFailed,
@@ -50,12 +56,19 @@ from nokv.errors import (
     VersionNotPinned,
 )
 from nokv.types.commands import Merge, MergeSteps, Op, PublishMode, RemoveTree, StageBegin
-from nokv.types.formats import MERGE_FORMAT
-from nokv.types.limits import BLOCK_BYTES, MERGE_CHECKS_MAX, MERGE_HOLDS_MAX, MERGE_STEPS_MAX
-from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, GetSides, Merged, SidesReply
+from nokv.types.formats import MERGE_FORMAT, SAFE_MERGE_FORMAT
+from nokv.types.limits import (
+    BLOCK_BYTES,
+    MERGE_CHECKS_MAX,
+    MERGE_HOLDS_MAX,
+    MERGE_STEPS_MAX,
+    STAGED_RANGES_MAX,
+)
+from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, BringStaged, GetSides, Merged, SidesReply
+from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
-from nokv.types.values import At
+from nokv.types.values import At, Caller
 from nokv.types.views import Clone, SnapshotDelete, SnapshotMade, ViewMade
 from nokv.wire.codec import checked, expect
 from nokv.wire.rpc import Consistency
@@ -70,7 +83,7 @@ WORK_S: Final = 3600.0
 """Lease of the snapshots that a merge needs while it works."""
 
 BATCH: Final = 1024
-"""Steps in each command that prepares a replacement."""
+"""Steps in each command that prepares a replacement or new directories."""
 
 
 class Directory(NamedTuple):
@@ -144,6 +157,8 @@ class _Attempt(Part):
         self._wishes, self._stack = wishes, stack
         self._home = core
         """The part of the client for the shard that has both directories."""
+        self._is_safe = False
+        """Whether that shard has SAFE_MERGE_FORMAT."""
         self._things: list[Thing] = []
         self._contents: Contents
 
@@ -152,10 +167,6 @@ class _Attempt(Part):
         keep_ns = lease_ns(wishes.keep_s, hold=False)
         paths = [one.path for one in (source, target) if isinstance(one, Directory)]
         tops = [decode_name(path) for path in reversed(paths)]
-        ours, theirs, ignore = (
-            Patterns([some] if isinstance(some, str) else some, tops)
-            for some in (wishes.ours, wishes.theirs, wishes.ignore)
-        )
         given, undoes = ("", source) if isinstance(source, int) else (await self._pin(source), 0)
         there, seen = self._home, await self._pin(target)
         if given and there is not self._home:
@@ -165,32 +176,38 @@ class _Attempt(Part):
         start = reserved.snapshot_of(*copy) if copy else ""
         read = GetSides(seen, given, start, undoes)
         sides = await query(self._home, self._options, read, SidesReply)
-        inherited = [one for one in map(decode_name, sides.ignored) if one not in ignore.texts]
-        ignore = Patterns([*ignore.texts, *inherited])
+        self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
+        ours, theirs, ignore = await self._patterns(sides, tops)
         is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
-        conflicts.raise_remaining(decode_name(target.path))
-        plan = self._steps(At(), {})
-        resolved, is_large = conflicts.found(resolved=True), _is_large(plan)
-        changes, ignored = changes_of(self._things), tuple(inherited)
+        conflicts.raise_remaining(tops[0])
+        rights = Caller() if sides.is_update else self._core.caller
+        plan = Steps(self._things, self._contents, rights, At(), {})
+        ways, changes = self._ways_in_place(plan), changes_of(self._things)
         result = MergeResult(
-            0, changes, resolved, is_large, moved_base=False, ignored=ignored, left_out=left_out
+            *(0, changes, conflicts.found(resolved=True), not ways),
+            moved_base=False,
+            ignored=ignore.inherited,
+            left_out=left_out,
         )
-        if is_large and not wishes.replace:
+        if not ways and not wishes.replace:
             raise _too_large(f"it has {len(changes)} changes")
-        if wishes.dry_run or (is_empty and not undoes):
+        if (is_empty and not undoes) or (wishes.dry_run and not self._is_safe):
             return result
         op = Merge(seen, given, (), (), keep_ns, wishes.message, undoes, force=wishes.force)
-        op = replace(op, ignored=tuple(map(encode_name, ignore.texts)))
-        async with self._staged_texts(sides.target[0].view) as texts:
-            if not is_large:
-                try:
-                    done = await self._in_place(op, self._steps(texts, {}) if texts else plan)
-                    return result._replace(id=done.merge, moved_base=done.moved_base)
-                except (CopyTooLarge, TooLarge) as error:
-                    if not wishes.replace:
-                        raise _too_large(error.message) from None
-            done = await self._replace(op, texts or At(), sides, target)
-        return result._replace(id=done.merge, moved_base=done.moved_base, is_replaced=True)
+        start = start if sides.is_update else ""
+        op = replace(op, ignored=ignore.stored, dry_run=wishes.dry_run, start=start)
+        if texts := await self._staged_texts(sides.target[0].view):
+            plan = Steps(self._things, self._contents, rights, texts, {})
+        try:
+            done = await self._in_place(op, plan, ways)
+            done = done or await self._replace(op, texts or At(), sides, target)
+        except DryRunPassed:
+            done = Merged(0, moved_base=False)
+        except LockHeld as error:
+            raise conflicts.of_locks(tops[0], error.paths, self._things) from None
+        return result._replace(
+            id=done.merge, moved_base=done.moved_base, is_replaced=self.is_replacing
+        )
 
     async def _pin(self, directory: Directory, name: str = "") -> str:
         """Take a snapshot that ends with this attempt, and return its name."""
@@ -210,6 +227,25 @@ class _Attempt(Part):
 
     # ------------------------------------------------------------ planning
 
+    async def _patterns(self, sides: SidesReply, tops: list[str]) -> list[Patterns]:
+        """Return the patterns of `ours`, `theirs` and `ignore`. Raises InvalidArgument."""
+
+        async def exists(path: str) -> bool:
+            for top in (sides.source[0], sides.target[0]):
+                read = GetAttr(At(top.view, top.inode, components(path), follow=False), top.version)
+                with suppress(NotFound, NotADirectory):
+                    await query(self._home, self._options, read, AttrReply)
+                    return True
+            return False
+
+        async def texts(some: Globs, *, ignores: bool = False) -> list[str]:
+            every = [some] if isinstance(some, str) else some
+            return [await relative(one, tops, exists, ignores=ignores) for one in every]
+
+        wishes, stored = self._wishes, map(decode_name, sides.ignored)
+        ignore = Patterns(await texts(wishes.ignore, ignores=True), stored)
+        return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
+
     async def _plan(
         self, sides: SidesReply, ours: Patterns, theirs: Patterns, ignore: Patterns
     ) -> tuple[bool, Conflicts, tuple[str, ...]]:
@@ -222,35 +258,87 @@ class _Attempt(Part):
         comparison = Comparison(things, self._contents, conflicts, text=self._wishes.text)
         await comparison.run()
         await Shaping(things, self._contents, conflicts, comparison.unlisted).run()
+        if not conflicts.found(resolved=False):
+            await Times(things, self._contents).run()
+            await Databases(things, self._contents, conflicts).run()
         await loader.each(things.all, lambda thing: new_xattrs(thing, self._contents))
         return comparison.is_empty, conflicts, states.left_out()
 
-    def _steps(self, texts: At, views: Mapping[int, int]) -> Steps:
-        return Steps(self._things, self._contents, self._core.caller.uid, texts, views)
+    def _ways_in_place(self, plan: Steps) -> list[bool]:
+        """Return for each way that may fit into one command whether it stages new directories."""
+        if len(plan.checks) > MERGE_CHECKS_MAX:
+            return []
+        whole = Planned(plan.steps, plan.subjects)
+        early, late = split(whole, {}, self._core.caller.uid)
+        can_stage = self._is_safe and bool(early.steps) and not _is_large(late)
+        return [False] * (not _is_large(whole)) + [True] * can_stage
 
     # ------------------------------------------------------------ applying
 
-    @asynccontextmanager
-    async def _staged_texts(self, view: int) -> AsyncIterator[At | None]:
-        """Store the texts that were merged by lines in a staged directory, and yield it or None."""
+    async def _stage(self, view: int) -> Stage:
+        """Return a new staged directory, which ends with this attempt."""
+        deadline_s = self._options.deadline_s
+        session, begin = (
+            await self._home.session(deadline_s),
+            StageBegin(view, stat.S_IFDIR | 0o700),
+        )
+        return await self._stack.enter_async_context(staged(self._home, session, begin, deadline_s))
+
+    async def _staged_texts(self, view: int) -> At | None:
+        """Store the texts that were merged by lines in a staged directory; return it or None."""
         things = [one for one in self._things if one.text is not None]
         if not things:
-            yield None
-            return
-        core, options = self._home, self._options
-        session = await core.session(options.deadline_s)
-        begin = StageBegin(view, stat.S_IFDIR | 0o700)
-        async with staged(core, session, begin, options.deadline_s) as stage:
-            for thing in things:
-                async with uploading(core, options, session) as upload:
-                    await upload.upload(thing.text or b"")
-                    op = upload.op(stage.root, b"%d" % thing.number, PublishMode.CREATE)
-                    checked(await upload.publish(op))
-            yield stage.root
+            return None
+        stage = await self._stage(view)
+        for thing in things:
+            async with uploading(self._home, self._options, stage.session) as upload:
+                await upload.upload(thing.text or b"")
+                op = upload.op(stage.root, b"%d" % thing.number, PublishMode.CREATE)
+                checked(await upload.publish(op))
+        return stage.root
 
-    async def _in_place(self, op: Merge, plan: Steps) -> Merged:
-        op = replace(op, checks=plan.checks, steps=tuple(plan.steps))
-        return expect((await self._send_steps(op, plan.subjects)).value, Merged)
+    async def _in_place(self, op: Merge, plan: Steps, ways: list[bool]) -> Merged | None:
+        """Apply a plan in the first way that works. Return None if it needs a replacement."""
+        for is_staged in ways:
+            last, ranges = Planned(plan.steps, plan.subjects), list[tuple[int, int]]()
+            try:
+                if is_staged:
+                    last, ranges = await self._stage_directories(op, last)
+                steps = (*last.steps, *plan.touches.steps)[:MERGE_STEPS_MAX]
+                whole = replace(op, checks=plan.checks, steps=steps, staged=tuple(ranges))
+                done = await self._send_steps(whole, last.subjects + plan.touches.subjects)
+                return expect(done.value, Merged)
+            except (CopyTooLarge, TooLarge) as error:
+                if is_staged == ways[-1] and not self._wishes.replace:
+                    raise _too_large(error.message) from None
+        return None
+
+    async def _stage_directories(
+        self, op: Merge, plan: Planned
+    ) -> tuple[Planned, list[tuple[int, int]]]:
+        """Build the new directories out of sight. Return the other steps, and `Merge.staged`."""
+        uid = self._core.caller.uid
+        steps = split(plan, {}, uid)[1].steps
+        views = {step.parent.view for step in steps if isinstance(step, BringStaged)}
+        early, late = split(plan, {view: (await self._stage(view)).root for view in views}, uid)
+        return late, (await self._prepare(op, early))[:STAGED_RANGES_MAX]
+
+    async def _prepare(self, op: Merge, plan: Planned) -> list[tuple[int, int]]:
+        """Apply steps in batches, and return the first and last version of each."""
+        source = op.source or f"{UNDO_PREFIX}{op.undoes}{BEFORE_SUFFIX}"
+        done, count, ranges = 0, BATCH, []
+        while done < len(plan.steps):
+            some = MergeSteps(source, tuple(plan.steps[done : done + count]), op.dry_run)
+            try:
+                last = (await self._send_steps(some, plan.subjects[done : done + count])).version
+            except (CopyTooLarge, TooLarge):
+                if count == 1:
+                    raise
+                count //= 2
+            else:
+                done, count = done + count, min(BATCH, 2 * count)
+                ranges.append((last - len(some.steps) + 1, last))
+        return ranges
 
     async def _send_steps(self, op: Merge | MergeSteps, subjects: list[Thing]) -> Result:
         """Run a command. The error of a step names its path."""
@@ -268,19 +356,10 @@ class _Attempt(Part):
         """Apply the steps to a private copy of the target, which the target then accepts."""
         top, self.is_replacing = sides.target[0], True
         copy, made = await self._copy(op.seen, At(top.view, top.inode), target.path)
-        plan = self._steps(texts, {one.view: made.view + at for at, one in enumerate(sides.target)})
-        source = op.source or f"{UNDO_PREFIX}{op.undoes}{BEFORE_SUFFIX}"
-        done, count = 0, BATCH
-        while done < len(plan.steps):
-            some = MergeSteps(source, tuple(plan.steps[done : done + count]))
-            try:
-                await self._send_steps(some, plan.subjects[done : done + count])
-            except (CopyTooLarge, TooLarge):
-                if count == 1:
-                    raise
-                count //= 2
-            else:
-                done, count = done + count, min(BATCH, 2 * count)
+        views = {one.view: made.view + at for at, one in enumerate(sides.target)}
+        plan = Steps(self._things, self._contents, self._core.caller, texts, views)
+        await self._prepare(op, Planned(plan.steps, plan.subjects))
+        await self._prepare(op, plan.touches)
         op = replace(op, replacement=await self._pin(copy))
         now = await self._pin(target)  # so that changes elsewhere in its view do not count
         if await differs(self._home, self._options, op.seen, now):
@@ -303,13 +382,12 @@ class _Attempt(Part):
         return copy, expect(made.value, ViewMade)
 
 
-def _is_large(plan: Steps) -> bool:
+def _is_large(plan: Planned) -> bool:
     """Whether a merge is certainly too large for one command."""
     files = [one for one in dict.fromkeys(plan.subjects) if one.is_brought or one.is_refilled]
     sources = [item.node for one in files if one.exists and (item := one.items[SOURCE])]
     blocks = sum(one.size // BLOCK_BYTES for one in sources if one.sha256)
-    is_long = len(plan.steps) > MERGE_STEPS_MAX or len(plan.checks) > MERGE_CHECKS_MAX
-    return is_long or blocks > MERGE_HOLDS_MAX
+    return len(plan.steps) > MERGE_STEPS_MAX or blocks > MERGE_HOLDS_MAX
 
 
 def _too_large(reason: str) -> ResultTooLarge:

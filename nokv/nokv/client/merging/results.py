@@ -12,14 +12,16 @@ REMOVED_AND_CHANGED: Final = "removed and changed"
 REMOVED_AROUND_IT: Final = "removed around it"
 ONE_NAME: Final = "one name"
 MOVED_INTO_EACH_OTHER: Final = "moved into each other"
+LOCKED: Final = "locked"
+DATABASE_AND_JOURNAL: Final = "database and journal"
 
 
 class Conflict(NamedTuple):
     """Two changes that cannot both be kept."""
 
     kind: str
-    """`changed twice`, `moved twice`, `removed and changed`, `removed around it`, `one name` or
-    `moved into each other`."""
+    """`changed twice`, `moved twice`, `removed and changed`, `removed around it`, `one name`,
+    `moved into each other`, `locked` or `database and journal`."""
     path: str
     """Relative path in the target; in the source if the target lacks it."""
     their_path: str | None

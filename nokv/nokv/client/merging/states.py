@@ -194,15 +194,15 @@ class States:
         if not self.ignored:
             return False
         path, is_ignored = self._path(side, directory)
-        if is_ignored or self.ignored.longest((*path, name), is_directory=item.is_directory):
+        if is_ignored or self.ignored.covers((*path, name), is_directory=item.is_directory):
             return True
         other = BASE + SOURCE - side
         if side == TARGET or self._whole(other, directory) is None:
             return False
         there = self._plain_path(other, directory)
-        if self.ignored.longest(there, is_directory=True):
+        if self.ignored.covers(there, is_directory=True):
             return False
-        return bool(self.ignored.longest((*there, name), is_directory=item.is_directory))
+        return self.ignored.covers((*there, name), is_directory=item.is_directory)
 
     def left_out(self) -> tuple[str, ...]:
         """Return the ignored paths at or below which the source has changes, as far as seen."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nokv.client.merging.comparing import attributes_of
 from nokv.client.merging.contents import Contents
 from nokv.client.merging.parts import SOURCE, TARGET
+from nokv.client.merging.staging import Planned
 from nokv.client.merging.states import Item
 from nokv.client.merging.things import Attributes, Slot, Thing, in_order, path_of
 from nokv.errors import CrossesView
@@ -27,8 +28,9 @@ from nokv.types.commands import (
     SetXattr,
     Unlink,
 )
-from nokv.types.merges import Aspect, Bring, Check, Refill
-from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At
+from nokv.types.limits import BLOCK_BYTES, MERGE_HOLDS_MAX
+from nokv.types.merges import ASIDE_PREFIX, Aspect, Bring, Check, Refill
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Caller
 
 _FILE = Aspect.DATA | Aspect.ATTRIBUTES
 
@@ -88,7 +90,7 @@ class Steps:
         self,
         things: list[Thing],
         contents: Contents,
-        uid: int,
+        caller: Caller,
         texts: At,
         views: Mapping[int, int],
     ) -> None:
@@ -97,7 +99,7 @@ class Steps:
         Args:
             things: the merged tree, whose `new_xattrs` are loaded.
             contents: has loaded these.
-            uid: the caller.
+            caller: whose rights the steps have.
             texts: a directory that has each merged text under the number of its thing.
             views: the views to change instead of those of the target.
         """
@@ -105,7 +107,11 @@ class Steps:
         self.subjects: list[Thing] = []
         """What each step is about."""
         self._checks: dict[Check, None] = {}
-        self._contents, self._uid, self._texts, self._views = contents, uid, texts, views
+        self.touches = Planned([], [])
+        """Further steps, which give moved files the time of the merge."""
+        self._contents, self._texts, self._views = contents, texts, views
+        self._uid, self._groups = caller.uid, {caller.gid, *caller.groups}
+        self._spare_holds = MERGE_HOLDS_MAX // 4
         self._depth = depths(things)
         self._guarded: set[Thing] = set()
         self._entries: dict[Thing, dict[bytes, Thing]] = {}
@@ -142,9 +148,15 @@ class Steps:
         for thing, slot in sorted(wanted, key=lambda one: self._depth[one[1][0]]):
             self._place(thing, slot)
         self._remove_trees()
-        for thing in things:
-            if thing.exists and (thing in self._brought or not thing.is_brought):
-                self._update(thing)
+        present = [
+            one for one in things if one in self._brought or (one.exists and not one.is_brought)
+        ]
+        for thing in present:  # an update refuses these steps after a change of rights
+            if thing.text is not None:
+                text = replace(self._texts, path=(b"%d" % thing.number,))
+                self._add(thing, Refill(text, self._at(thing), is_staged=True))
+        for thing in present:
+            self._update(thing)
 
     def _add(self, thing: Thing, step: MergeStep) -> None:
         self.steps.append(step)
@@ -199,15 +211,15 @@ class Steps:
             self._check(directory, 0)
             self._check_name(directory, name)
         if (other := self._entries.get(directory, {}).get(name)) is not None:
-            aside = directory, b".merge-" + os.urandom(8).hex().encode()
+            aside = directory, ASIDE_PREFIX + os.urandom(8).hex().encode()
             self._move(other, slot, aside)
             self._spare[other] = [aside if one == slot else one for one in self._spare[other]]
         if thing.is_brought and thing not in self._brought:
             source = thing.item
-            there, own_name = in_order(thing.names[SOURCE])[0]
+            there, own_name = in_order(thing.names[SOURCE] & {slot} or thing.names[SOURCE])[0]
             origin = there.items[SOURCE]
             assert origin is not None, f"{source.key} has a name in a directory that is not there"
-            is_rewritten = thing.items[TARGET] is not None and stat.S_ISREG(source.node.mode)
+            is_rewritten = thing.is_rewritten or thing.items[TARGET] is not None
             self._add(thing, Bring(origin.at, own_name, parent, name, is_rewritten))
             self._brought[thing] = replace(parent, path=(*parent.path, name), follow=False)
             if thing.items[TARGET] is not None:
@@ -268,14 +280,33 @@ class Steps:
         if has_flags and "flags" in new_attributes(thing):
             self._add(thing, SetAttr(self._handle(thing), flags=0))
 
+    def _touch(self, thing: Thing) -> None:
+        """Give a moved file its own contents again, if the caller may write it.
+
+        A new mtime alone would look like a change to the next merge in the other direction.
+        """
+        node, at = thing.item.node, self._at(thing)
+        bits = 0o060 if node.gid in self._groups else 0o006
+        may_write = self._uid in (0, node.uid) or (node.mode & bits == bits and not node.acls[0])
+        has_flags = node.flags or new_attributes(thing).get("flags")
+        holds = 2 + 2 * node.size // BLOCK_BYTES
+        if stat.S_ISREG(node.mode) and may_write and not has_flags and holds <= self._spare_holds:
+            self._spare_holds -= holds
+            self.touches.steps.append(Refill(at, at, is_staged=True))
+            self.touches.subjects.append(thing)
+
     def _update(self, thing: Thing) -> None:
         new, node, source = new_attributes(thing), thing.item.node, thing.items[SOURCE]
         at, count, aspects = self._at(thing), len(self.steps), 0
         if thing.text is not None:
-            text = replace(self._texts, path=(b"%d" % thing.number,))
-            self._add(thing, Refill(text, at, is_staged=True))
+            aspects = Aspect.DATA
         elif thing.is_refilled and source is not None:
+            if "mode" in new and node.mode & ~source.node.mode & 0o044:
+                # In an update, the caller must not be able to read the new contents meanwhile.
+                self._add(thing, SetAttr(at, mode=stat.S_IMODE(source.node.mode)))
             self._add(thing, Refill(source.at, at))
+        elif thing.is_rewritten and not thing.is_brought:
+            self._touch(thing)
         elif thing.mtime_ns is not None and self._uid in (0, node.uid):
             self._add(thing, SetAttr(at, mtime_ns=thing.mtime_ns))
         if len(self.steps) > count:

@@ -30,6 +30,7 @@ class Thing:
         "has_conflict",
         "is_brought",
         "is_refilled",
+        "is_rewritten",
         "items",
         "mtime_ns",
         "names",
@@ -48,6 +49,8 @@ class Thing:
         """The target gets the source's inode, if it has names at all."""
         self.is_refilled = False
         """The target's inode gets the source's contents."""
+        self.is_rewritten = False
+        """It takes a path that has other contents now, so it gets the time of the merge."""
         self.text: bytes | None = None
         """The target's inode gets these contents."""
         self.attributes: Attributes | None = None

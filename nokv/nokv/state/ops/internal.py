@@ -28,7 +28,7 @@ from nokv.types.commands import (
     TrimEvents,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FLAGS_BELOW_FORMAT, STATE_FORMAT
+from nokv.types.formats import FLAGS_BELOW_FORMAT, MERGE_FORMAT, SAFE_MERGE_FORMAT, STATE_FORMAT
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP
 from nokv.types.results import Checkpointed, Done, Reaped
 from nokv.types.shards import SHARD_BITS, SHARDS_MAX
@@ -163,6 +163,8 @@ def raise_format(ctx: Context, op: RaiseFormat) -> Done:
     before, ctx.counters.format = ctx.counters.format, op.format
     if before < FLAGS_BELOW_FORMAT <= op.format and not flag_index.scan(ctx.txn, SCAN_AT_ONCE)[1]:
         ctx.add_job(JOB_FLAGS, ROOT_VIEW, 0)
+    if MERGE_FORMAT <= before < SAFE_MERGE_FORMAT <= op.format:
+        ctx.counters.first_noted_inode = ctx.counters.next_inode
     return Done()
 
 

@@ -11,10 +11,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge, TooLarge
+from nokv.errors import (
+    DryRunPassed,
+    InvalidArgument,
+    NokvError,
+    NotPermitted,
+    ResultTooLarge,
+    TooLarge,
+)
 from nokv.state.arguments import check_name
 from nokv.state.context import Context, is_alive, need_inode, view_of
 from nokv.state.ops.merge_checks import need_as_seen
+from nokv.state.ops.merge_locks import locked_below, need_unchanged_locked
+from nokv.state.ops.merge_rights import Update
 from nokv.state.ops.merge_steps import check_steps, run_steps
 from nokv.state.ops.rollback import take_copy
 from nokv.state.ops.write_back import need_complete
@@ -23,19 +32,29 @@ from nokv.state.tree.access import R, W, X, need, owns
 from nokv.state.tree.cover import cover_of
 from nokv.state.tree.logs import add_record, check_text, load_record
 from nokv.state.tree.merge_sides import (
+    base_of,
     find_clone,
     merge_to_undo,
     need_target,
     open_snapshot,
     open_target,
     open_undo,
+    own_clone,
+    regions_of,
     source_fields,
 )
 from nokv.state.views import snapshots
 from nokv.state.views.bases import base_name, find_base, load_cloned, move_base
 from nokv.state.views.lifecycle import subject_of
 from nokv.types.commands import Merge
-from nokv.types.limits import IGNORED_BYTES_MAX, MERGE_CHECKS_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
+from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.limits import (
+    IGNORED_BYTES_MAX,
+    MERGE_CHECKS_MAX,
+    STAGED_RANGES_MAX,
+    UNDOS_MAX,
+    UNDOS_PER_USER_MAX,
+)
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, Merged
 from nokv.types.values import At
@@ -46,6 +65,9 @@ def check_merge(op: Merge) -> None:
     """Raise the typed error of an argument that is invalid in any state."""
     if len(op.checks) > MERGE_CHECKS_MAX:
         message = f"a merge with {len(op.checks)} checks; the limit is {MERGE_CHECKS_MAX}"
+        raise TooLarge(message)
+    if len(op.staged) > STAGED_RANGES_MAX:
+        message = f"a merge with {len(op.staged)} ranges; the limit is {STAGED_RANGES_MAX}"
         raise TooLarge(message)
     snapshots.check_lease(op.keep_ns, may_hold=False)
     check_text(op.message.encode(), "the message")
@@ -82,6 +104,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
     need_as_seen(ctx, seen, op.checks)
     ctx.needs_complete = seen.view
     _forget_old_undos(ctx, op.undoes)
+    locked = locked_below(ctx, seen)
 
     name, place, made_from = f"{UNDO_PREFIX}{last}", (seen.view, seen.inode), first
     if op.replacement:
@@ -90,8 +113,9 @@ def merge(ctx: Context, op: Merge) -> Merged:
         place = _replace(ctx, op, seen, name + BEFORE_SUFFIX)
     else:
         _keep(ctx, name + BEFORE_SUFFIX, seen, place, op.keep_ns)
-        run_steps(ctx, source, op.steps, first + 1)
+        run_steps(ctx, source, op, first + 1, _update(ctx, op, seen, source, clone))
         need_target(txn, seen)
+    need_unchanged_locked(ctx, locked)
     ctx.settle_usage()  # before the version that the next snapshot shows has passed
     txn.version = last
     _keep(ctx, name, seen, place, op.keep_ns)
@@ -104,8 +128,33 @@ def merge(ctx: Context, op: Merge) -> Merged:
         move_base(ctx, clone, cloned, base, op.keep_ns)
         fields |= {"clone": clone, "bases": (cloned.base, base)}
     fields |= {"message": op.message, "before": name + BEFORE_SUFFIX, "first": made_from}
-    add_record(ctx, *place, RecordKind.MERGE, is_replaced=bool(op.replacement), **fields)
+    fields |= {"is_replaced": bool(op.replacement), "staged": op.staged}
+    add_record(ctx, *place, RecordKind.MERGE, **fields)
+    if op.dry_run:
+        ctx.check_quotas()
+        raise DryRunPassed
     return Merged(last, cloned is not None)
+
+
+def _update(ctx: Context, op: Merge, seen: Snapshot, source: Snapshot, clone: int) -> Update | None:
+    """Return the changes that a merge into the caller's clone may repeat, or None."""
+    txn, caller, now_ns = ctx.txn, ctx.caller, ctx.cluster_ns
+    if ctx.counters.format < SAFE_MERGE_FORMAT or not caller.uid:
+        return None
+    cloned = own_clone(txn, caller, seen, clone)
+    if cloned is None:
+        return None
+    try:
+        if op.undoes:
+            base = regions_of(txn, open_undo(txn, caller, f"{UNDO_PREFIX}{op.undoes}", now_ns))
+        elif source.version < cloned.version:  # it would repeat changes backwards
+            return None
+        else:
+            start = op.start if cloned.maker == caller.uid else ""
+            base = base_of(txn, caller, cloned, seen, start, now_ns)
+    except NokvError:
+        return None
+    return Update(ctx, (seen.view, seen.inode), base, regions_of(txn, source))
 
 
 def _own_source(ctx: Context, op: Merge) -> Snapshot:

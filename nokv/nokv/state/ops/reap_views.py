@@ -171,7 +171,7 @@ def reap_view(ctx: Context, job: Job, limit: int) -> tuple[int, bool]:
         done += 1
     done += end_view_locks(ctx, number, limit - done)
     done += end_view_logs(ctx, number, limit - done)
-    for notes in (keys.CHANGED_PREFIX, keys.FLATTEN_TODO_PREFIX):
+    for notes in (keys.CHANGED_PREFIX, keys.FLATTEN_TODO_PREFIX, keys.MERGED_PREFIX):
         prefix = notes + start
         rows = ctx.txn.scan(Family.META, prefix, keys.after_prefix(prefix))
         for key, _ in list(islice(rows, limit - done)):

@@ -11,31 +11,31 @@ from xxhash import xxh3_128_digest
 from nokv.errors import (
     InvalidArgument,
     NotADirectory,
-    NotFound,
     PermissionDenied,
     ResultTooLarge,
 )
 from nokv.state.arguments import check_at
-from nokv.state.context import is_directory, load_usage, view_of
+from nokv.state.context import is_directory, load_usage
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
 from nokv.state.reads.paging import page_of_entries
 from nokv.state.store import keys
-from nokv.state.store.naming import told
 from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Cloned, Snapshot, Usage, body_of, decode_dentry
+from nokv.state.store.records import Usage, body_of, decode_dentry
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import as_owner
 from nokv.state.tree.merge_sides import (
+    base_of,
     find_clone,
     merge_to_undo,
     open_snapshot,
     open_target,
     open_undo,
+    own_clone,
+    regions_of,
 )
-from nokv.state.views.bases import find_base
-from nokv.state.views.snapshots import stored
 from nokv.state.views.spans import Span, changed_inodes
+from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (
     UNDO_PREFIX,
@@ -70,48 +70,19 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     seen = open_target(shard, caller, request.seen, now_ns)
     ignored: tuple[bytes, ...] = ()
     if request.undoes:
-        source = open_undo(shard, caller, merge_to_undo(shard, seen, request.undoes).before, now_ns)
-        base = _regions(shard, open_undo(shard, caller, f"{UNDO_PREFIX}{request.undoes}", now_ns))
+        undone = merge_to_undo(shard, seen, request.undoes)
+        clone, source = undone.clone, open_undo(shard, caller, undone.before, now_ns)
+        base = regions_of(shard, open_undo(shard, caller, f"{UNDO_PREFIX}{request.undoes}", now_ns))
     else:
         source = open_snapshot(shard, caller, request.source, now_ns)
         clone, cloned = find_clone(shard, source, seen)
         ignored = cloned.ignored[clone == source.view]
         copy = source if clone == source.view else seen
-        start = None if cloned.base else stored(shard, request.start)
-        if start is not None and start.identity == copy.identity:
-            base = _regions(shard, open_snapshot(shard, caller, request.start, now_ns))
-        else:
-            base = _base(shard, cloned, copy, now_ns)
-    theirs, ours = (_shown(shard, caller, _regions(shard, one)) for one in (source, seen))
-    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored)
-
-
-def _base(shard: Shard, cloned: Cloned, clone: Snapshot, now_ns: int) -> list[Region]:
-    """Return the regions of a clone's base. Raises NotFound if it is gone."""
-    if cloned.base:
-        found = find_base(shard, cloned.base, now_ns)
-        if found is not None:
-            return _regions(shard, found)
-        message = "{} cannot be merged: its base snapshot was deleted"
-    else:
-        regions = [
-            one if shard.readable(one.view, one.version) else replace(one, version=0)
-            for one in cloned.regions
-        ]
-        if regions[0].version:
-            return regions
-        message = "{} cannot be merged: it was flattened, so the state that was cloned is gone"
-    hint = "copy its changes by hand, see nokv diff; next time use nokv clone --keep-base"
-    raise NotFound(message, told(clone.path), hint=hint)
-
-
-def _regions(shard: Shard, snapshot: Snapshot) -> list[Region]:
-    found, index = [Region(snapshot.view, snapshot.inode, snapshot.version)], {snapshot.view: 0}
-    for one in snapshot.nested:
-        root, index[one.view] = view_of(shard, one.view).root, len(found)
-        above = index[one.in_view]
-        found.append(Region(one.view, root, snapshot.version, above, one.directory, one.name))
-    return found
+        base = base_of(shard, caller, cloned, copy, request.start, now_ns)
+    theirs, ours = (_shown(shard, caller, regions_of(shard, one)) for one in (source, seen))
+    is_own = own_clone(shard, caller, seen, clone) is not None
+    is_update = is_own and txn.counters.format >= SAFE_MERGE_FORMAT
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, is_update)
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:

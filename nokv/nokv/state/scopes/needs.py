@@ -157,6 +157,7 @@ NEEDS: dict[type, Need] = {
     c.Merge: _merge,
     c.MergeSteps: steps,
     merges.Bring: _create,
+    merges.BringStaged: _create,
     merges.Refill: _write_target,
     **dict.fromkeys((*c.INTERNAL_OPS, *c.OPERATOR_OPS), never),
     # reads at addresses

@@ -43,6 +43,7 @@ GRAFT_PREFIX = b"graft/"
 KEPT_PREFIX = b"kept/"
 PACK_PREFIX = b"pack/"
 LIVE_PREFIX = b"live/"
+MERGED_PREFIX = b"merged/"
 CHANGED_PREFIX = b"changed/"
 SESSION_PIN_PREFIX = b"session-pin/"
 SHARD_PREFIX = b"shard/"
@@ -213,6 +214,11 @@ def tracked(view: int, ino: int, number: int) -> bytes:
 def cloned(view: int) -> bytes:
     """Return the META key of what a clone was made from."""
     return CLONED_PREFIX + pack(view)
+
+
+def merged(view: int, row: int) -> bytes:
+    """Return the META key of a part of a view's bitmap of merged inode numbers."""
+    return MERGED_PREFIX + pack2(view, row)
 
 
 def log_of(view: int, directory: int) -> bytes:

@@ -90,6 +90,8 @@ class Counters(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Other shards: the newest entry whose tree was ever made here."""
     tokens: Annotated[int, since(17)] = 0
     """Shard 0: the stored tokens, including ended ones."""
+    first_noted_inode: Annotated[int, since(19)] = 0
+    """Older formats may have merged the numbers below this without a note (`views/numbers.py`)."""
 
 
 class Acls(Strict, frozen=True):

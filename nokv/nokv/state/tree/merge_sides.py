@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nokv.errors import InvalidArgument, NotFound, PredicateFailed
-from nokv.state.context import is_alive, load_inode, load_usage, view_of
+from nokv.state.context import is_alive, load_inode, load_usage, need_inode, view_of
 from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Shard
 from nokv.state.store.records import Cloned, Snapshot
+from nokv.state.tree.access import owns
 from nokv.state.tree.logs import load_log, load_record, newest_record
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import need_open
-from nokv.state.views.bases import load_cloned
+from nokv.state.views.bases import find_base, load_cloned
 from nokv.state.views.lifecycle import first_number, identity_of
-from nokv.state.views.snapshots import need_snapshot
+from nokv.state.views.snapshots import need_snapshot, stored
 from nokv.types.limits import UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import Region
@@ -112,6 +115,51 @@ def _is_origin(shard: Shard, cloned: Cloned, snapshot: Snapshot) -> bool:
     if inode is None or first_number(snapshot.inode, inode) != cloned.first_number:
         return False
     return path_of(shard, snapshot.view, snapshot.inode) == cloned.path
+
+
+def base_of(
+    shard: Shard, caller: Caller, cloned: Cloned, clone: Snapshot, start: str, now_ns: int
+) -> list[Region]:
+    """Return the regions of a clone's base; see `GetSides`. Raises NotFound if it is gone."""
+    first = None if cloned.base else stored(shard, start)
+    if first is not None and first.identity == clone.identity:
+        return regions_of(shard, open_snapshot(shard, caller, start, now_ns))
+    if cloned.base:
+        found = find_base(shard, cloned.base, now_ns)
+        if found is not None:
+            return regions_of(shard, found)
+        message = "{} cannot be merged: its base snapshot was deleted"
+    else:
+        regions = [
+            one if shard.readable(one.view, one.version) else replace(one, version=0)
+            for one in cloned.regions
+        ]
+        if regions[0].version:
+            return regions
+        message = "{} cannot be merged: it was flattened, so the state that was cloned is gone"
+    hint = "copy its changes by hand, see nokv diff; next time use nokv clone --keep-base"
+    raise NotFound(message, told(clone.path), hint=hint)
+
+
+def regions_of(shard: Shard, snapshot: Snapshot) -> list[Region]:
+    """Return the parts of a snapshot, one for each view."""
+    found, index = [Region(snapshot.view, snapshot.inode, snapshot.version)], {snapshot.view: 0}
+    for one in snapshot.nested:
+        root, index[one.view] = view_of(shard, one.view).root, len(found)
+        above = index[one.in_view]
+        found.append(Region(one.view, root, snapshot.version, above, one.directory, one.name))
+    return found
+
+
+def own_clone(shard: Shard, caller: Caller, seen: Snapshot, clone: int) -> Cloned | None:
+    """Return the record of a clone if it is the target, and the caller may update all its files.
+
+    An operator makes clones for others, so those count for all who may merge into them.
+    """
+    cloned = cloned_of(shard, seen) if clone == seen.view else None
+    if cloned is None or cloned.maker in (0, caller.uid):
+        return cloned
+    return cloned if owns(need_inode(shard, clone, seen.inode), caller) else None
 
 
 def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:

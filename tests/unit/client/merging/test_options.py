@@ -126,9 +126,12 @@ async def test_only_a_merge_that_is_too_large_replaces_the_directory(scene: Scen
 async def test_more_files_than_one_command_takes(scene: Scene) -> None:
     await scene.begin("", "mkdir d", "put o 1")
     await scene.fs.bulk_create(f"{COPY}/d", map(str, range(MERGE_STEPS_MAX)))
+    assert not (await scene.merge()).is_replaced
+    await scene.fs.bulk_create(COPY, map(str, range(MERGE_STEPS_MAX)))
+    await scene.theirs("put more 1")
     await scene.refused(ResultTooLarge)
     assert (await scene.merge(replace=True)).is_replaced
-    assert (await scene.fs.usage(REPO)).entries == MERGE_STEPS_MAX + 2
+    assert (await scene.fs.usage(REPO)).entries == 2 * MERGE_STEPS_MAX + 3
 
 
 @in_scene

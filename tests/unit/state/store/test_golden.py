@@ -150,6 +150,7 @@ KEYS: dict[str, bytes] = {
     "key scope": keys.scope(9),
     "key source": keys.source(9),
     "key trash": keys.TRASH,
+    "key merged": keys.merged(1, 2),
     "key reserved": keys.RESERVED,
     "key flatten": keys.flatten(1),
     "key flatten todo": keys.flatten_todo(1, 2),
