@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from nokv.errors import NoAttribute, NotPermitted
+from nokv.variables import KEYS_ENV, read_variables
 from nokv_csi import binds, volumes
 from nokv_csi.child import Child
 from nokv_csi.messages import Mount
@@ -53,9 +54,9 @@ class Settings(NamedTuple):
 
     def environment(self) -> dict[str, str]:
         """Return that of a new mount. The files change while the mounter runs."""
-        files = self.variables.iterdir() if self.variables else ()
-        named = (one for one in files if one.name.isidentifier())
-        return os.environ | {one.name: os.fsdecode(one.read_bytes()) for one in named}
+        if self.variables is None:
+            return dict(os.environ)
+        return os.environ | {KEYS_ENV: str(self.variables)} | read_variables(self.variables)
 
 
 class Record(Struct):

@@ -40,6 +40,7 @@ from nokv.errors import (
     Stale,
     TooManyLinks,
 )
+from nokv.objects.port import ObjectUnreadable
 from nokv.types.commands import Op, Predicate
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read, StatFsReply
 from nokv.types.results import Made, Result
@@ -202,7 +203,7 @@ class Requests:
 
     def read_error(self, error: NokvError, path: str) -> OSError:
         """Return the error for a program whose read has failed. Count and log a damaged file."""
-        if isinstance(error, ImportedObjectChanged):
+        if isinstance(error, ImportedObjectChanged | ObjectUnreadable):
             _LOG.error("%s cannot be read: %s; %s", path, error.message, error.hint)
         elif isinstance(error, ObjectCorrupt | ObjectMissing):
             self.core.storage.outcomes.damaged += 1

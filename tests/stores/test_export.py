@@ -8,6 +8,7 @@ import os
 import signal
 import stat
 import sys
+import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,8 @@ from nokv.errors import (
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.objects import target
+from nokv.objects.foreign import SourceBucket
+from nokv.objects.port import ObjectUnreadable
 from nokv.objects.target import PART_BYTES, PARTS_MAX, TARGET_BYTES_MAX, part_bytes
 from nokv.testing.s3server import S3Server
 from nokv.types.sources import AddSource, Source
@@ -466,6 +469,63 @@ async def test_an_import_brings_an_export_back_and_can_be_exported(
     assert "written" not in (await bucket.export(fs, "/back", url=url)).values()
     for key, data in ("a", b"1"), ("large", LARGE[:1] + b"xy" + LARGE[3:]):
         assert bucket.call("get_object", Key=f"out-again/{key}")["Body"].read() == data
+
+
+@with_client
+async def test_an_archived_manifest_is_rebuilt(fs: AsyncClient, bucket: Bucket) -> None:
+    async def archived(*_: object) -> bytes:
+        raise ObjectUnreadable("archived")
+
+    await fill(fs, {"same": b"1", "changed": b"2", "gone": b"3", "large": LARGE})
+    await bucket.export(fs)
+    await fill(fs, {"a": b"4"}, "/other")
+    await bucket.export(fs, "/other", url=f"{bucket.url}/nested")
+    bucket.call("copy_object", Key="out/copy", CopySource=f"{bucket.name}/out/same")
+    await fs.unlink("/d/gone")
+    await fs.write_bytes("/d/changed", b"5")
+    old = bucket.keys(MANIFEST)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(target.TargetBucket, "get", archived)
+        assert await bucket.export(fs, delete=True) == {"changed": "written", "gone": "deleted"}
+    assert set(old).isdisjoint(bucket.keys(MANIFEST))
+    assert await bucket.export(fs, delete=True) == {}
+
+
+@with_client
+async def test_an_archived_object_fails_only_its_file(
+    fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
+) -> None:
+    get, names = SourceBucket.get, [f"{n}" for n in range(5)]
+
+    async def archived(source: SourceBucket, found: Any, offset: int, length: int) -> object:
+        if found.key == "0":
+            raise ObjectUnreadable("archived")
+        return await get(source, found, offset, length)
+
+    for name in names:
+        bucket.put(name, b"1")
+    await fs.mkdir("/.nokv", 0o1777)
+    async with cluster.operator() as operator:
+        await operator.sources.import_tree(bucket.url, "/in", endpoint=bucket.endpoint)
+    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory() as folder:
+        patch.setattr(SourceBucket, "get", archived)
+        states = await bucket.export(fs, "/in", url=f"{bucket.url}2")
+        assert sorted(key for key in states if states[key] == "written") == names[1:]
+        async with cluster.connect(config=ClientConfig(parallel=1)) as serial:
+            with pytest.raises(ObjectUnreadable):
+                await serial.get_tree("/in", f"{folder}/got")
+        assert sorted(await asyncio.to_thread(os.listdir, f"{folder}/got")) == names[1:]
+        copied = await fs.sources.copy("/in", onerror=lambda _: None)
+        assert (copied.files, copied.failed) == (4, 1)
+
+
+@with_client
+async def test_the_server_accepts_the_checksums(fs: AsyncClient, bucket: Bucket) -> None:
+    await fill(fs, files := {"a": b"1", "folder/": b"", "large": LARGE})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_CHECKSUM_ALGORITHM", "SHA256")
+        assert await bucket.export(fs) == dict.fromkeys(files, "written")
+    assert bucket.contents() == files
 
 
 # ---------------------------------------------------------------- overlap

@@ -465,7 +465,7 @@ def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
             )
             wider = address.headers | {"range": "bytes=0-"}
             assert (await http.send("GET", address.url, wider)).status in (400, 403)
-            http.close()
+            await http.close()
             carried = await one.ask(GetForeign(found, (0, end), 5, 10, is_carried=True))
             assert carried.data == MEDIUM[5:15]
             for request in (

@@ -151,7 +151,7 @@ async def send(
     try:
         answer = await http.send(method, address.url, address.headers | changes, data)
     finally:
-        http.close()
+        await http.close()
     return answer.status, bytes(answer.body)
 
 

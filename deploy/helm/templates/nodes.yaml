@@ -74,7 +74,7 @@ spec:
       labels: {{- include "nokv.labels" $node | nindent 8 }}
       annotations:
         checksum/settings: {{ include "nokv.settings" . | sha256sum | quote }}
-        {{- with .Values.bucket.secret }} {{- /* so an upgrade also applies new keys */}}
+        {{- with .Values.bucket.secret }} {{- /* so an upgrade also applies its other variables */}}
         {{- $secret := lookup "v1" "Secret" $.Release.Namespace . }}
         checksum/bucket: {{ dig "metadata" "resourceVersion" "" $secret | quote }}
         {{- end }}
@@ -136,6 +136,7 @@ spec:
               valueFrom: {secretKeyRef: {name: {{ $name }}-cluster, key: token}}
             {{- include "nokv.clientEnv" . | nindent 12 }}
           {{- with .Values.bucket.secret }}
+            - {name: NOKV_BUCKET_KEYS, value: /etc/nokv/bucket}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}

@@ -34,6 +34,7 @@ from nokv.cli.paths import new_path
 from nokv.errors import ConfigError, NotFound, Stale, Unavailable, UsageError, quoted
 from nokv.types.values import At, Caller
 from nokv.user_folders import home
+from nokv.variables import KEY_VARIABLES, KEYS_ENV, read_variables
 
 if TYPE_CHECKING:
     from nokv.mounts import Mounted
@@ -51,15 +52,6 @@ FOREVER_S: Final = 999_999.0
 LOG: Final = "/var/log/nokv-mount.log"
 LOG_OF_USERS: Final = ".local/state/nokv-mount.log"
 """In the home directory."""
-
-QUOTED: Final = r""" '([^']*)'? | "((?:\\.?|[^"\\])*)"? """
-LINE: Final = rf"""
-    [#;][^\r\n]*
-  | (?P<name>[^ \t\r\n][^=\r\n]*)
-    (?: = (?P<quoted>(?:[ \t]|{QUOTED})*) (?P<plain>(?:\\.?|[^\\\r\n])*) )?
-"""
-"""A comment or an assignment in an environment file (systemd.exec(5)). Quotes count only at the
-start of a value. Within them, and after a backslash, the value continues in the next line."""
 
 
 def add_mount(parser: argparse.ArgumentParser) -> None:
@@ -290,6 +282,7 @@ def _mount(options: argparse.Namespace) -> int:
         cluster=cluster,
         cache_size=options.cache_size,
     )
+    _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too
     link = split(directory, started) if options.binding == "direct" else None
     if uvloop.run(run(connecting, source, directory, ready, how, link)):
@@ -333,35 +326,26 @@ def _keep_token() -> None:
 
 
 def _read_environment(path: Path) -> None:
-    """Set the variables in a file, in the format of systemd's EnvironmentFile.
+    """Set the variables of a file, except those that are set. The bucket's keys are read again."""
 
-    The last line with a name counts, unless the variable is set already. A line may begin with
-    `export`, as in a shell. Other lines are ignored with a warning, which does not show them
-    because they may contain a secret.
-    """
-    text, found = path.read_bytes().decode("utf-8-sig", "surrogateescape"), {}
-    for line in re.finditer(LINE, text, re.DOTALL | re.VERBOSE):
-        if line["name"] is None:
-            continue
-        name = re.fullmatch(r"(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_]*)[ \t]*", line["name"])
-        value = _value(line["quoted"], line["plain"]) if line["plain"] is not None else None
-        if name and value is not None and not re.search("[\0\udc80-\udcff]", value):
-            found[name[1]] = value
-        else:
-            number = text.count("\n", 0, line.start()) + 1
-            where = output.shown(f"{path}, line {number}")
-            output.warn(f"{where} is ignored: write NAME=VALUE in UTF-8")
+    def warn(number: int) -> None:  # without the line, which may contain a secret
+        where = output.shown(f"{path}, line {number}")
+        output.warn(f"{where} is ignored: write NAME=VALUE in UTF-8")
+
+    found = read_variables(path, warn)
     for key, value in found.items():
         os.environ.setdefault(key, value)
+    has_keys = all(found.get(name) == os.environ.get(name) for name in KEY_VARIABLES)
+    if has_keys and KEY_VARIABLES[0] in found:
+        os.environ.setdefault(KEYS_ENV, str(path))
 
 
-def _value(quoted_parts: str, plain: str) -> str:
-    """Return the value of a `LINE` without its quotes, escapes and surrounding blanks."""
-    parts = [
-        single or re.sub(r'\\(?:(["\\`$])|\n|\Z)', r"\1", double)
-        for single, double in re.findall(QUOTED, quoted_parts, re.DOTALL | re.VERBOSE)
-    ]
-    return "".join(parts) + re.sub(r"\\(?:[\r\n]|(.)|\Z)|[ \t]+\Z", r"\1", plain)
+def _keep_keys(directory: str) -> None:
+    """Let the mount find the bucket's keys again, unless they are in a pipe or below the mount."""
+    if text := os.environ.pop(KEYS_ENV, "").strip():
+        path = Path(text).expanduser().absolute()
+        if (path.is_file() or path.is_dir()) and not path.resolve().is_relative_to(directory):
+            os.environ[KEYS_ENV] = str(path)
 
 
 def _free(directory: str) -> str:

@@ -15,10 +15,15 @@ from nokv.admin.missing_objects import settle
 from nokv.client.buckets.uses import Use, foreign_uses
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.errors import ImportedObjectChanged, ObjectStoreError, ObjectStoreUnavailable
+from nokv.errors import (
+    ImportedObjectChanged,
+    ObjectStoreError,
+    ObjectStoreUnavailable,
+)
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.foreign import Sources
+from nokv.objects.port import ObjectUnreadable
 from nokv.objects.retry import RetryPolicy
 from nokv.state.store.families import Family
 from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX
@@ -55,7 +60,7 @@ def check_foreign(core: Core, shards: list[Core], seen: LmdbKV) -> AsyncGenerato
             if one.is_first and failures[found.source] < AT_ONCE:
                 await sources.get(found, 0, 1)
         except ObjectStoreError as error:
-            if not isinstance(error, ImportedObjectChanged):
+            if not isinstance(error, ImportedObjectChanged | ObjectUnreadable):
                 is_away = isinstance(error, ObjectStoreUnavailable)  # after all retries
                 failures[found.source] += AT_ONCE if is_away else 1
             return one._replace(error=error)

@@ -58,7 +58,7 @@ from nokv.errors import (
 )
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
 from nokv.objects.layout import ObjectName, format_name, shard_prefix, verify, volume_prefix
-from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
+from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore, ObjectUnreadable
 from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
@@ -473,6 +473,8 @@ class _Check:
                 verify(name, data, 0, obj.sums)
         except ObjectMissing:
             self.missing[_key(obj)] = "listed, but missing when it was read"
+        except ObjectUnreadable:
+            self.missing[_key(obj)] = "archived by the bucket: restore it there"
         except ObjectCorrupt as error:
             if name not in self._corrupt:
                 self._corrupt.add(name)

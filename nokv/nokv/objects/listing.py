@@ -10,7 +10,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.boto import Untyped, open_client, typed_errors
+from nokv.objects.aws import AwsSettings
+from nokv.objects.boto import BotoClient, Untyped
 from nokv.types.sources import Source
 
 ARCHIVES: Final = frozenset({"GLACIER", "DEEP_ARCHIVE"})
@@ -41,8 +42,9 @@ class Lister:
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._client = open_client(source, ATTEMPTS)
-        self.region: str = self._client.meta.region_name
+        self.settings: Final = AwsSettings(source.profile)
+        self._client = BotoClient(source, self.settings, ATTEMPTS)
+        self.region: str = self._client.region
         """The bucket's region, as far as its server has named it."""
 
     def pages(self, *, versions: bool = True) -> Iterator[list[Listed]]:
@@ -68,8 +70,11 @@ class Lister:
             raise
         except ObjectStoreError:
             return None
-        # A server without versions may answer with a plain listing.
-        return page if page.get("Versions") or page.get("DeleteMarkers") else None
+        # A server without versions may answer with a plain listing. Google's rows have generations
+        # instead of ids, and its pages other markers.
+        rows = page.get("Versions", []) + page.get("DeleteMarkers", [])
+        can_continue = page.get("NextKeyMarker") or not page.get("IsTruncated")
+        return page if can_continue and any("VersionId" in row for row in rows) else None
 
     def _versions(self, page: Untyped) -> Iterator[list[Listed]]:
         last: dict[str, str] = {}
@@ -119,9 +124,7 @@ class Lister:
         return self._call(operation, Prefix=self._source.place.key_of(""), **markers)
 
     def _call(self, operation: str, **arguments: str) -> Untyped:
-        source = self._source
-        with typed_errors("list", source.url, source.bucket):
-            reply = getattr(self._client, operation)(Bucket=source.bucket, **arguments)
+        reply = self._client.call(operation, "list", self._source.url, **arguments)
         headers = reply["ResponseMetadata"]["HTTPHeaders"]
         self.region = headers.get("x-amz-bucket-region") or self.region
         return reply

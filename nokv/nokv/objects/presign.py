@@ -7,29 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import email.utils
-import re
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from botocore.auth import SIGV4_TIMESTAMP, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
-from botocore.credentials import ReadOnlyCredentials
 
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.aws import AwsSettings
+from nokv.objects.aws import encryption, payer_headers
 from nokv.objects.foreign import SourceBucket
-from nokv.objects.http import Answer, HttpClient, Rest
+from nokv.objects.http import Answer, HttpClient
 from nokv.objects.layout import PROBES_PREFIX
 from nokv.objects.port import ObjectStore
 from nokv.objects.s3 import S3Store
-
-CREDENTIALS_S: Final = 30.0
-"""How long credentials are used before they are read again. botocore renews them minutes early."""
 
 REQUEST_S: Final = 5.0
 """Deadline of a probe's request."""
@@ -59,27 +53,19 @@ class Presigner:
 
     def __init__(self, store: S3Store | SourceBucket, life_s: int) -> None:
         self._store = store
-        self.origin: Final = store.origin
+        self.server: Final = store.server
         self.life_s: Final = life_s
-        self._settings = AwsSettings(store.profile)
+        self._settings = store.settings
         self.authorities: Final = self._settings.authorities()
         self.guards: Mapping[str, str] = {}
         """Further headers of each PUT, which `probe` has found to be needed."""
         self._auth: S3SigV4QueryAuth | None = None
-        self._due_s = 0.0
-        self._refreshing = asyncio.Lock()
+        self._payer = payer_headers()
 
     async def refresh(self) -> None:
-        """Read the credentials again if that is due. Raises ObjectStoreDenied."""
-        if time.monotonic() < self._due_s:
-            return
-        async with self._refreshing:
-            if time.monotonic() >= self._due_s:
-                found = await asyncio.to_thread(self._settings.credentials)
-                keys = found["access_key_id"], found["secret_access_key"], found["token"]
-                credentials, region = ReadOnlyCredentials(*keys), self._store.region
-                self._auth = S3SigV4QueryAuth(credentials, "s3", region, self.life_s)
-                self._due_s = time.monotonic() + CREDENTIALS_S
+        """Take the store's current credentials. Raises ObjectStoreDenied."""
+        keys = self._settings.recent_keys or await asyncio.to_thread(self._settings.keys)
+        self._auth = S3SigV4QueryAuth(keys, "s3", self._store.region, self.life_s)
 
     def source_of(self, name: str) -> str:
         """Return how a request to copy an object names it."""
@@ -92,7 +78,7 @@ class Presigner:
     def put(self, name: str, length: int, age_s: float = 0.0) -> Address:
         """Return an address that stores an object of this length, unless it exists."""
         headers = {"content-length": str(length), "if-none-match": "*", **self.guards}
-        return self.sign("PUT", name, headers, age_s)
+        return self.sign("PUT", name, headers | encryption(self._store.kms_key).headers, age_s)
 
     def sign(
         self,
@@ -109,7 +95,7 @@ class Presigner:
             url += "?versionId=" + quote(version, safe="")
         parts = urlsplit(url)
         host = parts.netloc.removesuffix(":443" if parts.scheme == "https" else ":80")
-        signed = {"host": host, **headers}
+        signed = {"host": host, **self._payer, **headers}
         request = AWSRequest(method, url, signed)
         # The steps of `add_auth`, which always takes the present time.
         request.context["timestamp"] = time.strftime(
@@ -136,26 +122,26 @@ async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
     """
     await presigner.refresh()
     url = presigner.sign("GET", PROBES_PREFIX + "none", {}).url
-    http = await asyncio.to_thread(HttpClient, url, presigner.authorities)
+    # The unread rest of one attempt would make the server refuse the next one.
+    http = await asyncio.to_thread(HttpClient, url, presigner.authorities, reuse=False)
     tries = _Probe(store, presigner, http)
 
     async def flaw(find: Callable[[], Awaitable[str]]) -> str:
         try:
             return await find()
-        except ObjectStoreError:
-            raise
         except OSError as error:
             await store.head(tries.source)  # raises if the store is away
-            return f"does not answer a signed request: {error!r}"
+            return f"could not be judged: {error!r}"
 
     try:
+        await store.put(tries.source, tries.contents)
         of_get = await flaw(tries.flaw_of_get)
         of_put = of_get or await flaw(tries.flaw_of_put)
         if of_put == f"accepts a PUT {_COPYING}":
             presigner.guards = NO_COPY
             of_put = await flaw(tries.flaw_of_put)
     finally:
-        http.close()
+        await http.close()
         with suppress(ObjectStoreError):
             await store.delete(tries.names)
     return Flaws(of_get, of_put)
@@ -168,7 +154,7 @@ class _Probe:
         self._http = http
         self.names: list[str] = []
         self.source = self._new_name()
-        self._bytes = secrets.token_bytes(64)
+        self.contents = secrets.token_bytes(64)
         self._too_old_s = presigner.life_s + presigner.life_s // 2
 
     def _new_name(self) -> str:
@@ -180,10 +166,18 @@ class _Probe:
         address: Address,
         changes: Mapping[str, str | None],
         data: bytes = b"",
-        rest: Rest = None,
+        rest: asyncio.Future[bytes] | None = None,
     ) -> Answer:
         headers = {name: one for name, one in {**address.headers, **changes}.items() if one}
-        send = partial(self._http.send, "PUT" if data else "GET", address.url, headers, data, rest)
+
+        async def stalled(end: asyncio.Future[bytes]) -> AsyncIterator[bytes]:
+            yield data
+            yield await asyncio.shield(end)
+
+        async def send() -> Answer:
+            body = data if rest is None else stalled(rest)
+            return await self._http.send("PUT" if data else "GET", address.url, headers, body)
+
         async with asyncio.timeout(REQUEST_S):
             try:
                 answer = await send()
@@ -195,13 +189,11 @@ class _Probe:
         return answer
 
     async def flaw_of_get(self) -> str:
-        await self._store.put(self.source, self._bytes)
-        address, allowed = self._presigner.get(self.source, 16, 16), self._bytes[16:32]
+        address, allowed = self._presigner.get(self.source, 16, 16), self.contents[16:32]
         answer = await self._send(address, {})
         if (answer.status, answer.body) != (206, allowed):
             return f"answers a signed GET of a range with status {answer.status}"
-        stated = re.search(rb"\r\ndate: *([^\r]*)", answer.head)
-        date = email.utils.parsedate_tz(stated[1].decode("latin-1")) if stated else None
+        date = email.utils.parsedate_tz(answer.headers.get("date", ""))
         if date and abs(email.utils.mktime_tz(date) - time.time()) > self._presigner.life_s / 2:
             return "has another time than this node"
         attempts: dict[str, Mapping[str, str | None]] = {

@@ -87,6 +87,8 @@ class S3Store(S3Client):
         InvalidArgument: the bucket, prefix or endpoint is invalid.
     """
 
+    IS_FOREIGN = False
+
     def __init__(
         self,
         bucket: str,
@@ -191,6 +193,8 @@ class S3Store(S3Client):
         except ObjectStoreDenied as denied:
             try:
                 page = await self.list(name, limit=1)
+            except ObjectStoreUnavailable:
+                raise
             except ObjectStoreError:
                 raise denied from None
             if page.objects and page.objects[0].name == name:

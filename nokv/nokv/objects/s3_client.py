@@ -10,14 +10,15 @@ import asyncio
 import importlib
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
-from urllib.parse import urlsplit
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias, TypeVar
 
 from nokv.errors import ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.addresses import bucket_url, check_location, is_protected
-from nokv.objects.aws import AwsSettings
+from nokv.objects.aws import AwsSettings, encryption, payer_headers, proxy_for
 from nokv.objects.forks import import_obstore
 from nokv.objects.s3_errors import EXPIRED_CODES, answer_in, typed_error
+from nokv.types.sources import Place
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Credential
@@ -49,10 +50,13 @@ class S3Client:
         InvalidArgument: the bucket or endpoint is invalid.
     """
 
+    IS_FOREIGN: ClassVar[bool] = True
+    """Whether the bucket is that of an import or an export."""
+
     def __init__(
         self, bucket: str, endpoint: str, region: str, profile: str = "", *, anonymous: bool = False
     ) -> None:
-        check_location(bucket, endpoint)
+        check_location(bucket, endpoint, is_foreign=self.IS_FOREIGN)
         self.bucket = bucket
         self.endpoint = endpoint.rstrip("/")
         self.region = region
@@ -60,19 +64,25 @@ class S3Client:
         self.profile = profile
         self.anonymous = anonymous
         self._opening = asyncio.Lock()
-        self._settings: AwsSettings | None = None
+        self.kms_key = ""
+        """The key with which the server encrypts new objects; "" for the default."""
         self._no_credentials: ObjectStoreError | None = None
         """Why the last search for credentials failed."""
         self._obstore: _Untyped = None  # the module
         self._clients: dict[Use, Obstore] = {}
-        """The clients for the current region."""
-        self._has_worked = False
-        """Whether the server has accepted a request."""
+        """The clients for the current region, credentials and KMS key."""
+        self._renewals = 0
+        """Those of the settings before these clients were made."""
+
+    @cached_property
+    def settings(self) -> AwsSettings:
+        """The AWS settings. The first use blocks."""
+        return AwsSettings(self.profile)
 
     @property
-    def origin(self) -> tuple[str, str]:
-        """Scheme and host of its requests."""
-        return urlsplit(self._url("objects"))[:2]
+    def server(self) -> str:
+        """Identifies the server, whatever the style of addresses. All of AWS is one server."""
+        return Place(self.endpoint, self.bucket, "").server
 
     async def _ask(
         self,
@@ -82,30 +92,27 @@ class S3Client:
         *,
         use: Use = "objects",
     ) -> T:
-        """Send a request. Repeat it if the server names another region or the token has expired.
+        """Send a request. Repeat it if the bucket has another region, or there are new credentials.
 
         Raises:
             ObjectStoreError: the request failed, for whatever reason.
         """
-        for last in (False, True):
+        for last in (False, False, True):
             client = self._clients.get(use) or await self._open(use)
-            region = self.region
+            region, renewals = self.region, self._renewals
             try:
                 result = await request(client)
             except ObjectStoreError:
                 raise
             except Exception as error:
-                has_expired = answer_in(error).code in EXPIRED_CODES
-                if has_expired and self._clients.get(use) is client:
-                    assert self._settings is not None
-                    self._settings.must_search = True
-                    self._clients = {}  # they cache the credentials
-                if not last and (has_expired or await self._has_moved(error, region)):
+                if not last and (
+                    await self._is_renewed(error, renewals) or await self._has_moved(error, region)
+                ):
                     continue
                 raise self._typed(operation, name, error) from error
-            self._has_worked = True
+            self.settings.has_worked = True
             return result
-        raise AssertionError("the second attempt returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     def _typed(self, operation: str, name: str, error: Exception) -> ObjectStoreError:
         """Return the error of a request. If credentials have worked, a renewal may only be late."""
@@ -115,20 +122,44 @@ class S3Client:
             found = ObjectStoreDenied(f"{operation} {name}: {refusal.message}", hint=refusal.hint)
         else:
             found = typed_error(operation, name, self.bucket, error)
-            if answer_in(error).code not in EXPIRED_CODES:
+            if not self.settings.awaits_renewal(answer_in(error)):
                 return found
-        return ObjectStoreUnavailable(found.message, hint=found.hint) if self._has_worked else found
+        is_late = self.settings.has_worked
+        return ObjectStoreUnavailable(found.message, hint=found.hint) if is_late else found
+
+    async def _is_renewed(self, error: Exception, renewals: int) -> bool:
+        """Read the credentials again after a denial. Return whether to repeat the request."""
+        answer = answer_in(error)
+        if self.anonymous or not answer.is_denial:
+            return False
+        await asyncio.to_thread(self.settings.renew, answer)
+        if self._renewals != self.settings.renewals:
+            self._renewals, self._clients = self.settings.renewals, {}  # they cache credentials
+        return renewals != self._renewals or answer.code in EXPIRED_CODES
 
     async def _has_moved(self, error: Exception, region: str) -> bool:
         """Return whether the bucket is in another region than `region`, and use that one."""
         found = answer_in(error).region
         if "redirect without LOCATION" in str(error):
-            assert self._settings is not None
-            found = await asyncio.to_thread(self._settings.region_of, self._url("objects"))
+            found = await self._region_in_header()
         if found and found != self.region:
             self.region = found
             self._clients = {}
         return bool(found) and found != region
+
+    async def _region_in_header(self) -> str:
+        """Return the region that AWS names in a header of its redirect, which obstore hides."""
+        from nokv.objects.http import HttpClient
+
+        url = self._url("objects")
+        http = await asyncio.to_thread(lambda: HttpClient(url, self.settings.authorities()))
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                return (await http.send("HEAD", url, {})).headers.get("x-amz-bucket-region", "")
+        except OSError:
+            return ""
+        finally:
+            await http.close()
 
     async def _open(self, use: Use) -> Obstore:
         async with self._opening:
@@ -139,16 +170,19 @@ class S3Client:
     def _client(self, use: Use) -> Obstore:
         self._obstore = import_obstore()
         importlib.import_module("obstore.exceptions")
-        self._settings = self._settings or AwsSettings(self.profile)
-        self.region = self.region or self._settings.region
+        self.region = self.region or self.settings.region
         url = self._url(use)
         options: ClientConfig = {
             "allow_http": True,
             "connect_timeout": timedelta(seconds=CONNECT_TIMEOUT_S),
             "timeout": REQUEST_TIMEOUT,
         }
-        if authorities := self._settings.authorities():
+        if authorities := self.settings.authorities():
             options["root_certificate"] = authorities
+        options["proxy_url"] = (proxy := proxy_for(url)) or url
+        if not proxy:  # without a proxy to bypass, obstore would read the variables itself
+            options["proxy_excludes"] = "*,0.0.0.0/0,::/0"
+        encrypted = encryption(self.kms_key).config if use == "objects" else {}
         make = importlib.import_module("obstore.store").S3Store
         try:
             client: Obstore = make(
@@ -161,6 +195,8 @@ class S3Client:
                     "unsigned_payload": is_protected(url),
                     "disable_bulk_delete": use == "single deletions",
                     "skip_signature": self.anonymous,
+                    "request_payer": bool(payer_headers()),
+                    **encrypted,
                 },
                 credential_provider=None if self.anonymous else self._credentials,
                 client_options=options,
@@ -179,10 +215,9 @@ class S3Client:
 
     async def _credentials(self) -> S3Credential:
         """Return the credentials for obstore, which asks again before they expire."""
-        assert self._settings is not None
         self._no_credentials = None
         try:
-            return await asyncio.to_thread(self._settings.credentials)
+            return await asyncio.to_thread(self.settings.credentials)
         except ObjectStoreError as error:
             self._no_credentials = error
             raise

@@ -18,6 +18,7 @@ from nokv.errors import (
     ObjectStoreFull,
     ObjectStoreUnavailable,
 )
+from nokv.objects.port import ObjectUnreadable
 
 _DUMP = "\n\nDebug source:\n"
 _STATUS = re.compile(r"status code: (\d{3}) ?([^:]*): ?(.*)", re.DOTALL)
@@ -34,13 +35,25 @@ _PASSING_CODES = frozenset(
 )
 """The last four report a body that was cut or damaged on its way."""
 EXPIRED_CODES = frozenset({"ExpiredToken", "TokenRefreshRequired"})
-_DENIED_CODES = frozenset(
-    {"InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken"}
-    | {"Forbidden", "AllAccessDisabled", "AccountProblem", *EXPIRED_CODES}
-    | {"RequestTimeTooSkewed", "XAdminUserNotFound"}  # the latter is versitygw's for unknown keys
+_KEY_CODES = frozenset(
+    {
+        "InvalidAccessKeyId",
+        "SignatureDoesNotMatch",
+        "InvalidToken",
+        "InvalidTokenId",
+        *EXPIRED_CODES,
+    }
+    | {"XAdminUserNotFound"}  # versitygw's for unknown keys
 )
+_DENIED_CODES = frozenset({"Forbidden", "AllAccessDisabled", "AccountProblem", *_KEY_CODES})
+ARCHIVED_CODE = "InvalidObjectState"
 _CLOCK = "set the clock of this machine: timedatectl"
 _PERMISSIONS = "check the AWS credentials of this process, and what they permit"
+_OTHER_CAUSES = {
+    "put": "; if the bucket demands a KMS key, name it with --kms-key or nokv volume encrypt",
+    "get": "; a bucket with Requester Pays needs AWS_REQUEST_PAYER=requester",
+}
+_OTHER_CAUSES |= {"create": _OTHER_CAUSES["put"], "list": _OTHER_CAUSES["get"]}
 _ENDPOINT = "check the endpoint"
 _FAILED_CONNECTIONS = (
     (
@@ -66,6 +79,18 @@ class Answer(NamedTuple):
     message: str
     region: str
     """The region of the bucket, if the request was signed for another one."""
+
+    @property
+    def blames_key(self) -> bool:
+        """Whether the credentials are unknown, wrong or expired. Garage has no code for that."""
+        is_garage = self.message.startswith(("Forbidden: No such key", "Forbidden: Invalid sign"))
+        return self.code in _KEY_CODES or self.status == 401 or is_garage
+
+    @property
+    def is_denial(self) -> bool:
+        """Whether other credentials might succeed. The answer to a HEAD has no code."""
+        is_forbidden = self.status == 403 and self.code != ARCHIVED_CODE
+        return self.blames_key or is_forbidden or (self.status == 400 and not self.code)
 
 
 def answer_in(error: Exception) -> Answer:
@@ -110,13 +135,16 @@ def refusal(operation: str, name: str, bucket: str, answer: Answer) -> ObjectSto
         return ObjectMissing(f"{where}: no such object")
     if status == 416:
         return ObjectCorrupt(f"{where}: it is shorter than the requested range")
+    if code == ARCHIVED_CODE:
+        hint = "restore it from the archive, for example with aws s3api restore-object"
+        return ObjectUnreadable(f"{where}: the object is archived ({code})", hint=hint)
     text = f"{where}: {code or status} {answer.message}"
     if code == "RequestTimeTooSkewed":
         return ObjectStoreDenied(text, hint=_CLOCK)
     if "no space left" in text.lower() or "StorageFull" in code or "Quota" in code:
         return ObjectStoreFull(text)
     if code == "AccessDenied":
-        return ObjectStoreDenied(text, hint=_PERMISSIONS)
+        return ObjectStoreDenied(text, hint=_PERMISSIONS + _OTHER_CAUSES.get(operation, ""))
     if code in _DENIED_CODES or status in (401, 403):
         return ObjectStoreDenied(text)
     if code in _PASSING_CODES or status in (408, 429) or (status >= 500 and status != 501):

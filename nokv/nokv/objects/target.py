@@ -7,6 +7,8 @@ requests: obstore cannot name a folder marker, repeat a single part, or find an 
 from __future__ import annotations
 
 import asyncio
+import base64
+import hashlib
 import io
 import mimetypes
 from collections.abc import Callable, Coroutine
@@ -15,7 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.boto import Untyped, open_client, typed_errors
+from nokv.objects.aws import AwsSettings, wants_checksums
+from nokv.objects.boto import BotoClient, Untyped, typed_errors
 from nokv.objects.budget import ByteBudget
 from nokv.objects.port import Data
 from nokv.objects.retry import Retries, RetryPolicy
@@ -36,6 +39,8 @@ TARGET_BYTES_MAX: Final = 5 * 1024**4
 
 MARK: Final = "nokv-export"
 """The user metadata of an object that names the run which wrote it."""
+CONTENT_MARK: Final = "nokv-content"
+"""Its further metadata: a digest of its prefix and key, and its content as in the manifest."""
 
 ATTEMPTS: Final = 8
 ABORT_S: Final = 5.0
@@ -52,6 +57,8 @@ class Head(NamedTuple):
     etag: str
     run: str
     """The run that wrote it; empty if none did."""
+    content: str
+    """Identifies its bytes; empty unless an export to this prefix wrote it under this key."""
 
 
 def part_bytes(size: int) -> int:
@@ -78,6 +85,15 @@ class _Blocks(io.IOBase):
         self._blocks.clear()  # cycles of botocore's objects would retain them
         super().close()
 
+    def checksum(self) -> dict[str, str]:
+        """Return the argument with the checksum of the bytes, if the settings ask for one."""
+        if not wants_checksums():
+            return {}
+        digest = hashlib.sha256()
+        for block in self._blocks:
+            digest.update(block)
+        return {"ChecksumSHA256": base64.b64encode(digest.digest()).decode()}
+
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._position = offset + (0, self._position, sum(map(len, self._blocks)))[whence]
         return self._position
@@ -98,18 +114,28 @@ class TargetBucket(S3Client):
 
     Args:
         target: where it is, with the bucket's region.
+        settings: those of its profile.
         run: the mark of the objects that it writes.
         policy: limits the retries of `put`.
         parallel: maximum number of botocore's requests in flight.
+        kms_key: the key with which the server encrypts the objects.
     """
 
-    def __init__(self, target: Source, run: str, policy: RetryPolicy, parallel: int) -> None:
+    def __init__(
+        self,
+        target: Source,
+        settings: AwsSettings,
+        run: str,
+        policy: RetryPolicy,
+        parallel: int,
+        kms_key: str,
+    ) -> None:
         super().__init__(target.bucket, target.endpoint, target.region, target.profile)
         self._place = target.place
-        self._marked = {MARK: run}
+        self.settings, self.kms_key, self._run = settings, kms_key, run
         self._retries = Retries(policy)
         self._threads = Threads(parallel, "nokv-export")
-        self._boto = open_client(target, ATTEMPTS, parallel)
+        self._boto = BotoClient(target, settings, ATTEMPTS, parallel, kms_key)
 
     def close(self) -> None:
         """Close the connections, and end the threads after their present requests."""
@@ -121,12 +147,19 @@ class TargetBucket(S3Client):
         """Return the `s3://` URL of an object."""
         return f"{self._place.url}/{key}"
 
-    async def put(self, key: str, data: bytes) -> str:
+    def _owner(self, key: str) -> str:
+        """Return the start of CONTENT_MARK. It does not fit a copy, or another export."""
+        return hashlib.sha256(f"{self._place.url}\0{key}".encode()).hexdigest()[:16]
+
+    def _marks(self, key: str, content: str) -> dict[str, str]:
+        return {MARK: self._run, CONTENT_MARK: self._owner(key) + content}
+
+    async def put(self, key: str, data: bytes, content: str = "") -> str:
         """Store an object or a folder marker with one request, and return its ETag."""
         if key.endswith("/"):
-            return _etag((await self._call("put_object", key, Body=data))["ETag"])
+            return _etag((await self._call("put_object", key, **_Blocks([]).checksum()))["ETag"])
 
-        attributes = self._marked | {"Content-Type": content_type(key)}
+        attributes = self._marks(key, content) | {"Content-Type": content_type(key)}
 
         async def request(client: Obstore) -> str:
             stored = await self._obstore.put_async(
@@ -142,6 +175,7 @@ class TargetBucket(S3Client):
         self,
         key: str,
         size: int,
+        content: str,
         read: ReadBlock,
         budget: ByteBudget,
         progress: Callable[[int], None],
@@ -151,18 +185,24 @@ class TargetBucket(S3Client):
         `read` returns the block at an offset. A part that exceeds `budget` is sent alone.
         """
         created = await self._call(
-            "create_multipart_upload", key, Metadata=self._marked, ContentType=content_type(key)
+            "create_multipart_upload",
+            key,
+            Metadata=self._marks(key, content),
+            ContentType=content_type(key),
+            **({"ChecksumAlgorithm": "SHA256"} if wants_checksums() else {}),
         )
         call = partial(self._call, key=key, UploadId=created["UploadId"])
         step = part_bytes(size)
         offsets, share = enumerate(range(0, size, step), 1), min(step, budget.limit_bytes)
-        etags: dict[int, str] = {}
+        sent: dict[int, dict[str, str]] = {}
 
         async def send(number: int, start: int, end: int) -> None:
             async with all_or_none() as reads:
                 blocks = [reads.create_task(read(at)) for at in range(start, end, BLOCK_BYTES)]
             with _Blocks([block.result() for block in blocks]) as body:
-                etags[number] = (await call("upload_part", PartNumber=number, Body=body))["ETag"]
+                checksum = await asyncio.to_thread(body.checksum)
+                reply = await call("upload_part", PartNumber=number, Body=body, **checksum)
+            sent[number] = {"ETag": reply["ETag"], **checksum}
             progress(end - start)
 
         async def worker() -> None:
@@ -174,7 +214,7 @@ class TargetBucket(S3Client):
             async with all_or_none() as tasks:
                 for _ in range(min(-(-size // step), budget.limit_bytes // share)):
                     tasks.create_task(worker())
-            parts = [{"PartNumber": number, "ETag": etags[number]} for number in sorted(etags)]
+            parts = [{"PartNumber": number, **sent[number]} for number in sorted(sent)]
             done = await call("complete_multipart_upload", MultipartUpload={"Parts": parts})
         except BaseException:
             with suppress(OSError):
@@ -207,7 +247,9 @@ class TargetBucket(S3Client):
         except (ObjectMissing, ObjectStoreDenied):  # narrow credentials get 403 for a missing one
             return None
         marks = {name.lower(): value for name, value in found.get("Metadata", {}).items()}
-        return Head(found.get("ContentLength", 0), _etag(found.get("ETag")), marks.get(MARK, ""))
+        size, etag = found.get("ContentLength", 0), _etag(found.get("ETag"))
+        content = marks.get(CONTENT_MARK, "").partition(self._owner(key))[2]
+        return Head(size, etag, marks.get(MARK, ""), content)
 
     async def delete(self, key: str) -> None:
         """Delete an object if it exists."""
@@ -216,12 +258,12 @@ class TargetBucket(S3Client):
 
     async def _call(self, method: str, key: str, field: str = "Key", **more: object) -> Untyped:
         """Send a request of botocore in a thread. `field` is the argument that takes the key."""
-        arguments = {"Bucket": self.bucket, field: self._place.key_of(key), **more}
+        arguments = {field: self._place.key_of(key), **more}
         operation, url = method.partition("_")[0], self.url_of(key)
 
         def request() -> Untyped:
             with typed_errors(operation, url, self.bucket):
-                reply = getattr(self._boto, method)(**arguments)
+                reply = self._boto.call(method, operation, url, **arguments)
                 return reply | {"Body": reply["Body"].read()} if "Body" in reply else reply
 
         sent = self._threads.submit(request)

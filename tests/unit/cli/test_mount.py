@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from nokv.objects.aws import AwsSettings
+
 
 @pytest.mark.parametrize(
     ("package", "extra", "options"),
@@ -78,3 +80,16 @@ def test_lines_without_a_variable_are_reported(
 def test_options_that_contradict_write_back(nokv, options: list[str]) -> None:
     done = nokv("mount", "/nonexistent", *options)
     assert (done.code, options[-1].partition("=")[0] in done.err) == (2, True)
+
+
+@pytest.mark.parametrize("own", ["", "own"])
+def test_the_keys_of_the_file_are_read_again_unless_others_are_set(
+    nokv, own: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {"HOME": str(tmp_path), "AWS_EC2_METADATA_DISABLED": "true"}
+    monkeypatch.setattr(os, "environ", variables | ({"AWS_ACCESS_KEY_ID": own} if own else {}))
+    file = tmp_path / "environment"
+    file.write_text("AWS_ACCESS_KEY_ID=old\nAWS_SECRET_ACCESS_KEY=s\n")
+    nokv("mount", "--environment", str(file), str(tmp_path / "absent"))
+    file.write_text("AWS_ACCESS_KEY_ID=new\nAWS_SECRET_ACCESS_KEY=s\n")
+    assert AwsSettings().keys().access_key == (own or "new")

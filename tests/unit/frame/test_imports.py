@@ -20,6 +20,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
     "nokv._signals": set(),
     "nokv.types": set(),
+    "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},
     "nokv.user_folders": {"nokv.errors"},
     # The cluster of `nokv up`, for whoever looks for it: SDK and command line.
@@ -28,7 +29,7 @@ ARROWS: dict[str, set[str]] = {
     # The log holds encoded commands, so the state machine decodes; the encoding is pure too.
     "nokv.state": VOCABULARY | {"nokv.wire"},
     "nokv.kv": VOCABULARY | {"nokv.state"},
-    "nokv.objects": VOCABULARY,
+    "nokv.objects": VOCABULARY | {"nokv.variables"},
     "nokv.client": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.default_cluster"},
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
@@ -42,7 +43,8 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.mounts"},
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
-    | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"},
+    | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
+    | {"nokv.variables"},
     # Made and managed from outside the nodes; the image format is the store's.
     "nokv.backup": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"},
@@ -66,7 +68,7 @@ TIES = {"nokv.__main__", "nokv.testing", "nokv_campaign", *COMMANDS}
 EAGER_IN_CLI = {
     *COMMANDS,
     *("nokv._guard", "nokv._signals", "nokv.errors", "nokv.types"),
-    *("nokv.default_cluster", "nokv.user_folders"),
+    *("nokv.default_cluster", "nokv.user_folders", "nokv.variables"),
 }
 
 SERVER_PACKAGES = {

@@ -10,7 +10,9 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def aws_settings(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
+    for name in [
+        name for name in os.environ if name.startswith("AWS_") or name.upper().endswith("_PROXY")
+    ]:
         monkeypatch.delenv(name)
     nowhere = tmp_path_factory.getbasetemp() / "no-aws-settings"
     settings: dict[str, str | Path] = {

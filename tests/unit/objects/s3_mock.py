@@ -160,7 +160,9 @@ class _Handler(BaseHTTPRequestHandler):
         host = self.headers["Host"]
         path = f"{host.removesuffix(VIRTUAL)}{url.path}" if host.endswith(VIRTUAL) else url.path
         bucket, _, key = unquote(path).lstrip("/").partition("/")
-        query = {name: values[0] for name, values in parse_qs(url.query).items()}
+        query = {
+            name: values[0] for name, values in parse_qs(url.query, keep_blank_values=True).items()
+        }
         kind = "Object" if key else "Bucket"
         operation = f"{self.command.title()}{kind}"
         if operation == "PutBucket":
@@ -195,7 +197,7 @@ class Authority:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "authority")])
+        self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, folder.name[:64])])
         self.file = folder / "authority.pem"
         start = dt.datetime.now(dt.UTC) - dt.timedelta(days=1)
         constraint = x509.BasicConstraints(ca=True, path_length=None)

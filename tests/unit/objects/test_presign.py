@@ -8,6 +8,8 @@ import hashlib
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -20,7 +22,11 @@ from nokv.objects import presign
 from nokv.objects.http import REUSED_BYTES_MIN, HttpClient
 from nokv.objects.presign import Flaws, Presigner, probe
 from nokv.objects.s3 import S3Store
+from nokv.objects.volume import claim_volume
+from nokv.server.net.own_node import OwnNode
+from nokv.server.signer.sources import SignerSources
 from nokv.server.signer.store import SignerStore
+from nokv.types.sources import ForeignObject, Source, SourcesReply
 
 LIFE_S = 300
 
@@ -126,6 +132,78 @@ def test_a_store_that_refuses_conditions_gets_plain_puts() -> None:
         assert server.operations.count("PutObject") == 3
 
 
+@pytest.mark.allow_logs("this node")
+@pytest.mark.parametrize("throttled", ["second put", "signed", "probes"])
+def test_a_node_carries_what_its_probe_cannot_judge(
+    throttled: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def throttle(request: Request) -> Answer | None:
+        cases = {
+            "second put": request.operation == "PutObject"
+            and request.key in server.buckets["bucket"],
+            "signed": "X-Amz-Signature" in request.query,
+            "probes": request.key.startswith("probes/"),
+        }
+        return error(429, "TooManyRequests") if cases[throttled] else None
+
+    async def run() -> None:
+        plain = S3Store("bucket", endpoint=server.url)
+        await claim_volume(plain, "0" * 32)
+        store = SignerStore(plain, "0" * 32, 900.0)
+        await store.open()
+        assert (bool(store.gets), store.puts) == (throttled == "second put", None)
+        await store.create("a", b"1")
+
+    monkeypatch.setattr("nokv.server.signer.store.RetryingStore", lambda store, _: store)
+    with s3_mock(throttle) as server:
+        server.rules.append(enforcing(server, ""))
+        asyncio.run(run())
+        assert server.buckets["bucket"]["a"] == b"1"
+
+
+def test_the_client_sends_the_odd_requests_of_a_probe_unchanged() -> None:
+    headers = {"range": "a", "Range": "b", "content-length": "2", "transfer-encoding": "chunked"}
+    body, seen = b"4\r\nbody\r\n0\r\n\r\n", list[bytes]()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        seen.extend([await reader.readuntil(b"\r\n\r\n"), await reader.read(100)])
+        writer.write(b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    async def run() -> None:
+        async with await asyncio.start_server(serve, "127.0.0.1") as server:
+            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/a%2B?b=%2F"
+            http = HttpClient(url)
+            await http.send("PUT", url, headers, body)
+            await http.close()
+
+    asyncio.run(run())
+    first, *lines = seen[0].decode().splitlines()
+    assert (first, seen[1]) == ("PUT /a%2B?b=%2F HTTP/1.1", body)
+    assert {f"{name.lower()}: {value}" for name, value in headers.items()} <= set(lines)
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "is_signed"),
+    [
+        ("", "", True),
+        ("https://{bucket}.s3.invalid", "https://{bucket}.s3.invalid", True),
+        ("https://{bucket}.s3.invalid", "https://s3.invalid:443", True),
+        ("", "https://s3.invalid", False),
+    ],
+)
+def test_a_node_signs_for_each_bucket_of_its_server(own: str, other: str, is_signed: bool) -> None:
+    source = Source(other, "other", "", "us-west-2")
+
+    async def read(*_: object) -> SourcesReply:
+        return SourcesReply((source,))
+
+    presigner = Presigner(S3Store("bucket", endpoint=own, region="eu-west-1"), 60)
+    found = ForeignObject(source.place.number, "a", 1, "etag", "")
+    sources = SignerSources(cast("OwnNode", SimpleNamespace(read=read)))
+    assert bool(asyncio.run(sources.address(presigner, found, 0, 1))) == is_signed
+
+
 def test_credentials_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         presigner = Presigner(S3Store("bucket", region="eu-west-1"), 60)
@@ -134,7 +212,7 @@ def test_credentials_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
             await presigner.refresh()
             assert f"Token={token}&" in presigner.put("b", 1).url
 
-    monkeypatch.setattr(presign, "CREDENTIALS_S", 0.0)
+    monkeypatch.setattr("nokv.objects.aws.CREDENTIALS_S", 0.0)
     asyncio.run(run())
 
 
@@ -149,10 +227,9 @@ async def round_trip(url: str, authorities: bytes = b"") -> None:
             assert (await http.send("PUT", f"{url}/bucket/a", headers, data)).status == 200
             bodies.append(memoryview((await http.send("GET", f"{url}/bucket/a", host)).body)[1:])
         assert bodies == [data[1:] for data in objects]
-        assert len(http._idle) == 1
         assert (await http.send("GET", f"{url}/bucket/b", host)).status == 404
     finally:
-        http.close()
+        await http.close()
         await asyncio.sleep(0)
 
 
@@ -219,7 +296,10 @@ def test_an_answer_that_is_incomplete_is_an_error(answer: bytes) -> None:
     async def run() -> None:
         async with await asyncio.start_server(serve, "127.0.0.1") as server:
             url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/a"
-            with pytest.raises(ConnectionError):
-                await HttpClient(url).send("GET", url, {"host": "a"})
+            http = HttpClient(url)
+            with pytest.raises(ConnectionError) as caught:
+                await http.send("GET", f"{url}?secret", {"host": "a"})
+            assert "secret" not in repr(caught.value)
+            await http.close()
 
     asyncio.run(run())

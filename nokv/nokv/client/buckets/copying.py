@@ -24,12 +24,14 @@ from nokv.errors import (
     GenerationMismatch,
     NokvError,
     NotPermitted,
+    ObjectCorrupt,
     ObjectMissing,
     PermissionDenied,
     ResultTooLarge,
     Stale,
 )
 from nokv.objects.ahead import ReadAhead
+from nokv.objects.port import ObjectUnreadable
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.shards import shard_of
@@ -46,7 +48,9 @@ TRIES: Final = 8
 _OF_ONE_FILE: Final = (
     GenerationMismatch,
     NotPermitted,
+    ObjectCorrupt,
     ObjectMissing,
+    ObjectUnreadable,
     PermissionDenied,
     ResultTooLarge,
 )

@@ -27,7 +27,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.publish import in_parallel
 from nokv.client.paths import decode_name
-from nokv.client.trees.outcomes import CONCERNS_ALL
+from nokv.client.trees.outcomes import concerns_all
 from nokv.client.trees.walk import OnStart
 from nokv.errors import (
     AlreadyExists,
@@ -48,7 +48,7 @@ from nokv.types.sources import Source
 SAVE_BYTES: Final = 256 * 1024 * 1024
 """The manifest is saved after so many bytes, so that a killed run need not send them again."""
 
-_FATAL: Final = (*CONCERNS_ALL, ObjectStoreFull, VersionNotPinned)
+_FATAL: Final = (ObjectStoreFull, VersionNotPinned)
 _DELETE: Final = "an export with --delete removes it, if no other file fails"
 
 
@@ -74,7 +74,9 @@ async def export(
     await asyncio.to_thread(next, lister.pages(versions=False))  # fail early, and find the region
     target, run = replace(target, region=lister.region), os.urandom(8).hex()
     policy, parallel = core.storage.retries, core.config.parallel
-    bucket = await asyncio.to_thread(TargetBucket, target, run, policy, parallel)
+    bucket = await asyncio.to_thread(
+        TargetBucket, target, lister.settings, run, policy, parallel, ""
+    )
     with closing(bucket), scratch_errors(), closing(open_scratch()) as database:
         async with tree_at(fs, options, decode_name(path), wishes.at, database) as tree:
             work = _Export(core, tree, bucket, database, run, wishes)
@@ -130,6 +132,8 @@ class _Export:
         await manifest.load()
         await self._each(manifest.rows, lambda row: not self._listed.get(row.key), self._look_up)
         await self._each(manifest.rows, lambda row: bool(row.run), self._recover)
+        if manifest.has_gaps:
+            await self._each(self._listed, lambda row: row.etag != FOLDER, self._recognise)
         await self._refuse_emptying()
         await self._compare()
         await self._send(self._missing)
@@ -158,7 +162,7 @@ class _Export:
 
     def _fail(self, row: Row, error: Exception) -> None:
         """Report the error of one key. Raise one that all other keys would meet too."""
-        if isinstance(error, _FATAL) or not isinstance(error, NokvError):
+        if concerns_all(error) or isinstance(error, _FATAL) or not isinstance(error, NokvError):
             raise error
         self.report(Exported(row.key, "failed", row.size, error))
 
@@ -181,6 +185,13 @@ class _Export:
             self._manifest.add(Row(row.key, etag=etag))
         else:
             self._manifest.remove(row.key)
+
+    async def _recognise(self, there: Row) -> None:
+        """Restore a row of the manifest from the marks of its object, which no archive hides."""
+        found = await self._bucket.head(there.key)
+        # Without a content, it may belong to an export to another prefix.
+        if found and found.run and (found.content or self._wanted.get(there.key)):
+            self._manifest.add(Row(there.key, found.size, found.content, found.etag))
 
     async def _refuse_emptying(self) -> None:
         """Raise NotFound if the run would delete all files, as after a mistaken path."""
@@ -320,10 +331,10 @@ class _Export:
                 async with self._tree.blocks(row.key) as blocks:
                     budget = self._core.storage.upload_budget
                     etag = await self._bucket.put_parts(
-                        row.key, row.size, blocks, budget, self._progress
+                        row.key, row.size, row.content, blocks, budget, self._progress
                     )
             else:
-                etag = await self._bucket.put(row.key, data)
+                etag = await self._bucket.put(row.key, data, row.content)
                 self._progress(row.size)
         except NokvError as error:
             self._fail(row, error)

@@ -21,6 +21,7 @@ import msgspec
 from nokv.client.buckets.places import MANIFEST
 from nokv.errors import ObjectCorrupt
 from nokv.objects.listing import Listed
+from nokv.objects.port import ObjectUnreadable
 from nokv.objects.target import TargetBucket
 from nokv.types.sources import key_flaw
 
@@ -106,6 +107,8 @@ class Manifest:
         self.rows: Final = Table(database, "manifest")
         self.is_changed = False
         """Whether `compact` has something to store."""
+        self.has_gaps = False
+        """Whether rows are missing, because a lifecycle rule has archived their segment."""
         self._segments = Table(database, "segments")
         self._bucket, self._run = bucket, run
         self._number = 0
@@ -129,6 +132,8 @@ class Manifest:
                 rows = _decode_lines(await self._bucket.get(segment.key))
                 self.rows.put(*_checked(rows))
                 self.is_changed |= any(row.run for row in rows)  # that run has not ended well
+            except ObjectUnreadable:
+                self.has_gaps = self.is_changed = True
             except (ValueError, OverflowError, msgspec.DecodeError) as error:
                 message = f"the manifest {self._bucket.url_of(segment.key)} is damaged: {error}"
                 hint = "restore it, or export to an empty prefix"

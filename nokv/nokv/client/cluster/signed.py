@@ -14,7 +14,7 @@ import random
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.routing import PASSING, READ_ATTEMPT_S, Router
@@ -28,7 +28,6 @@ from nokv.errors import (
     Overloaded,
 )
 from nokv.objects.addresses import is_protected
-from nokv.objects.http import Answer, HttpClient
 from nokv.objects.layout import sums_of
 from nokv.objects.pieces import Piece
 from nokv.objects.port import LIST_NAMES_MAX, Data
@@ -50,6 +49,9 @@ from nokv.wire.rpc import (
     StoreReply,
 )
 
+if TYPE_CHECKING:
+    from nokv.objects.http import Answer, HttpClient
+
 log = logging.getLogger("nokv.client")
 
 CARRY_S: Final = 30.0
@@ -64,6 +66,8 @@ MARK_S: Final = 4.0
 """Deadline of the check that addresses lead to the volume's store."""
 RECHECK_S: Final = 5.0
 """While the node carries the bytes, that check is repeated this often."""
+UNREACHED_S: Final = 60.0
+"""How long the node carries the bytes of a source whose host has not answered this client."""
 
 _BUSY: Final = frozenset({408, 409, 429, 503})
 
@@ -165,6 +169,7 @@ class SignedStore:
         self._is_direct = False
         """Whether signed addresses have led to the volume's store."""
         self._check_due_s = 0.0
+        self._unreached: dict[int, float] = {}
         self._checking: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
@@ -180,8 +185,8 @@ class SignedStore:
             return
         self._signs_puts = reply.signs_puts
         try:
-            if self._http is None or not mark.url.startswith(self._http.origin):
-                self._http = await asyncio.to_thread(HttpClient, mark.url, reply.authorities)
+            if self._http is None:
+                self._http = await asyncio.to_thread(_http_client, mark.url, reply.authorities)
             async with asyncio.timeout(MARK_S):
                 answer = await self._http.send("GET", mark.url, mark.headers)
         except (OSError, ValueError) as error:
@@ -204,8 +209,7 @@ class SignedStore:
         reply = await self._ask(GetObject(*request, is_carried), timeout_s)
         if reply.url:
             answer = await self._send("GET", name, reply)
-            of_all = b"/%d\r\n" % found.length  # ends Content-Range, unless the object is damaged
-            if answer and answer.status == 206 and of_all in answer.head and answer.body:
+            if answer and answer.is_range_of(found.length):
                 return answer.body
             reply = await self._ask(GetObject(*request, is_carried=True), CARRY_S)
             self._is_direct = False
@@ -217,11 +221,17 @@ class SignedStore:
         """Return bytes of a foreign object, as they were imported."""
         found = decode_foreign(piece.data)
         request = found, piece.extent, piece.start + offset, length
-        reply = await self._ask(GetForeign(*request, not self._may_go_direct()), CARRY_S)
+        is_direct = self._may_go_direct() and time.monotonic() > self._unreached.get(
+            found.source, 0
+        )
+        reply = await self._ask(GetForeign(*request, not is_direct), CARRY_S)
         if reply.url:
             answer = await self._send("GET", found.key, reply)
-            marks = b"/%d\r\n" % found.length, b'"%b"\r\n' % found.etag.lower().encode()
-            if answer and answer.status == 206 and all(one in answer.head for one in marks):
+            if answer is None:
+                self._unreached[found.source] = time.monotonic() + UNREACHED_S
+            elif answer.is_range_of(found.length) and answer.headers.get("etag", "").endswith(
+                f'"{found.etag}"'
+            ):
                 return answer.body
             reply = await self._ask(GetForeign(*request, is_carried=True), CARRY_S)
         if sums_of(reply.data) != reply.sums:
@@ -307,7 +317,7 @@ class SignedStore:
             await asyncio.gather(self._checking, return_exceptions=True)
         await self._link.close()
         if self._http is not None:
-            self._http.close()
+            await self._http.close()
 
 
 class RetryingSignedStore(RetryingStore):
@@ -327,6 +337,12 @@ class RetryingSignedStore(RetryingStore):
         """Return bytes of a foreign object."""
         get = partial(self.inner.get_piece, piece, offset, length)
         return await self._retry("get", "an imported object", get, length)
+
+
+def _http_client(url: str, authorities: bytes) -> HttpClient:
+    from nokv.objects.http import HttpClient
+
+    return HttpClient(url, authorities)
 
 
 def _needs_keys() -> Forbidden:

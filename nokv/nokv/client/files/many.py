@@ -19,6 +19,7 @@ from nokv.client.files.bodies import read_mapped
 from nokv.client.files.download import Progress
 from nokv.client.paths import AnyPath
 from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ResultTooLarge
+from nokv.objects.port import ObjectUnreadable
 from nokv.objects.read import READ_BYTES_MAX, PackedBody, find_packed
 from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, SUM_BYTES
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
@@ -146,7 +147,7 @@ async def read_group(core: Core, group: Group) -> list[bytes | None]:
         if found is not None:
             chunks = {one.index: one.chunk for one in found.chunks}
             return [bytes(await read_mapped(core, found.attr, chunks, 0, found.attr.size))]
-    except (ObjectMissing, ObjectCorrupt, ResultTooLarge):
+    except (ObjectMissing, ObjectCorrupt, ObjectUnreadable, ResultTooLarge):
         pass  # a file may have been replaced since its map was read, or only one has the error
     return [None] * len(group.files)
 

@@ -18,6 +18,7 @@ from nokv.errors import NokvError, NotFound, ObjectMissing, PermissionDenied
 from nokv.objects.disk import no_cache
 from nokv.objects.disk_folder import on_disk
 from nokv.objects.pieces import Piece
+from nokv.objects.port import ObjectUnreadable
 from nokv.objects.read import Chunks, Fetch, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.tokens import Ticket
@@ -80,12 +81,16 @@ async def warm(
     ]
     if on_start is not None:
         on_start(count, sum(fetch.length for _, fetch, _ in todo))
-    begun_s = time.time()
+    begun_s, unreadable = time.time(), set[AnyPath]()
 
     async def get(shard: int, fetch: Fetch, path: AnyPath) -> int:
         reader = await (await core.shards.core(shard)).reader()
         try:
             await reader.warm(fetch, begun_s)
+        except ObjectUnreadable as error:
+            if path not in unreadable:
+                unreadable.add(path)
+                skip(error, str(path))
         except ObjectMissing:  # no error if the file was replaced or removed meanwhile
             _, chunks = await _map_of(core, locate, path)
             plans = (plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES) for index in chunks)

@@ -16,6 +16,7 @@ from nokv.errors import (
     Unavailable,
     UploadFailed,
 )
+from nokv.objects.port import ObjectUnreadable
 from nokv.types.values import Attr, FileType
 
 CONCERNS_ALL: Final = (
@@ -28,6 +29,11 @@ CONCERNS_ALL: Final = (
 """Errors that every other file would meet too, some of them after a minute."""
 
 State = Literal["done", "equal", "newer", "failed", "abandoned"]
+
+
+def concerns_all(error: BaseException | None) -> bool:
+    """Return whether every other file would meet an error too."""
+    return isinstance(error, CONCERNS_ALL) and not isinstance(error, ObjectUnreadable)
 
 
 class Outcome(NamedTuple):
@@ -85,7 +91,7 @@ class Report:
         """Report the error of some files. Abandon all others if they would meet it too."""
         for item in items:
             self.add(item, "abandoned" if self.stopped_by else "failed", error, subject)
-        if isinstance(error.__cause__ if isinstance(error, UploadFailed) else error, CONCERNS_ALL):
+        if concerns_all(error.__cause__ if isinstance(error, UploadFailed) else error):
             self.stopped_by = self.stopped_by or error
 
     async def each(

@@ -33,7 +33,7 @@ class SignerSources:
         from nokv.objects.presign import Presigner
 
         bucket = await self.sources.bucket(found)
-        if bucket.anonymous or not bucket.region or bucket.origin != own.origin:
+        if bucket.anonymous or not bucket.region or bucket.server != own.server:
             return None
         signed, presigner = self._presigners.get(found.source, (None, None))
         if signed is not bucket or presigner is None:

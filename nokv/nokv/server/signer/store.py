@@ -107,9 +107,9 @@ class SignerStore:
         try:
             verdict = await self._try_s3(store, patient) if isinstance(store, S3Store) else ""
             self.is_conditional = self.puts is not None or await self._has_links(patient)
-        except ObjectStoreUnavailable:
-            raise
-        except ObjectStoreError as error:  # a store that is full can still be read
+        except Exception as error:  # a store that is full or refuses the probe can still be read
+            if isinstance(error, ObjectStoreUnavailable) and self._verdict is not None:
+                raise
             verdict = f"this node could not probe the store for tokens: {error}"
         if verdict and verdict != self._verdict:
             log.warning("%s", verdict)
