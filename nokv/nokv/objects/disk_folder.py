@@ -23,7 +23,7 @@ from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Final
 
-from nokv.errors import ConfigError, NokvError, NoSpace
+from nokv.errors import ConfigError, DeadlineExceeded, NokvError, NoSpace
 from nokv.objects.layout import BLOCKS_PREFIX, DIGEST_BYTES, sums_of
 from nokv.objects.port import Data
 
@@ -38,6 +38,10 @@ EVICTED_SHARE: Final = 16
 """A search frees up to this part of the cache."""
 FREE_SHARE: Final = 10
 """This part of the disk remains free."""
+LOCK_S: Final = 5.0
+"""How long to wait for the lock while its holder shows no progress."""
+PROGRESS_FILES: Final = 256
+"""A holder shows progress after so many files."""
 PAGE_BYTES: Final = 4096
 
 ROOM: Final = "room"
@@ -86,6 +90,9 @@ class CacheFolder:
         self._fd: Final = os.open(os.devnull, os.O_RDONLY)
         weakref.finalize(self, os.close, self._fd)
         self._is_trusted = False
+        self._stuck = 0, 0.0
+        """The time stamp of `room` while another process has its lock, and since when it has."""
+        self._files_seen = 0
         self._open_cached: Callable[[int, bytes], int] | None = None
         """Set once this filesystem has answered a read that must not wait."""
 
@@ -148,6 +155,7 @@ class CacheFolder:
 
         Raises:
             ConfigError, NoSpace: the folder cannot be used.
+            DeadlineExceeded: a stopped process has its lock.
         """
         entry = self._entry(name)
         with self._locked() as usage:
@@ -237,6 +245,7 @@ class CacheFolder:
         entries = []
         with self._opened(".", os.O_RDONLY) as fd, os.scandir(fd) as listing:
             for one in listing:
+                self._show_progress()
                 if _ENTRY.fullmatch(one.name) and one.is_file(follow_symlinks=False):
                     with suppress(FileNotFoundError):
                         status = one.stat(follow_symlinks=False)
@@ -246,6 +255,7 @@ class CacheFolder:
         return entries
 
     def _delete(self, entry: str) -> None:
+        self._show_progress()
         with suppress(FileNotFoundError):
             os.unlink(entry, dir_fd=self._fd)
 
@@ -255,7 +265,7 @@ class CacheFolder:
         with self._explained():
             self._enter()
         with self._explained(), self._opened(ROOM, os.O_RDWR | os.O_CREAT) as fd:
-            fcntl.flock(fd, fcntl.LOCK_EX)
+            self._lock(fd)
             try:
                 record, usage = os.pread(fd, _RECORD.size + DIGEST_BYTES, 0), Usage()
                 if record and sums_of(record[: _RECORD.size]) == record[_RECORD.size :]:
@@ -274,6 +284,30 @@ class CacheFolder:
                     self.usage, self.room_bytes = usage, self._room(usage)
             finally:
                 fcntl.flock(fd, fcntl.LOCK_UN)  # a child that was forked meanwhile would keep it
+
+    def _lock(self, fd: int) -> None:
+        """Lock `room`. All calls share one wait for a holder that is stopped."""
+        pause_s = 0.0001
+        while True:
+            with suppress(BlockingIOError):
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self._stuck = 0, 0.0
+                return
+            if (stamp := os.fstat(fd).st_mtime_ns) != self._stuck[0]:
+                self._stuck = stamp, time.monotonic()
+            elif time.monotonic() > self._stuck[1] + LOCK_S:
+                message = f"another process has kept {self.path / ROOM} locked for {LOCK_S:g} s"
+                hint = "continue or end it (lslocks shows it), or name another cache directory"
+                raise DeadlineExceeded(message, hint=hint)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, 0.01)
+
+    def _show_progress(self) -> None:
+        """Keep others waiting for the lock, because a large cache takes long to count or clear."""
+        self._files_seen += 1
+        if not self._files_seen % PROGRESS_FILES:
+            with suppress(OSError):
+                os.utime(ROOM, dir_fd=self._fd)
 
     def _enter(self) -> None:
         """Open the folder anew, because it may have been deleted. Refuse one that is not private.

@@ -26,7 +26,7 @@ import pytest
 from tests.unit.objects.bodies import VOLUME
 from tests.unit.objects.faults import FaultyStore
 
-from nokv.errors import ConfigError, NoSpace
+from nokv.errors import ConfigError, DeadlineExceeded, NoSpace
 from nokv.objects import disk, disk_folder
 from nokv.objects.disk import CacheSettings, DiskCache, find_cache
 from nokv.objects.disk_folder import KEEP_S, CacheFolder
@@ -398,6 +398,20 @@ async def writers_take_turns(w: World) -> None:
 
 
 @case
+async def warming_gives_up_on_a_lock_that_is_never_released(w: World) -> None:
+    await w.add(1)
+    w.patch.setattr("nokv.objects.disk_folder.LOCK_S", 0.01)
+    async with w.client() as reader:
+        fetch = Fetch(w.objects[0][0], 0, 1)
+        await cache_of(reader).settle(30)
+        with (w.folder / "room").open() as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            with pytest.raises(DeadlineExceeded):
+                await reader.warm(fetch, time.time())
+        await reader.warm(fetch, time.time())
+
+
+@case
 async def warming_evicts_all_but_its_own(w: World) -> None:
     await w.epoch(await w.add(4), 4)
     await w.add(4)
@@ -449,7 +463,7 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "warming counts as use": (CacheFolder, "read", "touch or", ""),
     "warming evicts": (Reader, "warm", "run, before_s", "run, None"),
     "shrinking": (CacheFolder, "_locked", "self._make_room(usage, 0, None)", "pass"),
-    "lock": (CacheFolder, "_locked", "LOCK_EX", "LOCK_UN"),
+    "lock": (CacheFolder, "_lock", "LOCK_EX", "LOCK_UN"),
     "checked count": (CacheFolder, "_locked", "== record[_RECORD.size :]", ""),
     "own files only": (CacheFolder, "_scan", "_ENTRY.fullmatch(one.name)", "one.name != ROOM"),
     "new folder": (CacheFolder, "_enter", "not os.path.lexists(self.path)", "not self._is_trusted"),
