@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.unit.client.loopback import VOLUME
 from tests.unit.server.net.test_tokens import confirming_often, in_loop, with_token
 
 from nokv.client import Watch
@@ -19,9 +20,12 @@ from nokv.errors import (
     PermissionDenied,
     Stale,
 )
+from nokv.objects.layout import BLOCKS_PREFIX, format_name, parse_name
 from nokv.server.shard import watches
+from nokv.server.worker.collector import Collector
 from nokv.server.worker.private_copies import PrivateCopies
 from nokv.types.limits import TOKEN_KEEP_NS
+from nokv.types.tokens import ListNamed, NamedReply
 from nokv.types.values import At, InodeFlag
 from nokv.types.views import ExpireSnapshots, SnapshotDelete
 from nokv.wire.rpc import OpenWatch
@@ -226,3 +230,34 @@ async def test_a_watch_needs_a_scope_and_ends_with_it(monkeypatch: pytest.Monkey
             running.nodes[0].watches.tick(asyncio.get_running_loop().time() + 1)
             with pytest.raises(Stale):
                 await until(watch, "")
+
+
+@in_loop
+async def test_the_sweep_deletes_only_what_a_publish_has_left_out(monkeypatch) -> None:
+    class Node:
+        async def read(self, request, kind):
+            return await operator.core.read(request, kind)
+
+        async def run(self, op):
+            return running.internal(op)
+
+    async def stored() -> set[str]:
+        return {one.name for one in (await running.store.list(BLOCKS_PREFIX)).objects}
+
+    monkeypatch.setattr("nokv.state.ops.named_objects.PAGE_MAX", 2)
+    async with with_token() as (running, operator, secret):
+        async with running.connect(token=secret) as fs:
+            await fs.write_bytes("/a/w/big", b"1" * (5 << 20))
+            await fs.append("/a/w/big", b"2" * 100_000)
+            await fs.publish("/a/w/packed", {"a": b"3" * 10_000, "b": b"4" * 10_000})
+            session = await fs.session_id()
+        named = await stored()
+        for name in named:
+            await running.store.put(format_name(parse_name(name)._replace(piece=9)), b"unnamed")
+        collector = Collector(Node(), running.store, volume=VOLUME, grace_ns=10**9)
+        assert not await collector.sweep(), "a signed address may still store one"
+        running.cluster_ns += 2 * 10**9
+        running.internal(ExpireSnapshots(1))
+        assert await collector.sweep() == len(named)
+        assert await stored() == named
+        assert not (await operator.core.read(ListNamed(session, 0, 99), NamedReply)).uploads

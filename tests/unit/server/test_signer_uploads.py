@@ -11,6 +11,7 @@ from nokv.errors import QuotaExceeded, UploadRefused
 from nokv.objects.layout import ObjectName
 from nokv.server.signer.uploads import OBJECT_COST_MIN, SESSIONS_MIN, Uploads
 from nokv.types.reads import ListSessions, SessionReply, SessionsReply
+from nokv.types.tokens import NAMED_OBJECT, ListNamed, NamedReply
 
 TOKEN, GRACE_S = 7, 900.0
 
@@ -21,7 +22,9 @@ class World:
     def __init__(self, objects_max: int) -> None:
         self.now_s, self.reads = 0.0, 0
         self.session = SessionReply(0, True, 1, 1, 0, 1, 100, 0, 0, 0, 0, token=TOKEN)
-        self.uploads = Uploads(self.read, objects_max * OBJECT_COST_MIN, GRACE_S, self.time)
+        self.uploads = Uploads(
+            self.read, self.named, objects_max * OBJECT_COST_MIN, GRACE_S, self.time
+        )
 
     def time(self) -> float:
         return self.now_s
@@ -32,6 +35,10 @@ class World:
         number = request.after + (not request.above)
         session = replace(self.session, session=number, consumed=tuple(ranges[:1]))
         return SessionsReply((session,), False, 0, ranges[0][1] if ranges[1:] else 0)
+
+    async def named(self, _shard: int, request: ListNamed) -> NamedReply:
+        """Each publish has named one object."""
+        return NamedReply(((request.first, NAMED_OBJECT.pack(0, 0, 0, 1)),))
 
     async def put(self, upload: int, session: int = 1) -> None:
         await self.uploads.allow(TOKEN, ObjectName("0" * 32, 0, session, upload, 0, 0, 0), 1)
@@ -54,6 +61,24 @@ def test_a_published_upload_is_found_on_a_later_page() -> None:
         await world.put(6)
         with pytest.raises(UploadRefused):
             await world.put(7)
+
+    asyncio.run(run())
+
+
+def test_objects_that_a_publish_leaves_out_count_until_they_are_collected() -> None:
+    async def run() -> None:
+        world = World(4)
+        for upload in (1, 1, 2, 2):
+            await world.put(upload)
+        world.session = replace(world.session, consumed=((1, 2),))
+        await world.put(3)
+        await world.put(3)
+        for watermark in (1, 1, 3):
+            world.session = replace(world.session, watermark=watermark)
+            with pytest.raises(QuotaExceeded):
+                await world.put(3)
+            world.now_s += GRACE_S
+        await world.put(3)
 
     asyncio.run(run())
 

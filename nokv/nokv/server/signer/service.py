@@ -34,6 +34,7 @@ from nokv.server.signer.uploads import Uploads
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES, TICKETS_MAX, UINT63_MAX
 from nokv.types.reads import SessionsReply
 from nokv.types.shards import SHARDS_MAX, node_of
+from nokv.types.tokens import NamedReply
 from nokv.wire.rpc import (
     PROTOCOL,
     GetForeign,
@@ -76,6 +77,7 @@ class SignerService:
         self._sealer = Sealer(identity.cluster.worker_token)
         self._uploads = Uploads(
             lambda shard, request: node.read(shard, request, SessionsReply),
+            lambda shard, request: node.read(shard, request, NamedReply),
             config.auth.upload_bytes_max,
             config.worker.grace_ms / 1000,
             time.monotonic,

@@ -16,8 +16,9 @@ from msgspec.structs import replace
 from nokv.errors import NokvError, QuotaExceeded, SessionExpired, UnknownSession, UploadRefused
 from nokv.objects.layout import ObjectName
 from nokv.objects.tasks import retrieve_error
-from nokv.types.limits import SUM_BYTES, TOKENS_MAX
+from nokv.types.limits import SUM_BYTES, TOKENS_MAX, UINT63_MAX
 from nokv.types.reads import ListSessions, SessionReply, SessionsReply
+from nokv.types.tokens import NAMED_OBJECT, ListNamed, NamedReply
 
 OBJECT_COST_MIN: Final = SUM_BYTES
 """A smaller object counts as this many bytes, so that the limit also bounds their number."""
@@ -28,8 +29,15 @@ STEPS_IN_GRACE: Final = 16
 SESSIONS_MIN: Final = 16
 """A token's sessions are all read again whenever their number has doubled, from this one on."""
 
+COMPARED_MIN: Final = 32
+"""While a token has room, so many published uploads share one read of what they have named."""
+
+ReadNamed = Callable[[int, ListNamed], Awaitable[NamedReply]]
 ReadSessions = Callable[[int, ListSessions], Awaitable[SessionsReply]]
 """Runs a linearizable read in a shard."""
+
+_ALL: Final = UINT63_MAX
+"""In the place of an upload: count the session exactly."""
 
 _Key = tuple[int, int]
 """(shard, session)."""
@@ -41,7 +49,9 @@ class _Account:
 
     n_bytes: int = 0
     sessions: dict[_Key, dict[int, int]] = field(default_factory=dict)
-    """The bytes of each upload that may still be published."""
+    """The bytes of each upload that are not known to be published."""
+    compared: set[tuple[_Key, int]] = field(default_factory=set)
+    """Those of these uploads that are published, and count only with what was left out."""
     abandoned: deque[tuple[float, int]] = field(default_factory=deque)
     """(when the collector may delete them, bytes), ascending."""
     sessions_max: int = SESSIONS_MIN
@@ -55,9 +65,15 @@ class Uploads:
     """The uploads of all tokens at one signer."""
 
     def __init__(
-        self, read: ReadSessions, limit_bytes: int, grace_s: float, now_s: Callable[[], float]
+        self,
+        read: ReadSessions,
+        read_named: ReadNamed,
+        limit_bytes: int,
+        grace_s: float,
+        now_s: Callable[[], float],
     ) -> None:
         self._read = read
+        self._read_named = read_named
         self._limit_bytes = limit_bytes
         self._grace_s = grace_s
         self._now_s = now_s
@@ -82,7 +98,7 @@ class Uploads:
             account.sessions_max = 2 * len(account.sessions)
             for other in list(account.sessions):
                 with suppress(NokvError):
-                    await self._look(account, other)
+                    await self._look(account, other, _ALL)
             account.sessions_max = max(SESSIONS_MIN, 2 * len(account.sessions))
             _check(await self._look(account, key, name.upload), token, name)
         if not self._has_room(account, cost):
@@ -101,26 +117,30 @@ class Uploads:
             account.n_bytes -= account.abandoned.popleft()[1]
         return account.n_bytes + cost <= self._limit_bytes
 
-    async def _look(self, account: _Account, key: _Key, *uploads: int) -> SessionReply | None:
+    async def _look(self, account: _Account, key: _Key, upload: int) -> SessionReply | None:
         """Return a session as it is now, with its published ranges from the lowest upload on."""
         if key not in account.asked:
             task = asyncio.create_task(self._settle(account, key))
             task.add_done_callback(retrieve_error)
             account.asked[key] = set(), task
         waiting, task = account.asked[key]
-        waiting.update(uploads)
+        waiting.add(upload)
         return await asyncio.shield(task)
 
     async def _settle(self, account: _Account, key: _Key) -> SessionReply | None:
         waiting, _ = account.asked.pop(key)
         known = list(account.sessions.get(key, ()))
-        session = await self._session(key, min([*waiting, *known], default=1))
+        session = await self._session(key, min([*waiting, *known]))
+        unsettled = (one for one in known if (key, one) not in account.compared)
+        published = {one for one in unsettled if session and _is_published(session, one)}
+        if published and (_ALL in waiting or len(published) >= COMPARED_MIN):
+            await self._compare(account, key, published)
+            published.clear()
         uploads, lost = account.sessions.get(key, {}), 0
-        for upload in known:
-            if session is not None and _is_published(session, upload):
-                account.n_bytes -= uploads.pop(upload, 0)
-            elif session is None or not session.alive or upload < session.watermark:
+        for upload in set(known) - published:
+            if session is None or not session.alive or upload < session.watermark:
                 lost += uploads.pop(upload, 0)
+                account.compared.discard((key, upload))
         if not uploads:
             account.sessions.pop(key, None)
         if lost:
@@ -130,6 +150,28 @@ class Uploads:
                 lost += earlier
             abandoned.append((until_s, lost))
         return session
+
+    async def _compare(self, account: _Account, key: _Key, published: set[int]) -> None:
+        """Stop counting the objects that publishes have named, because quotas count those."""
+        first, last, named = min(published), max(published), dict[int, bytes]()
+        while first <= last:
+            page = (await self._read_named(key[0], ListNamed(key[1], first, last))).uploads
+            named.update(one for one in page if one[0] in published)
+            first = (page[-1][0] if page else last) + 1
+        uploads = account.sessions.get(key, {})
+        for upload in published & uploads.keys():
+            if (key, upload) in account.compared:
+                continue
+            freed = uploads[upload]
+            if upload in named:  # or else the collector has checked it
+                objects = NAMED_OBJECT.iter_unpack(named[upload])
+                freed = min(freed, sum(max(one[-1], OBJECT_COST_MIN) for one in objects))
+            account.n_bytes -= freed
+            uploads[upload] -= freed
+            if uploads[upload]:
+                account.compared.add((key, upload))
+            else:
+                del uploads[upload]
 
     async def _session(self, key: _Key, lowest: int) -> SessionReply | None:
         shard, number = key
