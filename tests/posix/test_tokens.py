@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import shlex
 from collections.abc import Iterator
 
@@ -95,6 +96,7 @@ def test_a_mount_writes_back(namespace, top, operator) -> None:
 
 
 @pytest.mark.skipif(RELEASE < (6, 9), reason="the kernel cannot resend requests")
+@pytest.mark.allow_logs("is not used")
 def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:
     """Its file may be relative, or change. Sessions and open files belong to the first token."""
     if binding != "direct":
@@ -107,6 +109,51 @@ def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:
     assert found.split() == ["data", "results"]
     namespace.unmount()
     assert operator.read(f"{top}/results/new") == b"1\n" + b"2" * 10_000
+
+
+def renewing(top: str, operator: nokv.Client, cluster: LocalCluster) -> str:
+    """Return a script that renews the file, revokes the first token, and awaits the change."""
+    made = operator.tokens.create(
+        f"{top[1:]}-next", write=f"{top}/results", read=f"{top}/data", user=UID
+    )
+    return f"""
+        echo {made.secret} > /mnt/token
+        (cd /; unset NOKV_TOKEN_FILE; export NOKV_TOKEN={cluster.folder.token}
+         {COMMAND} token revoke {top[1:]} >&2
+         until {COMMAND} token list -a | grep -q "continued by {made.info.name}"; do :; done)"""
+
+
+@pytest.mark.mount
+@pytest.mark.allow_logs("has crashed with signal 9")
+@pytest.mark.parametrize("option", ["", "--cache-metadata", "--write-back"])
+def test_a_mount_outlives_its_token(
+    namespace, top, operator, nokv_cluster, binding, option
+) -> None:
+    operator.write_bytes(f"{top}/results/old", b"2" * 10_000)
+    reload = f"{COMMAND} mount --reload $M" if binding == "direct" and RELEASE >= (6, 9) else ":"
+    namespace.shell(f"""
+        cd /mnt; NOKV_TOKEN_FILE=token {COMMAND} mount --daemon --log {namespace.log} $M \
+            --binding {binding} --subdir {top}/results {option}
+        {reload}
+        exec 3< $M/old 4> $M/new; flock 4; echo 1 >&4; echo 3 > $M/closed
+        {renewing(top, operator, nokv_cluster)}
+        sync $M/new; mv token next; : > token; {reload}
+        cat - $M/closed <&3 >&4; if flock -n $M/new true; then false; fi""")
+    if reload != ":" and not option:
+        server = json.loads(namespace.shell(f"{COMMAND} stats --json $M"))["process"]
+        namespace.shell(f"kill -9 {server}; echo 4 > $M/after")
+        assert operator.read(f"{top}/results/after") == b"4\n"
+    namespace.shell("mv /mnt/next /mnt/token")
+    namespace.unmount()
+    assert operator.read(f"{top}/results/new") == b"1\n" + b"2" * 10_000 + b"3\n"
+
+
+@pytest.mark.mount
+def test_a_run_outlives_its_token(namespace, top, operator, nokv_cluster) -> None:
+    script = f"exec 4> new; echo 1 >&4; {renewing(top, operator, nokv_cluster)}; echo 2 >&4"
+    run = f"{COMMAND} run --from {top}/results --on $M --write-back --merge-if-ok"
+    namespace.shell(f"{run} -- sh -ec {shlex.quote(script)}")
+    assert operator.read(f"{top}/results/new") == b"1\n2\n"
 
 
 @pytest.mark.mount

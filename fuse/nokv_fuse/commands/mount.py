@@ -38,6 +38,7 @@ from nokv.variables import KEY_VARIABLES, KEYS_ENV, read_variables
 
 if TYPE_CHECKING:
     from nokv.mounts import Mounted
+    from nokv.wire.secret import TokenFile
 
 HELD_S: Final = 2.0
 """After this time, `nokv umount` says why a mount does not end."""
@@ -235,9 +236,9 @@ def _mount(options: argparse.Namespace) -> int:
         check_absent_names(os.uname().release)
     if options.environment is not None:
         _read_environment(options.environment)
-    _keep_token()
     check()
     directory = _free(options.directory)
+    options.own_token = _keep_token(directory)
     if options.addresses.startswith("/"):
         hint = f"to mount a part of the namespace: --subdir {quoted(options.addresses)}"
         raise UsageError(f"{options.addresses} is not the address of a node", hint=hint)
@@ -316,13 +317,21 @@ def _no_mount(path: str) -> UsageError:
     return UsageError(f"{path} is not a mount of nokv", hint="list them: mount -t fuse.nokv")
 
 
-def _keep_token() -> None:
-    """Move the token of a file into the environment. A successor needs the same one."""
-    from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV, token_from_environment
+def _keep_token(directory: str) -> str | TokenFile:
+    """Return the token, and move that of a file into the environment.
 
-    if token := token_from_environment():
-        os.environ[TOKEN_ENV] = token
+    A successor must act as the same token, whatever the file has by then.
+    """
+    from nokv.wire.secret import TOKEN_ENV, TOKEN_FILE_ENV, TokenFile, find_token
+
+    token = find_token()
+    if first := token if isinstance(token, str) else token.first:
+        os.environ[TOKEN_ENV] = first
         os.environ.pop(TOKEN_FILE_ENV, None)
+    if isinstance(token, TokenFile) and Path(token.path).resolve().is_relative_to(directory):
+        output.note(f"the mount hides {output.shown(token.path)}, so its token cannot be renewed")
+        return first
+    return token
 
 
 def _read_environment(path: Path) -> None:

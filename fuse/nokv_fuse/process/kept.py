@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 from nokv.client.inner import Core
 from nokv.objects.port import Data
@@ -72,7 +73,10 @@ class Kept:
 
         def start() -> rows.Start:
             top, addresses = live.tree.top, [node.address for node in core.router.nodes]
-            return rows.Start(self.settings, core.router.cluster, addresses, top.path, top.snapshot)
+            settings = self.settings
+            if (file := core.router.credential.file) is not None:
+                settings = json.dumps(json.loads(settings) | {"token": asdict(file)})
+            return rows.Start(settings, core.router.cluster, addresses, top.path, top.snapshot)
 
         recorder = Recorder(self.ledger, start, touched, live, snapshots)
         if restorer is not None:
@@ -88,6 +92,7 @@ class Kept:
         recorder.sessions.update({one.shard: one for one in sessions.of(core)})
         recorder.checkpoint()
         core.shards.on_session = recorder.note_session
+        core.router.credential.on_change = recorder.checkpoint
         if restorer is None:
             link.mounted(device.made, self.ledger.files, resends=device.agreed.resends)
         record, send = recorder.record, device.reply

@@ -26,6 +26,7 @@ from nokv.monitoring.http import Answer, HttpServer
 from nokv.mounts import MS_NOEXEC, MS_RDONLY, WRITTEN, Made, device_of, find_mount, unmount
 from nokv.types.values import At, Caller
 from nokv.wire.rpc import Status, StatusReply
+from nokv.wire.secret import TokenFile
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
@@ -279,6 +280,7 @@ async def _inherit(
                 config=config,
                 caller=Caller(),
                 cluster_id=tables.start.cluster,
+                token=TokenFile(**start["token"]) if "token" in start else "",
                 cache_dir=start["cache_dir"],
                 cache_size=how.cache_size,
             )

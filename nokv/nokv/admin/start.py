@@ -90,6 +90,10 @@ class Wanted(NamedTuple):
     backup: str = ""
     """Restore this backup instead of creating an empty volume: a name, or `file:PATH`."""
 
+    def __repr__(self) -> str:
+        """Leave the token out."""
+        return f"Wanted(cluster={self.cluster!r}, members={self.members}, store={self.store})"
+
 
 class _Starting(msgspec.Struct, frozen=True):
     """The incarnations that an empty directory offers. It is deleted before the node serves."""

@@ -349,17 +349,21 @@ def connect_to(
     """
     from nokv.client.cluster.core import ClientConfig
     from nokv.client.connect import connect
+    from nokv.wire.secret import find_token
 
     config = ClientConfig(deadline_s=deadline_s, agent=f"nokv-cli:{os.getpid()}")
     config = dataclasses.replace(config, **(limits or {}))
     cluster, cluster_id = find_cluster(options)
     root = getattr(options, "root", "/")
+    token = token or getattr(options, "node_token", "")
+    if not token and "own_token" not in options:  # all clients of a command act as one token
+        options.own_token = find_token()
     return connect(
         cluster,
         config=config,
         caller=caller,
         cluster_id=cluster_id,
-        token=token or found_token(options),
+        token=token or options.own_token,
         root=root,
         cache_dir=getattr(options, "cache_dir", None),
         cache_size=getattr(options, "cache_size", None),

@@ -27,6 +27,7 @@ from nokv.types.commands import TIME_NOW, Predicate
 from nokv.types.limits import UINT63_MAX
 from nokv.types.trash import Replaced, Trashed, TrashRow
 from nokv.types.values import Caller
+from nokv.wire.secret import TokenFile
 from nokv.wire.tls import TlsFiles
 
 C = TypeVar("C", bound=Callable[..., Any])
@@ -272,6 +273,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "random.Random": Rule(lambda value: isinstance(value, random.Random), "a random.Random"),
     "ssl.SSLContext": Rule(lambda value: isinstance(value, ssl.SSLContext), "an SSLContext"),
     "str": Rule(_text, "text: a str that is valid Unicode"),
+    "str | TokenFile": Rule(lambda value: _text(value) or isinstance(value, TokenFile), "text"),
     "str | Sequence[str]": Rule(
         lambda value: _text(value) or (_several(value) and all(map(_text, value))),
         "addresses host:port, separated by commas or in a list",

@@ -10,16 +10,17 @@ from functools import partial
 from nokv.client.arguments import CacheDir, Size, checked
 from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
+from nokv.client.cluster.renewal import Renewal
 from nokv.client.cluster.routing import Router, parse_cluster
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath, Components, components
 from nokv.client.unawaited import Unawaited
 from nokv.default_cluster import find_running
-from nokv.errors import NotSupported
+from nokv.errors import NotSupported, TokenRefused
 from nokv.objects.disk import CacheSettings, find_cache
 from nokv.objects.port import ObjectStore
 from nokv.types.values import Caller
-from nokv.wire.secret import token_from_environment
+from nokv.wire.secret import TokenFile, both, find_token, is_scoped
 from nokv.wire.tls import TlsFiles, connect_context, files_from_environment
 
 
@@ -38,7 +39,7 @@ class Connecting(Unawaited):
         caller: Caller,
         cluster_id: str,
         tls: TlsFiles | None,
-        token: str,
+        token: str | TokenFile,
         store: ObjectStore | None,
         fault_point: FaultPoint | None,
         rng: random.Random | None,
@@ -61,6 +62,8 @@ class Connecting(Unawaited):
     async def _connect(self) -> AsyncClient:
         files = self._tls or files_from_environment()
         files = files and TlsFiles(*map(_absolute, files))
+        token = self._token
+        secret = token.encode() if isinstance(token, str) else both(token.first, token.last)
         router = Router(
             self._addresses,
             cluster=self._cluster_id,
@@ -68,7 +71,7 @@ class Connecting(Unawaited):
             rng=self._rng,
             tls=connect_context(files),
             renew_tls=None if files is None else partial(connect_context, files),
-            token=self._token.encode(),
+            token=secret,
         )
         core = Core(
             router,
@@ -80,12 +83,18 @@ class Connecting(Unawaited):
             rng=self._rng,
         )
         router.root = self._root
+        renewal = Renewal(router, None if isinstance(token, str) else token, core.rng)
         try:
+            await renewal.look()  # after a fork or a reload, the token may be an old one
             await core.start()
+            if is_scoped(secret):
+                core.cancel_at_close(renewal.start())
             if self._root and not await core.speaks(CONFINED_FORMAT):
                 message = "this cluster is too old to confine a client to a directory"
                 raise NotSupported(message, hint="upgrade all nodes, or connect without root")
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, TokenRefused):
+                router.credential.note(secret, error)
             await core.close()
             raise
         return AsyncClient(core, core.options)
@@ -117,7 +126,7 @@ def connect(
     caller: Caller | None = None,
     cluster_id: str = "",
     tls: TlsFiles | None = None,
-    token: str = "",
+    token: str | TokenFile = "",
     store: ObjectStore | None = None,
     fault_point: FaultPoint | None = None,
     rng: random.Random | None = None,
@@ -137,7 +146,8 @@ def connect(
             NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY, or no TLS if these are not set.
         token: the secret of a token (`fs.tokens`), whose user then replaces `caller`; or the
             cluster's token, for administration. Empty: the one in NOKV_TOKEN, or in the file of
-            NOKV_TOKEN_FILE, if set. A token needs TLS or loopback, but no certificate.
+            NOKV_TOKEN_FILE, if set. The client follows the renewals of that file. A token needs
+            TLS or loopback, but no certificate.
         store: the object store; None: the volume's own, with the credentials of this process.
         fault_point: for tests: called at named points (`nokv.client.cluster.core.FaultPoint`).
         rng: random numbers for the delays between retries.
@@ -163,7 +173,7 @@ def connect(
     addresses, cluster_id = find_cluster(cluster, cluster_id)
     config = ClientConfig() if config is None else config
     who = caller or own_caller()
-    token = token.strip() or token_from_environment()
+    token = (token.strip() or find_token()) if isinstance(token, str) else token
     top = tuple(name for name in components(root) if name != b".")
     cache = find_cache(cache_dir, cache_size)
     return Connecting(

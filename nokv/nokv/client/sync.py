@@ -56,7 +56,7 @@ from nokv.objects.disk import find_cache
 from nokv.objects.threads import Threads
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
-from nokv.wire.secret import token_from_environment
+from nokv.wire.secret import find_token
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -683,6 +683,7 @@ class SyncTokens(Facade[Tokens]):
 
     create = _sync(Tokens.create)
     list = _sync(Tokens.list)
+    extend = _sync(Tokens.extend)
     revoke = _sync(Tokens.revoke)
     own = _sync(Tokens.own)
 
@@ -847,7 +848,7 @@ def connect_sync(
     addresses, cluster_id = find_cluster(cluster, cluster_id)
     how |= {"config": config, "caller": caller, "cluster_id": cluster_id}
     connect(addresses, **how)  # checks the arguments
-    how["token"] = how.get("token") or token_from_environment()
+    how["token"] = how.get("token") or find_token()
     # A child may have another environment or working directory when it connects again.
     how["cache_dir"], how["cache_size"] = find_cache(how.get("cache_dir"), how.get("cache_size"))
     owner = Owner(functools.partial(connect, addresses, **how))

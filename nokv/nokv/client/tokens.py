@@ -1,7 +1,8 @@
-"""Tokens: create, list and revoke them. docs/namespace.md (Tokens) defines what they allow."""
+"""Tokens: create, list, extend and revoke them. docs/namespace.md (Tokens) has the rules."""
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -14,13 +15,14 @@ from nokv.client.arguments import Account, Accounts, Names, Places, checked_meth
 from nokv.client.cluster.calls import change, find_snapshot
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.cluster.renewal import greeted
 from nokv.client.paths import AnyPath, at, decode_name
 from nokv.client.placing import RESERVED_MODE, reserved_at
 from nokv.client.reads import Part, shown_path
 from nokv.client.reserved import NAME as RESERVED
 from nokv.errors import AlreadyExists, InvalidArgument, NokvError, NotFound, NotSupported, quoted
 from nokv.types.commands import Mkdir, RemoveTree, SetAttr
-from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.formats import RENEWAL_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SCOPES_MAX, TOKEN_TTL_NS_MAX, TOKEN_TTL_NS_MIN
 from nokv.types.shards import shard_of
 from nokv.types.tokens import (
@@ -28,6 +30,7 @@ from nokv.types.tokens import (
     PRIVATE_PREFIX,
     SECRET_PREFIX,
     CreateToken,
+    ExtendToken,
     FindScopes,
     ListTokens,
     MakeScope,
@@ -73,6 +76,8 @@ class TokenInfo(NamedTuple):
     """`active`, `expired` or `revoked`."""
     left_s: float | None
     """Seconds until its end, negative after it. None: it lasts until it is revoked."""
+    heirs: tuple[str, ...] = ()
+    """In a list: the names of the active tokens with which some of its clients go on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,10 +126,7 @@ class Tokens(Part):
         _check_name(name)
         uid, gid = _user(user)
         gids = tuple(dict.fromkeys(find_group(str(one)) for one in groups))
-        ttl_ns = NEVER if expires_s is None else int(expires_s * 1e9)
-        if expires_s is not None and not TOKEN_TTL_NS_MIN <= ttl_ns <= TOKEN_TTL_NS_MAX:
-            message = f"a token cannot last {expires_s:g} s"
-            raise InvalidArgument(message, hint="choose from 1 second to 100 years")
+        ttl_ns = _ttl_ns(expires_s)
         paths = [(ScopeKind.WRITE, one) for one in _listed(write)]
         paths += [(ScopeKind.READ, one) for one in _listed(read)]
         names = [snapshots] if isinstance(snapshots, str) else snapshots
@@ -160,15 +162,40 @@ class Tokens(Part):
         """Return the tokens by name. With `ended`, include those that ended in the last week."""
         if not await self._core.speaks(TOKEN_FORMAT):
             return ()
-        tokens = [one async for page in token_pages(self._core) for one in page.rows]
+        pages = [page async for page in token_pages(self._core)]
+        tokens = [one for page in pages for one in page.rows]
+        heirs = dict(one for page in pages for one in page.heirs)
         now_ns = await self._cluster_ns()
+        active = {id_of(one.digest): one.name for one in tokens if not one.has_ended(now_ns)}
         tokens = [one for one in tokens if ended or not one.has_ended(now_ns)]
         places = await self._places(scope for one in tokens for scope in one.scopes)
         found = []
         for one in sorted(tokens, key=lambda one: (one.name, one.created_wall_ns)):
             info = _info(one.caller, places, one.until_cluster_ns, now_ns)
+            names = (active[n] for n in heirs.get(id_of(one.digest), ()) if n in active)
+            info = info._replace(heirs=tuple(names))
             found.append(info._replace(state="revoked") if one.is_revoked else info)
         return tuple(found)
+
+    async def extend(self, name: str, *, expires_s: float | None = EXPIRES_S) -> TokenInfo:
+        """Let a token last for `expires_s` from now on, unless it lasts longer; None: for ever.
+
+        Its clients go on without noticing, on all shards.
+
+        Raises:
+            NotFound: it does not exist, or has ended already.
+            NotSupported: some nodes run an older version.
+        """
+        _check_name(name)
+        op = ExtendToken(name, _ttl_ns(expires_s))
+        if not await self._core.speaks(RENEWAL_FORMAT):
+            raise NotSupported("this cluster is too old to extend tokens", hint="upgrade all nodes")
+        await self._do_in(0, op)
+        pages = token_pages(self._core)
+        named = [one async for page in pages for one in page.rows if one.name == name]
+        token = max(named, key=lambda one: one.until_cluster_ns or math.inf)
+        places = await self._places(token.scopes)
+        return _info(token.caller, places, token.until_cluster_ns, await self._cluster_ns())
 
     async def revoke(self, name: str) -> None:
         """End a token. Its connections end within two seconds, on every node.
@@ -181,12 +208,17 @@ class Tokens(Part):
         await self._do_in(0, RevokeToken(name))
 
     async def own(self) -> TokenInfo | None:
-        """Return the token of this client, or None."""
+        """Return the token of this client, or None.
+
+        After a renewal it has the new name and end, but the first label and private workspace.
+        """
         caller = self._core.caller
         if caller.grant is None:
             return None
         places = await self._places(caller.grant.scopes)
-        return _info(caller, places, self._core.router.token_end_ns, await self._cluster_ns())
+        router = self._core.router
+        async with greeted(router, router.credential, self._options.deadline_s) as new:
+            return _info(new.caller or caller, places, new.token_end_ns, await self._cluster_ns())
 
     async def _check_format(self) -> None:
         if not await self._core.speaks(TOKEN_FORMAT):
@@ -232,6 +264,15 @@ def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) ->
     state = "active" if left_s is None or left_s > 0 else "expired"
     user = caller.uid, caller.gid, caller.groups
     return TokenInfo(grant.name, label_of(grant.token), *user, tuple(scopes), state, left_s)
+
+
+def _ttl_ns(expires_s: float | None) -> int:
+    if expires_s is None:
+        return NEVER
+    if not TOKEN_TTL_NS_MIN <= expires_s * 1e9 <= TOKEN_TTL_NS_MAX:
+        message = f"a token cannot last {expires_s:g} s"
+        raise InvalidArgument(message, hint="choose from 1 second to 100 years")
+    return int(expires_s * 1e9)
 
 
 def _listed(paths: Places) -> Sequence[AnyPath]:

@@ -67,19 +67,19 @@ from nokv.errors import (
     ReadOnly,
     ResultTooLarge,
     SnapshotGone,
+    TokenRefused,
     TooLarge,
     TooManyLinks,
 )
 from nokv.fsspec.calls import blocking, check_name, hosted, refuse_foreign
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
+from nokv.fsspec.tokens import key_of, present_token, restricts
 from nokv.fsspec.transaction import NokvTransaction
 from nokv.fsspec.writer import Writer
 from nokv.objects.disk import find_cache
 from nokv.objects.read import READ_BYTES_MAX
-from nokv.types.tokens import hash_secret
 from nokv.types.values import Attr, FileType
-from nokv.wire.secret import token_from_environment
 
 T = TypeVar("T")
 
@@ -130,7 +130,7 @@ class Surroundings:
 
     def __get__(self, instance: object, owner: type) -> tuple[str | None, bytes, int]:
         """Return the present values."""
-        token = hash_secret(token_from_environment())
+        token = key_of(present_token())
         return os.environ.get("NOKV_CLUSTER"), token, threading.get_ident()
 
 
@@ -162,6 +162,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             NOKV_TLS_CERT and NOKV_TLS_KEY, if set.
         token: one from `nokv token create`. Empty: that in NOKV_TOKEN or NOKV_TOKEN_FILE, if set.
             A pickled filesystem contains the option, but not the token of the environment.
+        needs_token: refuse to connect without a token. A copy that has lost its token gets this.
         deadline_s: how long to wait for each answer of the cluster.
         root: refuse paths outside this directory, and links that lead out of it.
         cache_dir, cache_size: the cache on the local disk, as for `nokv.connect`. None: those in
@@ -190,6 +191,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         cluster_id: str = "",
         tls: Sequence[str] | None = None,
         token: str = "",
+        needs_token: bool = False,
         deadline_s: float = 30.0,
         root: str = "/",
         cache_dir: str | os.PathLike[str] | None = None,
@@ -218,15 +220,21 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         addresses, cluster_id = find_cluster(cluster, cluster_id)
         config = ClientConfig(deadline_s=deadline_s)
         files = None if tls is None else TlsFiles(*tls)
-        cache, token = find_cache(cache_dir, cache_size), token or token_from_environment()
+        token = token.strip() if isinstance(token, str) else token
+        cache, found = find_cache(cache_dir, cache_size), token or present_token()
+        self._is_restricted = restricts(found)
+        lacks_token = needs_token and not (token or self._is_restricted)
 
         async def connecting() -> Writer:
+            if lacks_token:
+                hint = "set NOKV_TOKEN or NOKV_TOKEN_FILE before you restore it, or pass `token`"
+                raise TokenRefused("this filesystem was saved without its token", hint=hint)
             client = await connect(
                 addresses,
                 config=config,
                 cluster_id=cluster_id,
                 tls=files,
-                token=token,
+                token=found,
                 root=root,
                 cache_dir=cache.directory,
                 cache_size=cache.size_bytes,
@@ -235,7 +243,8 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
         self._connecting = connecting
         self._own = Connection(connecting)
-        self._way = addresses, cluster_id, files, token, deadline_s, root, cache, asynchronous
+        who = key_of(found), lacks_token
+        self._way = addresses, cluster_id, files, who, deadline_s, root, cache, asynchronous
 
     @functools.cached_property
     def _shared(self) -> Connection | None:
@@ -310,9 +319,26 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling. A copy that is made during a transaction must not write past it."""
-        if self.holding is None and not self._is_guest:
-            return cast("tuple[object, ...]", super().__reduce__())
-        return self._guest, (self.storage_args, self.storage_options)
+        made = cast("tuple[object, ...]", super().__reduce__())
+        if self.holding is not None or self._is_guest:
+            made = self._guest, (self.storage_args, self.storage_options)
+        if self._is_restricted and not self.storage_options.get("token"):
+            return self._restricted, made
+        return made
+
+    @staticmethod
+    def _restricted(make: Callable[..., NokvFileSystem], given: tuple[Any, ...]) -> NokvFileSystem:
+        """Restore a filesystem whose token was in the environment. `given` ends with options."""
+        more = {} if restricts(present_token()) else {"needs_token": True}
+        return make(*given[:-1], given[-1] | more)
+
+    def to_dict(self, *, include_password: bool = True) -> dict[str, Any]:
+        """Return the options, as for `to_json`. The token counts as a password."""
+        found: dict[str, Any] = super().to_dict(include_password=include_password)
+        left_out = "" if include_password else found.pop("token", "")
+        if left_out or (self._is_restricted and not found.get("token")):
+            found["needs_token"] = True
+        return found
 
     @classmethod
     def _guest(cls, args: tuple[Any, ...], options: dict[str, Any]) -> NokvFileSystem:

@@ -80,6 +80,10 @@ class ClusterFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     root_gid: Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 2)] = 0
     """Initial owner of the volume's root directory: the user who ran `nokv init`."""
 
+    def __repr__(self) -> str:
+        """Leave the token out."""
+        return f"ClusterFile({self.cluster!r}, volume={self.volume}, members={self.members})"
+
 
 class NodeFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A node's identity; never changes after `init`."""

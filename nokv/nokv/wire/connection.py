@@ -87,6 +87,17 @@ def error_of(reply: ErrorReply) -> NokvError:
     return error
 
 
+async def speaks_tls(address: str, timeout_s: float) -> bool:
+    """Return whether a node shows a certificate. No authority is trusted, so nothing is sent."""
+    loop, context = asyncio.get_running_loop(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        async with asyncio.timeout(timeout_s):
+            await loop.create_connection(asyncio.Protocol, *parse_address(address), ssl=context)
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError)
+    raise AssertionError("a certificate was accepted without an authority")
+
+
 class RpcConnection(asyncio.Protocol):
     """A connection whose hello was accepted. Create it with `connect`; it never reconnects.
 
@@ -94,7 +105,7 @@ class RpcConnection(asyncio.Protocol):
     """
 
     def __init__(
-        self, address: str, shard: int, on_close: Callable[[NokvError], None] | None
+        self, address: str, shard: int, on_close: Callable[[NokvError], object] | None
     ) -> None:
         self.address: Final = address
         """The address of the node."""
@@ -130,7 +141,7 @@ class RpcConnection(asyncio.Protocol):
         timeout_s: float = 5.0,
         shard: int = 0,
         tls: ssl.SSLContext | None = None,
-        on_close: Callable[[NokvError], None] | None = None,
+        on_close: Callable[[NokvError], object] | None = None,
     ) -> RpcConnection:
         """Connect to `address` and send `hello`.
 

@@ -6,6 +6,7 @@ import codecs
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -18,8 +19,38 @@ TOKEN_FILE_ENV: Final = "NOKV_TOKEN_FILE"  # noqa: S105
 
 SECRET_BYTES_MAX: Final = 256
 
+_SECRET: Final = re.compile(SECRET_PREFIX + r"[\w-]{43}")
 _FILE_BYTES_MAX: Final = 4096
 _PREFIX: Final = SECRET_PREFIX.encode()
+
+
+@dataclass(eq=False)
+class TokenFile:
+    """A file whose token may be renewed. A client that connects again goes on from this state."""
+
+    path: str
+    first: str = field(repr=False)
+    """The secret of the token as which its clients act."""
+    last: str = field(repr=False)
+    """The newest secret that the cluster has accepted in its place."""
+    is_used: bool = False
+    """Whether a client has connected with it."""
+    is_refused: bool = False
+    """Whether `last` has ended."""
+
+    def read(self) -> str:
+        """Return the secret that the file has now. Raises ConfigError unless it is a whole one."""
+        if not os.path.isfile(self.path):  # noqa: PTH113 - it never raises
+            raise ConfigError(f"{self.path} is missing, or is no regular file")
+        secret = _cleaned(_read(self.path), self.path)
+        if not _SECRET.fullmatch(secret):
+            raise ConfigError(f"{self.path} has something other than a token")
+        return secret
+
+
+def both(first: str, last: str) -> bytes:
+    """Return what a hello shows to act as the token `first` while its heir `last` lasts."""
+    return (last if last == first else f"{last} {first}").encode()
 
 
 def is_scoped(secret: bytes) -> bool:
@@ -31,6 +62,15 @@ def hello_with(secret: bytes, cluster: str, agent: str) -> Hello:
     """Return the hello of a client with a token, with the cluster's token, or with neither."""
     role = Role.ADMIN if secret and not is_scoped(secret) else Role.CLIENT
     return Hello(PROTOCOL, cluster, role=role, token=secret, agent=agent[:255])
+
+
+def find_token() -> str | TokenFile:
+    """Return `token_from_environment`, or its file if that can be renewed. A pipe cannot."""
+    secret = token_from_environment()
+    path = os.path.expanduser(os.environ.get(TOKEN_FILE_ENV, "").strip())  # noqa: PTH111
+    if _SECRET.fullmatch(secret) and os.path.isfile(path):  # noqa: PTH113
+        return TokenFile(str(Path(path).absolute()), secret, secret)
+    return secret
 
 
 def token_from_environment(environ: Mapping[str, str] | None = None) -> str:

@@ -22,6 +22,7 @@ from tests.unit.server.test_init import init_first
 
 from nokv.admin import certs
 from nokv.admin.init import checked_members
+from nokv.client.cluster import routing
 from nokv.errors import ConfigError, Forbidden, NotReady, Unavailable, WrongCluster
 from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
@@ -443,6 +444,22 @@ def test_a_client_does_not_take_another_authoritys_node(
     run(folder, test, uv=uv)
     (said,) = [record.getMessage() for record in caplog.records]
     assert re.search("a TLS handshake failed: .*(unknown ca|another authority)", said)
+
+
+@pytest.mark.allow_logs("a TLS handshake failed")
+@pytest.mark.parametrize("authority", ["theirs", "ours", ""])
+def test_a_new_client_does_not_wait_with_wrong_settings(folder, authority, monkeypatch) -> None:
+    """It trusts another authority, has another one's certificate, or lacks TLS."""
+
+    async def test(_server: RpcServer, address: str) -> None:
+        wrong = files(folder, "client-somebody", "theirs", ca=authority)
+        router = routing.Router([address], tls=client_context(wrong) if authority else None)
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(router.start(1e5), 30)
+        await router.close()
+
+    monkeypatch.setattr(routing, "TLS_PATIENCE_S", 0.0)
+    run(folder, test)
 
 
 def test_why_a_handshake_failed_is_never_empty() -> None:

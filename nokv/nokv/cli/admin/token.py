@@ -1,4 +1,4 @@
-"""`nokv token`: create, list, show and revoke tokens."""
+"""`nokv token`: create, list, show, extend and revoke tokens."""
 
 from __future__ import annotations
 
@@ -59,6 +59,15 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     add_flag(listed, "-a --all", "include those that ended in the last week")
     add_flag(listed, "--json", "print one JSON object per line")
     set_for_operators(listed, _list)
+
+    extend = add_action(actions, "extend", "let a token last longer, unless it has ended")
+    extend.add_argument("name", metavar="NAME", help="as nokv token list shows it")
+    extend.add_argument(
+        "--expires", type=_expires_s, default="24h", metavar="DURATION",
+        help="how long it lasts from now on at least, such as 7d, or never (default: 24h)",
+    )  # fmt: skip
+    add_flag(extend, "--json", "print one JSON object")
+    set_for_operators(extend, _extend)
 
     revoke = add_action(actions, "revoke", "end a token, and its connections within two seconds")
     revoke.add_argument("name", metavar="NAME", help="as nokv token list shows it")
@@ -127,11 +136,21 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
             output.line(_fields(one))
     elif found:
         rows: list[tuple[str, ...]] = [
-            (one.name, _user(one), _end(one), ", ".join(map(_scope, _given(one)))) for one in found
+            (one.name, _user(one), _end(one) + _heirs(one), ", ".join(map(_scope, _given(one))))
+            for one in found
         ]
         print(table(("name", "user", "ends", "scopes"), rows))
     else:
         output.note("there are no tokens", "create one: nokv token create")
+    return 0
+
+
+async def _extend(fs: AsyncClient, options: argparse.Namespace) -> int:
+    info = await fs.tokens.extend(options.name, expires_s=options.expires)
+    if options.json:
+        output.line(_fields(info))
+    else:
+        print(f"token {info.name} ends {_end(info)}")
     return 0
 
 
@@ -177,6 +196,10 @@ def _end(info: TokenInfo) -> str:
         return "never"
     length = output.duration(abs(info.left_s))
     return f"in {length}" if info.state == "active" else f"{info.state} {length} ago"
+
+
+def _heirs(info: TokenInfo) -> str:
+    return f"; continued by {', '.join(info.heirs)}" if info.heirs else ""
 
 
 def _fields(info: TokenInfo) -> dict[str, Any]:

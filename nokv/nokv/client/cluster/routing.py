@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.confine import confine
+from nokv.client.cluster.credential import Credential
 from nokv.client.cluster.nodes import NODES_MAX, Node, Nodes
 from nokv.errors import (
     BadRequest,
@@ -38,7 +41,7 @@ from nokv.types.reads import GetVolume, VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.address import parse_address
 from nokv.wire.codec import expect
-from nokv.wire.connection import RpcConnection
+from nokv.wire.connection import RpcConnection, speaks_tls
 from nokv.wire.rpc import (
     SIGNER,
     Consistency,
@@ -50,8 +53,8 @@ from nokv.wire.rpc import (
     Status,
     StatusReply,
 )
-from nokv.wire.secret import hello_with, is_scoped
-from nokv.wire.tls import CLIENT_HINT
+from nokv.wire.secret import hello_with
+from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT
 
 log = logging.getLogger("nokv.client")
 waiting_log = logging.getLogger("nokv.client.waiting")
@@ -72,6 +75,8 @@ PING_INTERVAL_S: Final = 0.3
 PING_TIMEOUT_S: Final = 1.0
 PATIENCE_S: Final = 2.0
 """After this time without an answer, the client logs what it waits for."""
+TLS_PATIENCE_S: Final = 0.5
+"""A new client gives up after TLS has failed for so long, because its settings will not change."""
 STATUS_PAUSE_S: Final = 0.1
 """Pause before the leader is searched again, because the last one has stepped down."""
 BACKOFF_MIN_S: Final = 0.02
@@ -162,12 +167,10 @@ class Router:
         """With a token, once a node has answered: its user and grant."""
         self.token_end_ns = 0
         """The cluster time at which that token expires, or 0."""
-        self.refusal: TokenRefused | None = None
-        """Why the token has ended. This is final, so nothing is tried again."""
+        self.credential = Credential(token)
         self._agent = agent
         self._tls, self._renew_tls = tls, renew_tls
         self._tls_problem = ""
-        self._token = token
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
         self._leader: Node | None = None
@@ -202,7 +205,7 @@ class Router:
         self._watch = loop.create_task(self._ping_forever(), name="nokv-router-watch")
         began = loop.time()
         end = began + timeout_s
-        attempt = 0
+        attempt, tls_failed_s = 0, math.inf
         errors: dict[str, NokvError] = {}
         given = [node.address for node in self.nodes]
         while True:
@@ -221,10 +224,25 @@ class Router:
                 raise in_shard(self.shard, full[0])
             attempt += 1
             pause = backoff_s(attempt, self._rng)
-            if loop.time() + pause >= end:
+            tls_failed_s = (
+                min(tls_failed_s, loop.time()) if await self._fails_tls(errors) else math.inf
+            )
+            if loop.time() + pause >= end or loop.time() >= tls_failed_s + TLS_PATIENCE_S:
                 raise in_shard(self.shard, self._unreachable(tuple(errors.values())))
             self._report(began, f"a node to answer at {self._nodes.addresses}")
             await asyncio.sleep(pause)
+
+    async def _fails_tls(self, errors: Mapping[str, NokvError]) -> bool:
+        """Return whether a node does not fit a new client's settings of TLS, and no other does."""
+        if self._first is not None or self.shard or any(node.live for node in self.nodes):
+            return False
+        for address, error in errors.items():
+            if error.hint in (CLIENT_HINT, NO_TLS_HINT):
+                return True
+            # A tunnel to a node that is still starting closes connections too.
+            if error.hint == PLAIN_HINT and await speaks_tls(address, PROBE_TIMEOUT_S):
+                return True
+        return False
 
     async def close(self) -> None:
         """Close all connections. Pending calls raise Unavailable."""
@@ -247,10 +265,9 @@ class Router:
             rng=self._rng,
             tls=self._tls,
             renew_tls=self._renew_tls,
-            token=self._token,
             shard=shard,
         )
-        made._first = self
+        made._first, made.credential = self, self.credential
         return made
 
     def _learn_all(self) -> None:
@@ -295,28 +312,30 @@ class Router:
         if self._closed:
             message = "the client is closed"
             raise ObjectStoreError(message)
-        hello = hello_with(self._token, self.cluster, self._agent)
-        return await RpcConnection.connect(
-            node.address,
-            hello,
-            timeout_s=CONNECT_TIMEOUT_S,
-            shard=SIGNER,
-            tls=self._tls,
-            on_close=self._note_refusal,
-        )
+        return await self._connect(node, SIGNER)
 
     def check_token(self) -> None:
-        """Raise TokenRefused if a node has reported that the client's token has ended."""
-        if self.refusal is not None:
-            raise self.refusal.reworded()
+        """Raise TokenRefused if the client's token has ended, and no other one has come in time."""
+        if (refusal := self.credential.refusal) is not None:
+            raise refusal.reworded()
 
-    def _note_refusal(self, error: NokvError) -> None:
-        """Close all connections if an error means that the token has ended."""
-        if isinstance(error, TokenRefused) and is_scoped(self._token) and self.refusal is None:
-            self.refusal = error
-            for node in self._used:
-                if node.live is not None:
-                    node.live.abort()
+    async def _connect(self, node: Node, shard: int) -> RpcConnection:
+        credential, secret = self.credential, self.credential.secret
+        try:
+            connection = await RpcConnection.connect(
+                node.address,
+                hello_with(secret, self.cluster, self._agent),
+                timeout_s=CONNECT_TIMEOUT_S,
+                shard=shard,
+                tls=self._tls,
+                on_close=partial(credential.note, secret),
+            )
+        except TokenRefused as error:
+            if not self.cluster:  # the node may be of another cluster
+                raise
+            raise credential.note(secret, error) from None
+        credential.add(connection)
+        return connection
 
     def _begin_opening(self, node: Node) -> asyncio.Task[RpcConnection]:
         task = asyncio.get_running_loop().create_task(
@@ -329,17 +348,8 @@ class Router:
 
     async def _open(self, node: Node) -> RpcConnection:
         try:
-            connection = await RpcConnection.connect(
-                node.address,
-                hello_with(self._token, self.cluster, self._agent),
-                timeout_s=CONNECT_TIMEOUT_S,
-                shard=self.shard,
-                tls=self._tls,
-                on_close=self._note_refusal,
-            )
+            connection = await self._connect(node, self.shard)
         except NokvError as error:
-            if self.cluster:  # otherwise the node may be of another cluster
-                self._note_refusal(error)
             if isinstance(error, WrongCluster) and self.volume is not None and not node.refusal:
                 advice = "connect or mount again to use that one"
                 log.warning("another cluster answers at %s: %s", node.address, advice)
@@ -757,8 +767,10 @@ class Router:
         """Close connections to nodes that do not answer pings, and connect to the others."""
         loop = asyncio.get_running_loop()
         members_due_s = loop.time() + MEMBERS_INTERVAL_S
-        while self.refusal is None:
+        while True:
             await asyncio.sleep(PING_INTERVAL_S)
+            if self.credential.is_refused:
+                continue
             if loop.time() >= members_due_s:
                 members_due_s = loop.time() + MEMBERS_INTERVAL_S
                 await self._ask_for_members()

@@ -126,7 +126,7 @@ class Session:
         sent_ns, end = clock_ns(), loop.time() + timeout_s
         op = OpenSession(token or os.urandom(16), ttl_ns)
         data = encode_command(Command(COMMAND_FORMAT, 0, 0, 0, caller, op))
-        result = await _propose_until(router, data, timeout_s, rng)
+        result = await propose_until(router, data, timeout_s, rng)
         opened, now_ns = result.value, clock_ns()
         if not isinstance(opened, SessionOpened):
             raise failure_of(result)
@@ -177,7 +177,7 @@ class Session:
     def _die(self, error: NokvError) -> None:
         if self._dead is None:
             if not self._closing:
-                reason = self._router.refusal or "this client was paused or cut off"
+                reason = self._router.credential.refusal or "this client was paused or cut off"
                 log.warning("session %x has ended: %s", self.id, reason)
             self._dead = error
 
@@ -314,7 +314,7 @@ WINDOW_WAIT_S: Final = 30.0
 """How long all uploads together wait for an old one that blocks the window."""
 
 
-async def _propose_until(
+async def propose_until(
     router: Router, data: bytes, timeout_s: float, rng: random.Random
 ) -> Result:
     """Propose a command until it has a result. It must be safe to apply it twice."""

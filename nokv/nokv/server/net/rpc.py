@@ -687,11 +687,11 @@ class Connection(asyncio.Protocol):
             if server.requires_auth:
                 raise TokenRefused("this cluster requires a token", hint=hint)
 
-    def admit(self, use: Use) -> None:
+    def admit(self, use: Use, caller: Caller) -> None:
         """Answer the hello, and serve the connection as a token."""
         assert self._greeting is not None
         (number, reply), self._greeting = self._greeting, None
-        self._use, self.caller, self.greeted = use, use.token.caller, True
+        self._use, self.caller, self.greeted = use, caller, True
         end_ns = use.token.until_cluster_ns
         self._send(number, replace(reply, caller=self.caller, token_end_ns=end_ns))
         self._take_soon()

@@ -14,9 +14,12 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from nokv.errors import NokvError, NotReady, Overloaded, TokenRefused
 from nokv.types.limits import TOKENS_A_PAGE
 from nokv.types.tokens import Token, TokensReply, hash_secret, id_of
+from nokv.types.values import Caller, Grant
 
 CONFIRM_S: Final = 0.5
 """How often the tokens in use are confirmed."""
@@ -37,8 +40,8 @@ Ask = Callable[[tuple[int, ...]], Awaitable[TokensReply]]
 class Holder(Protocol):
     """A connection that has shown a secret (`nokv.server.net.rpc.Connection`)."""
 
-    def admit(self, use: Use) -> None:
-        """Answer the hello, and serve the connection as this token."""
+    def admit(self, use: Use, caller: Caller) -> None:
+        """Answer the hello, and serve the connection as this caller while the token lasts."""
         ...
 
     def dismiss(self, error: NokvError) -> None:
@@ -71,8 +74,9 @@ class Tokens:
         self._ask = ask
         self._now_s = now_s
         self._uses: dict[int, Use] = {}
-        self._waiting: dict[Holder, bytes] = {}
-        """Connections whose hello has no answer yet, with the hashes of their secrets."""
+        self._waiting: dict[Holder, tuple[bytes, bytes]] = {}
+        """Connections whose hello has no answer yet, with the hashes of their present and first
+        secrets (`nokv.wire.secret.both`)."""
         self._admitting: asyncio.Task[None] | None = None
         self._confirming: asyncio.Task[None] | None = None
         self._lapsing: asyncio.TimerHandle | None = None
@@ -88,7 +92,8 @@ class Tokens:
 
     def enter(self, holder: Holder, secret: bytes) -> None:
         """Admit or dismiss a connection later. All that arrive meanwhile share one question."""
-        self._waiting[holder] = hash_secret(secret.decode("utf-8", "replace"))
+        last, _, first = secret.decode("utf-8", "replace").partition(" ")
+        self._waiting[holder] = hash_secret(last), hash_secret(first or last)
         if self._admitting is None or self._admitting.done():
             self._admitting = asyncio.create_task(self._admit_all(), name="tokens-admit")
 
@@ -109,48 +114,52 @@ class Tokens:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _read(self, ids: tuple[int, ...]) -> tuple[dict[int, Token], int, float] | None:
-        """Return tokens by id, cluster time, and how long both count; None without an answer."""
+    async def _read(
+        self, ids: tuple[int, ...]
+    ) -> tuple[dict[int, Token], TokensReply, float] | None:
+        """Return tokens by id, the whole reply, and how long both count; None without an answer."""
         until_s = self._now_s() + TRUST_S
         try:
             async with asyncio.timeout(TRUST_S - CONFIRM_S):
                 reply = await self._ask(ids)
         except (NokvError, TimeoutError):
             return None
-        return {id_of(one.digest): one for one in reply.rows}, reply.cluster_ns, until_s
+        return {id_of(one.digest): one for one in reply.rows}, reply, until_s
 
     # ------------------------------------------------------------ new connections
 
     async def _admit_all(self) -> None:
         while self._waiting:
-            asked = dict(islice(self._waiting.items(), TOKENS_A_PAGE))
-            answer = await self._read(tuple({id_of(digest) for digest in asked.values()}))
-            for holder, digest in asked.items():
+            asked = dict(islice(self._waiting.items(), TOKENS_A_PAGE // 2))
+            answer = await self._read(
+                tuple({id_of(one) for pair in asked.values() for one in pair})
+            )
+            for holder, digests in asked.items():
                 if self._waiting.pop(holder, None) is None:
                     continue
                 if answer is None:
                     self.unconfirmed_total += 1
                     holder.dismiss(unconfirmed())
                     continue
-                found, cluster_ns, until_s = answer
-                token = found.get(id_of(digest))
-                if token is not None and not hmac.compare_digest(token.digest, digest):
+                found, reply, until_s = answer
+                token, first = (_proven(found, one) for one in digests)
+                if token is not first and not (token and first and _is_heir(reply, token, first)):
                     token = None
-                if token is None or token.has_ended(cluster_ns):
+                if token is None or first is None or token.has_ended(reply.cluster_ns):
                     self.refused_total += 1
                     holder.dismiss(_refusal(token))
                 else:
-                    self._admit(holder, token, until_s)
+                    self._admit(holder, token, first, until_s)
 
-    def _admit(self, holder: Holder, token: Token, until_s: float) -> None:
+    def _admit(self, holder: Holder, token: Token, first: Token, until_s: float) -> None:
         use = self._uses.setdefault(id_of(token.digest), Use(token, until_s))
-        use.until_s = max(use.until_s, until_s)
+        use.token, use.until_s = token, max(use.until_s, until_s)
         if len(use.holders) >= CONNECTIONS_PER_TOKEN_MAX:
             message = f"token {token.name!r} has {len(use.holders)} connections to this node"
             holder.dismiss(Overloaded(message, hint="close some clients, or use more tokens"))
             return
         use.holders.add(holder)
-        holder.admit(use)
+        holder.admit(use, _caller(token, first))
         if self._confirming is None or self._confirming.done():
             self._confirming = asyncio.create_task(self._confirm_all(), name="tokens-confirm")
         self._end_lapsed()
@@ -169,10 +178,10 @@ class Tokens:
         answer = await self._read(ids)
         if answer is None:
             return
-        found, cluster_ns, until_s = answer
+        found, reply, until_s = answer
         for number in self._uses.keys() & ids:
             token, use = found.get(number), self._uses[number]
-            if token is None or token.has_ended(cluster_ns):
+            if token is None or token.has_ended(reply.cluster_ns):
                 self.refused_total += self._end(number, _refusal(token))
             else:
                 use.until_s = max(use.until_s, until_s)
@@ -195,6 +204,20 @@ class Tokens:
         for holder in holders:
             holder.dismiss(error)
         return len(holders)
+
+
+def _proven(found: dict[int, Token], digest: bytes) -> Token | None:
+    token = found.get(id_of(digest))
+    return token if token is not None and hmac.compare_digest(token.digest, digest) else None
+
+
+def _is_heir(reply: TokensReply, token: Token, first: Token) -> bool:
+    return id_of(token.digest) in dict(reply.heirs).get(id_of(first.digest), ())
+
+
+def _caller(token: Token, first: Token) -> Caller:
+    """Return the caller of the first token, under the name with which an operator can end it."""
+    return replace(first.caller, grant=Grant(id_of(first.digest), token.name, first.scopes))
 
 
 def _refusal(token: Token | None) -> TokenRefused:

@@ -246,8 +246,12 @@ async def test_a_client_keeps_its_token_from_plain_networks_and_old_nodes(
 class Holder:
     def __init__(self, gate: tokens.Tokens, secret: str) -> None:
         self.events: asyncio.Queue[tokens.Use | NokvError] = asyncio.Queue()
-        self.admit = self.dismiss = self.events.put_nowait
+        self.dismiss = self.events.put_nowait
         gate.enter(self, secret.encode())
+
+    def admit(self, use: tokens.Use, caller: Caller) -> None:
+        assert caller == use.token.caller
+        self.events.put_nowait(use)
 
 
 @in_loop
