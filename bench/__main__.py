@@ -41,6 +41,7 @@ from bench import (
     nodes,
     original,
     programs,
+    shares,
     tokens,
     warm,
     write_back,
@@ -86,6 +87,7 @@ GROUPS: Final = {
     "gc": Group(features.collector),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
+    "shares": Group(shares.run, 1.0),
     "imports": Group(imports.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }

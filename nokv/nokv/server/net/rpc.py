@@ -37,6 +37,7 @@ from nokv.errors import (
 from nokv.monitoring.exposition import Histogram
 from nokv.server.config import RpcConfig
 from nokv.server.net.acceptor import BACKLOG, TlsAcceptor
+from nokv.server.net.shares import Shares
 from nokv.server.net.tokens import Tokens, Use, unconfirmed
 from nokv.server.tls import NodeTls
 from nokv.types.values import Caller, Lenient
@@ -187,6 +188,8 @@ class RpcServer:
         self.now_s: Final = now_s
         self.tokens: Final = tokens
         """Admits the connections that show a token; None: the server refuses them."""
+        self.shares: Shares | None = None
+        """Limits the time for the requests of each token; None: nothing does."""
         self.requires_auth = False
         """Whether a connection needs a token or a certificate even without TLS."""
         self.strangers: dict[Connection, int] = {}
@@ -507,6 +510,20 @@ class Connection(asyncio.Protocol):
         )
 
     def _take(self) -> None:
+        """Handle requests now, or when the share of the connection's token allows."""
+        shares = self._server.shares
+        share = None if shares is None else shares.of(self.caller)
+        if share is None:
+            self._take_turn()
+        elif not share.take(self._take_turn):
+            self._pause_reading()
+
+    def _pause_reading(self) -> None:
+        if not self._reading_paused and self._transport is not None:
+            self._reading_paused = True
+            self._transport.pause_reading()
+
+    def _take_turn(self) -> None:
         """Handle requests until none is left, a limit is reached, or this turn is over."""
         self._take_due = False
         backlog = self._backlog
@@ -525,9 +542,7 @@ class Connection(asyncio.Protocol):
         if self._transport is None:
             return
         if backlog:
-            if not self._reading_paused:
-                self._reading_paused = True
-                self._transport.pause_reading()
+            self._pause_reading()
             if not turn:
                 self._take_soon()
         elif self._reading_paused:
@@ -585,6 +600,8 @@ class Connection(asyncio.Protocol):
         if use is not None:
             use.requests += sign
             use.request_bytes += n_bytes
+            if sign < 0 and server.shares and (share := server.shares.of(self.caller)):
+                share.forget(call)
 
     def _steer(self, body: GrantWatch | CloseWatch) -> None:
         """Pass a message to its stream.

@@ -14,6 +14,7 @@ from nokv.kv import errors as kv_errors
 from nokv.kv.errors import StoreFailed
 from nokv.kv.image import LmdbImageSink, LmdbImageSource
 from nokv.kv.lmdb_store import DIRTY_BYTES_MAX, LmdbKV
+from nokv.server.net.shares import Shares
 from nokv.state.effects import (
     BackupReached,
     CheckpointReached,
@@ -148,6 +149,7 @@ class MachinePort:
         self.machine: Final = machine
         self.kv: Final = kv
         self.effects: Effects | None = None
+        self.shares: Shares | None = None
         self.between_entries = True
         """Whether the state can be read."""
         self.hold_until: Callable[[], bool] | None = None
@@ -170,7 +172,10 @@ class MachinePort:
         """Apply one entry step by step, then trigger its effects."""
         self.between_entries = False
         position = position_of(applied)
-        yield from self.machine.apply(position, times.wall_ns, times.cluster_ns, payloads)
+        results = self.machine.apply(position, times.wall_ns, times.cluster_ns, payloads)
+        if self.shares is not None and self.shares.by_name:
+            results = self.shares.measured(results, lambda: self.machine.commands)
+        yield from results
         self.between_entries = True
         self._entries += 1
         self._act(self.machine.take_effects())

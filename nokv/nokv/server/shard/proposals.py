@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol
 
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
 from nokv.server.net.rpc import error_reply
+from nokv.server.net.shares import Share
 from nokv.server.shard.access import as_token, check_stated
 from nokv.server.shard.error_mapping import proposal_error
 from nokv.server.shard.order import Order, Turn
@@ -82,14 +83,32 @@ class Proposals:
         commands: Sequence[bytes],
         check: Callable[[Command], None],
         caller: Caller | None = None,
+        share: Share | None = None,
     ) -> None:
         """Propose a batch and answer it. `check` raises the error of a command to refuse.
 
-        `caller` is that of the connection's token, which replaces the one of each command.
+        `caller` is that of the connection's token, which replaces the one of each command. Its
+        `share` decides when each one is proposed.
         """
-        batch, recalls = _Batch(self, call, len(commands)), self.recalls
-        is_broken = False
+        steps = self._steps(_Batch(self, call, len(commands), share), commands, check, caller)
+        if share is not None:
+            share.propose(call, steps)
+            return
+        for _ in steps:
+            pass
+
+    def _steps(
+        self,
+        batch: _Batch,
+        commands: Sequence[bytes],
+        check: Callable[[Command], None],
+        caller: Caller | None,
+    ) -> Iterator[None]:
+        """Propose the commands, and yield between them."""
+        recalls, last = self.recalls, -1
         for position, data in enumerate(commands):
+            if position:
+                yield
             try:
                 command, payload = decode_command(data), data
                 if caller is None:
@@ -102,7 +121,7 @@ class Proposals:
             except NokvError as error:
                 batch.refuse(position, error)
                 continue
-            if is_broken:
+            if last >= 0 and batch.is_refused(last):
                 # Keep the order: an earlier command was refused because of a full queue or a new
                 # leader.
                 batch.refuse(position, NotReady("an earlier command in the batch was refused"))
@@ -115,7 +134,7 @@ class Proposals:
                 batch.propose_in_order(position, command, payload)
             else:
                 batch.propose(position, command, payload)
-            is_broken = batch.is_refused(position)
+            last = position
 
     def tick(self) -> None:
         """Refuse the waiting commands whose client has left, or needs other outcomes of the batch.
@@ -132,10 +151,11 @@ class Proposals:
 class _Batch:
     """Collects the outcomes of one `Propose` in the order of its commands."""
 
-    __slots__ = ("_all", "_left", "_outcomes", "_turns", "_waiting", "_waits", "call")
+    __slots__ = ("_all", "_left", "_outcomes", "_share", "_turns", "_waiting", "_waits", "call")
 
-    def __init__(self, proposals: Proposals, call: Client, count: int) -> None:
+    def __init__(self, proposals: Proposals, call: Client, count: int, share: Share | None) -> None:
         self._all = proposals
+        self._share = share
         self.call: Final = call
         self._left = count
         self._outcomes: list[WireOutcome | None] = [None] * count
@@ -163,9 +183,12 @@ class _Batch:
 
     def propose(self, position: int, command: Command, payload: bytes) -> None:
         """Propose a command now."""
-        proposals = self._all
+        proposals, share = self._all, self._share
+        cost_s = 0.0 if share is None else share.begin(type(command.op), len(payload))
 
         def done(outcome: Outcome) -> None:
+            if share is not None:
+                share.end(cost_s)
             if not isinstance(outcome, Committed):
                 self.refuse(position, proposal_error(outcome))
             elif not (position in self._turns and self._hold(position, command, payload, outcome)):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from nokv.errors import (
     BadRequest,
@@ -28,6 +29,7 @@ from nokv.kv.errors import StoreFailed
 from nokv.objects.tickets import Sealer
 from nokv.server.datadir import NodeFile
 from nokv.server.net.rpc import Call
+from nokv.server.net.shares import Share, Shares
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.digests import Digests
@@ -92,11 +94,17 @@ from nokv_replication import Group, ReadOutcome, ReplicationError
 
 log = logging.getLogger("nokv.service")
 
+R = TypeVar("R")
+
 NO_SPACE: Final = "no space: it stores nothing while less than half of its reserve is free"
 """Begins the reason why a node with a full disk is not ready."""
 
 AGENT_CHARACTERS_MAX: Final = 255
 _NOTHING_OVER: Final = LocksWaited(())
+
+
+def _later(delay_s: float, then: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_later(delay_s, then)
 
 
 class Space:
@@ -190,6 +198,7 @@ class Service:
         self.proposals: Final = Proposals(
             port.machine, self.recalls, group.propose, now_s, self.leader_address, self._wait_s
         )
+        self.shares: Final = Shares(now_s, _later, lambda: port.between_entries)
         self.lock_waits: Final = LockWaits()
         self.way_changes: Final = WayChanges(port.machine, now_s)
         self._commands_per_s = 0
@@ -363,7 +372,23 @@ class Service:
                 self.gc.gone, hint="stop this cluster; run `nokv doctor` for details"
             )
         self.commands_total += len(commands)
-        self.proposals.submit(call, commands, partial(self._check, call), call.connection.caller)
+        check, caller = partial(self._check, call), call.connection.caller
+        self.proposals.submit(call, commands, check, caller, self._share(call))
+
+    def _share(self, call: Call) -> Share | None:
+        """Return the share of a request's token. Without one, note that a client is active."""
+        if (caller := call.connection.caller) is not None:
+            return self.shares.of(caller)
+        if self.shares.by_name and call.role != Role.WORKER:
+            self.shares.note(None)
+        return None
+
+    def _in_turn(self, serve: Callable[[Call, R], None], call: Call, request: R) -> None:
+        """Answer from the state, now or when the token's share allows. A newer state is as good."""
+        if (share := self._share(call)) is None:
+            serve(call, request)
+        else:
+            share.read(call, partial(serve, call, request))
 
     def _wait_s(self, command: Command) -> float:
         """Return how long the answer to an applied command must wait."""
@@ -413,7 +438,7 @@ class Service:
                     f"max_stale_ms must not be negative, got {query.max_stale_ms}"
                 )
             if self._port.between_entries and self.freshness.age_ms() <= query.max_stale_ms:
-                self._serve(call, query)
+                self._in_turn(self._serve, call, query)
                 return
         elif query.consistency != Consistency.LINEARIZABLE:
             raise BadRequest(f"unknown consistency {query.consistency}")
@@ -450,9 +475,9 @@ class Service:
             if not call.open:
                 continue
             if isinstance(request, Query):
-                self._serve(call, request)
+                self._in_turn(self._serve, call, request)
             elif isinstance(request, OpenWatch):
-                self._open_watch(call, request)
+                self._in_turn(self._open_watch, call, request)
             elif isinstance(request, PollRecalls):
                 self.recalls.poll(call, request, call.connection.caller)
             else:

@@ -252,6 +252,7 @@ class Shard:
         ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
         self.tokens = Tokens(ask, self.now_s)
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
+        server.shares = self.port.shares = self.watches.shares = self.service.shares
         server.requires_auth = config.auth.required
         return server
 
@@ -483,9 +484,10 @@ class Shard:
         log.info("a state image is installed", extra={"fields": fields})
 
     def applied(self) -> None:
-        """Wake the watches, and the holders of recalled directories, after each entry."""
+        """Wake watches, holders of recalled directories and waiting reads after each entry."""
         self.watches.applied()
         self.service.recalls.applied()
+        self.service.shares.read_now()
 
     # ------------------------------------------------------------ timers
 

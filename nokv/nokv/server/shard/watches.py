@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Final
 
@@ -29,6 +30,7 @@ from nokv.errors import (
 )
 from nokv.kv.errors import StoreDamaged, StoreFailed
 from nokv.server.net.rpc import Call, Connection
+from nokv.server.net.shares import Shares
 from nokv.server.shard.watch_frames import Frames
 from nokv.server.shard.watch_roots import Roots
 from nokv.state.machine import StateMachine
@@ -205,6 +207,8 @@ class Watches:
         self._roots = Roots(machine)
         self._between_entries = between_entries
         self._limit = limit
+        self.shares: Shares | None = None
+        """Decides when the watches of tokens may catch up."""
         self._loop = asyncio.get_running_loop()
         self._all: dict[Watch, None] = {}
         self._groups: dict[Scope, _Group] = {}
@@ -390,9 +394,22 @@ class Watches:
 
     def resumed(self, watch: Watch) -> None:
         """Queue a lagging watch if it can receive frames again."""
-        if not watch.live and watch in self._all and watch.ready:
-            self._ready[watch] = None
+        if self._can_catch_up(watch):
+            self._queue(watch)
             self._wake()
+
+    def _queue(self, watch: Watch) -> None:
+        if share := self.shares and self.shares.of(watch.caller):
+            share.read_later(watch, partial(self._catch_up, watch))
+        else:
+            self._ready[watch] = None
+
+    def _can_catch_up(self, watch: Watch) -> bool:
+        return not watch.live and watch in self._all and watch.ready
+
+    def _catch_up(self, watch: Watch) -> None:
+        if self._can_catch_up(watch):
+            self._send_slice(watch)
 
     # ------------------------------------------------------------ rollbacks
 
@@ -455,8 +472,11 @@ class Watches:
             self._loop.call_soon(self._pump)
 
     def _pump(self) -> None:
-        """Send a slice of new events to live watches and of stored events to lagging ones."""
         self._pump_due = False
+        self._send_slice()
+
+    def _send_slice(self, only: Watch | None = None) -> None:
+        """Send a slice of new events to live watches and of stored events to lagging ones."""
         if self._closed or not self._between_entries():
             return  # `applied` schedules it again
         self._names.clear()
@@ -467,7 +487,7 @@ class Watches:
         try:
             more = self._broadcast()
             left_bytes = SLICE_BYTES
-            for watch in list(self._ready):
+            for watch in list(self._ready) if only is None else [only]:
                 looks = self._roots.looks
                 left_bytes -= self._replay(watch, left_bytes)
                 left_bytes -= (1 + self._roots.looks - looks) * LOOK_BYTES
@@ -632,7 +652,7 @@ class Watches:
         if watch.cursor == self.head >= watch.opened:
             self._join(watch)
         elif watch.ready:
-            self._ready[watch] = None
+            self._queue(watch)
         return seen_bytes
 
     # ------------------------------------------------------------ bookmarks

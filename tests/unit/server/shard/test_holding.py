@@ -359,7 +359,7 @@ RULES = {
         test_a_poll_is_answered_only_after_the_leader_is_confirmed,
     ),
     "clients only wait": Rule(Recalls.has_held_back, "delegations.blocked or ", "", ONCE),
-    "leader checks grants": Rule(Proposals.submit, "recalls.check(command.op)", "pass", ONCE),
+    "leader checks grants": Rule(Proposals._steps, "recalls.check(command.op)", "pass", ONCE),
     "client has left": Rule(
         _Batch._again,
         "self.call.open and ",
@@ -375,7 +375,7 @@ RULES = {
         test_directories_do_not_overtake_their_held_parent,
     ),
     "parents behind a grant": Rule(
-        Proposals.submit,
+        Proposals._steps,
         "self.grants or ",
         "",
         test_directories_keep_their_order_behind_the_first_delegation,
