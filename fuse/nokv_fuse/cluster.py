@@ -35,12 +35,12 @@ from nokv.errors import (
     NotFound,
     ObjectCorrupt,
     ObjectMissing,
+    ObjectUnreadable,
     ReadOnly,
     SessionExpired,
     Stale,
     TooManyLinks,
 )
-from nokv.objects.port import ObjectUnreadable
 from nokv.types.commands import Op, Predicate
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read, StatFsReply
 from nokv.types.results import Made, Result

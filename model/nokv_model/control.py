@@ -14,6 +14,7 @@ from nokv.errors import (
     TooLarge,
 )
 from nokv.types import commands as c
+from nokv.types.encryption import SetKmsKey
 from nokv.types.events import EventKind
 from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
 from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, SessionOpened
@@ -134,6 +135,19 @@ def unpin_view(step: Step, op: c.UnpinView) -> Done:
 
 
 # ---------------------------------------------------------------- the node's own commands
+
+
+def set_kms_key(step: Step, op: SetKmsKey) -> Done:
+    """Name the key with which the store encrypts."""
+    state = step.state
+    is_name = len(op.key) <= 2048 and all("!" <= one <= "~" for one in op.key)
+    is_local = state.volume is not None and state.volume.volume.kind == "local"
+    if step.forest.shard or not is_name or (op.key and is_local):
+        message = "no name of a key, no bucket, or not shard 0"
+        raise InvalidArgument(message)
+    if state.kms_key is None or not op.if_unset:
+        state.kms_key = op.key
+    return Done()
 
 
 def init_volume(step: Step, op: c.InitVolume) -> Done:

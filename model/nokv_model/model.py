@@ -14,6 +14,7 @@ from nokv.types import shards as s
 from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
@@ -68,6 +69,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.ClearRange: publishing.clear_range,
     Import: importing.import_files,
     AddSource: importing.add_source,
+    SetKmsKey: control.set_kms_key,
     RemoveSource: importing.remove_source,
     SetQuota: quotas.set_quota,
     Copy: copying.copy,

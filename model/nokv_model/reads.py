@@ -603,4 +603,5 @@ def _volume(state: State) -> r.VolumeReply:
         v.chunk_bytes,
         v.block_bytes,
         state.volume.owner_epoch,
+        state.kms_key,
     )

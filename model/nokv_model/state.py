@@ -213,6 +213,7 @@ class State:
     appeared: dict[Key, int] = field(default_factory=dict)
     """The version at which a view first had an inode with this number."""
 
+    kms_key: str | None = None
     sources: dict[int, Source] = field(default_factory=dict)
 
     def copy(self) -> State:

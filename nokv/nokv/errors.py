@@ -589,6 +589,13 @@ class ObjectStoreDenied(ObjectStoreError):
     default_hint = "check the AWS credentials of this process"
 
 
+class ObjectUnreadable(ObjectStoreDenied):
+    """The object store refuses to send one object, for example because it is archived."""
+
+    code = 92
+    default_hint = "check the object's storage class, permissions and encryption"
+
+
 class ObjectStoreFull(ObjectStoreError):
     """The object store has no space left."""
 

@@ -29,6 +29,7 @@ from tests.machine.drawing import (
 from nokv.types import commands as c
 from nokv.types.commands import PublishMode, RenameFlag, StageMode
 from nokv.types.copies import Copy, CopyRange, SetQuota
+from nokv.types.encryption import SetKmsKey
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.shards import (
@@ -343,6 +344,8 @@ def import_files(d: Drawing, s: int) -> c.InnerOp:
 def change_sources(d: Drawing, s: int) -> c.Op:
     if not d.imports:
         return mkdir(d, s)
+    if d.encrypts and d.chance(4):
+        return SetKmsKey(d.one(("", "a", "arn:b/c", "a b", "k" * 2049)), d.chance(2))
     if d.chance(3):
         return RemoveSource(d.often([one.place.number for one in SOURCES], (0, -1, 2**63)))
     return AddSource(d.one(BAD_SOURCES if d.chance(4) else SOURCES))

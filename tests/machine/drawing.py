@@ -12,7 +12,13 @@ from typing import TypeVar
 
 from nokv.errors import NokvError
 from nokv.types import commands as c
-from nokv.types.formats import FIRST_STATE_FORMAT, FOREIGN_FORMAT, MERGE_FORMAT, TOKEN_FORMAT
+from nokv.types.formats import (
+    FIRST_STATE_FORMAT,
+    FOREIGN_FORMAT,
+    KMS_FORMAT,
+    MERGE_FORMAT,
+    TOKEN_FORMAT,
+)
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX, SUM_BYTES
 from nokv.types.values import (
     ROOT_INODE,
@@ -136,6 +142,11 @@ class Drawing:
     def imports(self) -> bool:
         """Whether the state format has foreign objects."""
         return self._model.state.format >= FOREIGN_FORMAT
+
+    @property
+    def encrypts(self) -> bool:
+        """Whether the state format has SetKmsKey."""
+        return self._model.state.format >= KMS_FORMAT
 
     def foreign(self) -> bool:
         """Whether a request for maps accepts foreign extents."""

@@ -11,7 +11,7 @@ from xxhash import xxh3_128_digest
 from nokv.state.context import load_inode
 from nokv.state.store.pinned import PinnedSource
 from nokv.types.formats import FOREIGN_FORMAT
-from nokv.types.reads import BodyMap, Lookup
+from nokv.types.reads import BodyMap, GetVolume, Lookup
 from nokv.types.sources import (
     FindForeign,
     ForeignObject,
@@ -58,6 +58,7 @@ def compare(world: World) -> None:
     if state.format < FOREIGN_FORMAT:
         return
     world.read(ROOT, ListSources())
+    world.read(ROOT, GetVolume())
     listed = {ROOT_VIEW, *(row.view for row in world.ask(ListViews(0, 1_000)).rows)}
     having = {view for view, _ in state.forest.inodes}
     assert having <= listed, f"views with files that are not listed: {having - listed}"

@@ -12,6 +12,7 @@ from tests.machine.world import Action, World
 from nokv.types import (
     commands,
     copies,
+    encryption,
     formats,
     locks,
     logs,
@@ -138,6 +139,7 @@ def play(make: MakeWorld, text: str) -> None:
         merges,
         reads,
         sources,
+        encryption,
         shards,  # its `Place` is the command
         trash,
         values,

@@ -32,6 +32,7 @@ from nokv.errors import (
     NotFound,
     ObjectCorrupt,
     ObjectStoreError,
+    ObjectUnreadable,
     SnapshotGone,
     VersionNotPinned,
 )
@@ -39,7 +40,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.objects import target
 from nokv.objects.foreign import SourceBucket
-from nokv.objects.port import ObjectUnreadable
 from nokv.objects.target import PART_BYTES, PARTS_MAX, TARGET_BYTES_MAX, part_bytes
 from nokv.testing.s3server import S3Server
 from nokv.types.sources import AddSource, Source

@@ -23,6 +23,7 @@ from nokv.types import commands as c
 from nokv.types import copies, delegations, diffs, gc, locks, logs, merges, shards, tokens, trash
 from nokv.types import reads as r
 from nokv.types import views as v
+from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.sources import (
     AddSource,
@@ -641,6 +642,7 @@ REFUSED: dict[type, Builder] = {
         d.address(is_directory), 1, "", (ImportedFile("new", 4, 1, "etag", ""),), 0o666
     ),
     AddSource: lambda _: AddSource(_SOURCE),
+    SetKmsKey: lambda _: SetKmsKey("key"),
     RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
     r.GetDrops: lambda _: r.GetDrops(0, 100, 0),
     r.ListSessions: lambda _: r.ListSessions(0, 100),

@@ -19,11 +19,11 @@ from nokv.errors import (
     ImportedObjectChanged,
     ObjectStoreError,
     ObjectStoreUnavailable,
+    ObjectUnreadable,
 )
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.ahead import ReadAhead
 from nokv.objects.foreign import Sources
-from nokv.objects.port import ObjectUnreadable
 from nokv.objects.retry import RetryPolicy
 from nokv.state.store.families import Family
 from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX

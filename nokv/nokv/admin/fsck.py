@@ -54,11 +54,12 @@ from nokv.errors import (
     NotPermitted,
     ObjectCorrupt,
     ObjectMissing,
+    ObjectUnreadable,
     ResultTooLarge,
 )
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
 from nokv.objects.layout import ObjectName, format_name, shard_prefix, verify, volume_prefix
-from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore, ObjectUnreadable
+from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
 from nokv.server.worker.collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants

@@ -46,6 +46,7 @@ from nokv.errors import (
     ObjectCorrupt,
     ObjectMissing,
     ObjectStoreError,
+    ObjectUnreadable,
     OutsideRoot,
     PermissionDenied,
     SnapshotGone,
@@ -294,7 +295,7 @@ async def _search_stream(job: Job, path: str) -> Matches:
             return Matches(path, file.generation, search.found, "", search.is_split, search.is_utf8)
     except (NotFound, NotADirectory, IsADirectory):
         return Matches(path, 0, [])  # removed meanwhile
-    except PermissionDenied:
+    except (PermissionDenied, ObjectUnreadable):
         return Matches(path, 0, [], "unreadable files")
     except ImportedObjectChanged:
         return Matches(path, 0, [], "files that need nokv import --refresh")

@@ -22,8 +22,9 @@ from nokv.errors import (
     ObjectStoreDenied,
     ObjectStoreError,
     ObjectStoreUnavailable,
+    ObjectUnreadable,
 )
-from nokv.objects.port import Data, ObjectUnreadable
+from nokv.objects.port import Data
 from nokv.objects.retry import Retries, RetryPolicy
 from nokv.objects.s3_client import S3Client
 from nokv.objects.s3_errors import ARCHIVED_CODE, answer_in

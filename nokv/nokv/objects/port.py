@@ -14,7 +14,7 @@ import re
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
-from nokv.errors import InvalidArgument, ObjectStoreDenied, ObjectStoreError
+from nokv.errors import InvalidArgument, ObjectStoreError
 
 Operation = Literal["put", "get", "head", "list", "delete", "ensure_bucket", "abort_stale"]
 
@@ -142,7 +142,3 @@ def check_prefix(prefix: str) -> str:
     if prefix:
         check_name(prefix[:-1])
     return prefix
-
-
-class ObjectUnreadable(ObjectStoreDenied):
-    """The object store refuses to send one object, for example because it is archived."""

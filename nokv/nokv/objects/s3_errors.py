@@ -17,8 +17,8 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreFull,
     ObjectStoreUnavailable,
+    ObjectUnreadable,
 )
-from nokv.objects.port import ObjectUnreadable
 
 _DUMP = "\n\nDebug source:\n"
 _STATUS = re.compile(r"status code: (\d{3}) ?([^:]*): ?(.*)", re.DOTALL)

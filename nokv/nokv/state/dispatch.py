@@ -15,6 +15,7 @@ from nokv.state.ops import (
     copy,
     create,
     delegate,
+    encryption,
     import_objects,
     internal,
     merge,
@@ -57,6 +58,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.delegations import Delegate
+from nokv.types.encryption import SetKmsKey
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
 from nokv.types.tokens import ContinueToken
@@ -74,6 +76,7 @@ SESSIONLESS: tuple[type, ...] = (
     Displace,
     Delegate,
     ContinueToken,
+    SetKmsKey,
     *INTERNAL_OPS,
 )
 """Operations that may run without a session."""
@@ -115,6 +118,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **named_objects.HANDLERS,
     **scope.HANDLERS,
     **import_objects.HANDLERS,
+    **encryption.HANDLERS,
 }
 
 _CHECKS: dict[type, Callable[[Any], None]] = {

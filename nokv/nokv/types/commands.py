@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar
 
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
+from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
@@ -769,6 +770,7 @@ Op = (
     | Import
     | AddSource
     | RemoveSource
+    | SetKmsKey
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -810,6 +812,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     ExtendToken,
     AddSource,
     RemoveSource,
+    SetKmsKey,
 )
 """Accepted only from clients that have the cluster's token."""
 

@@ -64,6 +64,9 @@ LINUX_RIGHTS_FORMAT: Final = 19
 SAFE_MERGE_FORMAT: Final = 19
 """From this format on, merges respect locks, stage directories, and can be tried."""
 
+KMS_FORMAT: Final = 19
+"""From this format on, a volume can name the key with which its store encrypts."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

@@ -561,6 +561,8 @@ class VolumeReply(Lenient, frozen=True, tag=14):
     chunk_bytes: int
     block_bytes: int
     owner_epoch: int = 0
+    kms_key: str | None = None
+    """The key with which the store encrypts; empty if it was removed, None if it was never set."""
 
 
 class BackupRow(Lenient, frozen=True):

@@ -12,14 +12,13 @@ from pathlib import Path
 import pytest
 from tests.unit.objects.s3_mock import Answer, Authority, Request, error, refuse, s3_mock
 
-from nokv.errors import ImportedObjectChanged, ObjectStoreDenied
+from nokv.errors import ImportedObjectChanged, ObjectStoreDenied, ObjectUnreadable
 from nokv.objects.aws import AwsSettings, proxy_for
 from nokv.objects.boto import BotoClient
 from nokv.objects.budget import ByteBudget
 from nokv.objects.foreign import SourceBucket
 from nokv.objects.http import HttpClient
 from nokv.objects.listing import Lister
-from nokv.objects.port import ObjectUnreadable
 from nokv.objects.presign import Presigner
 from nokv.objects.retry import RetryingStore, RetryPolicy
 from nokv.objects.s3 import S3Store

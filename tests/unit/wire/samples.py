@@ -19,6 +19,7 @@ from nokv.types import (
     copies,
     delegations,
     diffs,
+    encryption,
     gc,
     locks,
     logs,
@@ -38,7 +39,7 @@ from nokv.wire import rpc
 
 MODULES = (
     *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
-    *(merges, logs, tokens, sources, commands, results, reads, rpc),
+    *(merges, logs, tokens, sources, encryption, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
 

@@ -15,6 +15,7 @@ from nokv.errors import (
     NotFound,
     ObjectCorrupt,
     ObjectMissing,
+    ObjectUnreadable,
     PermissionDenied,
     Stale,
 )
@@ -135,6 +136,8 @@ async def _read_parts(core: Core, options: Options, wanted: Wanted, *, is_late: 
         return Content(
             0, wanted.generation, error="it changed in its bucket: nokv import --refresh"
         )
+    except ObjectUnreadable:
+        return Content(0, wanted.generation, error="its object is archived, or may not be read")
     except (ObjectCorrupt, ObjectMissing):
         return Content(0, wanted.generation, error="its contents are damaged: see nokv fsck")
     except ValueError as error:

@@ -26,12 +26,12 @@ from nokv.errors import (
     NotPermitted,
     ObjectCorrupt,
     ObjectMissing,
+    ObjectUnreadable,
     PermissionDenied,
     ResultTooLarge,
     Stale,
 )
 from nokv.objects.ahead import ReadAhead
-from nokv.objects.port import ObjectUnreadable
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.shards import shard_of

@@ -19,9 +19,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from nokv.client.buckets.places import MANIFEST
-from nokv.errors import ObjectCorrupt
+from nokv.errors import ObjectCorrupt, ObjectUnreadable
 from nokv.objects.listing import Listed
-from nokv.objects.port import ObjectUnreadable
 from nokv.objects.target import TargetBucket
 from nokv.types.sources import key_flaw
 

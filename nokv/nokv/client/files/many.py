@@ -18,8 +18,7 @@ from nokv.client.files import download
 from nokv.client.files.bodies import read_mapped
 from nokv.client.files.download import Progress
 from nokv.client.paths import AnyPath
-from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ResultTooLarge
-from nokv.objects.port import ObjectUnreadable
+from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ObjectUnreadable, ResultTooLarge
 from nokv.objects.read import READ_BYTES_MAX, PackedBody, find_packed
 from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, SUM_BYTES
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply

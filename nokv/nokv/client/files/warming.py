@@ -14,11 +14,10 @@ from nokv.client.cluster.core import Core
 from nokv.client.files import many
 from nokv.client.files.bodies import fetch_map
 from nokv.client.paths import AnyPath
-from nokv.errors import NokvError, NotFound, ObjectMissing, PermissionDenied
+from nokv.errors import NokvError, NotFound, ObjectMissing, ObjectUnreadable, PermissionDenied
 from nokv.objects.disk import no_cache
 from nokv.objects.disk_folder import on_disk
 from nokv.objects.pieces import Piece
-from nokv.objects.port import ObjectUnreadable
 from nokv.objects.read import Chunks, Fetch, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.tokens import Ticket

@@ -11,7 +11,13 @@ from typing import Final
 from nokv.client.files.bodies import fetch_map, read_at
 from nokv.client.merging.loading import Loader
 from nokv.client.merging.states import Item
-from nokv.errors import ImportedObjectChanged, NotSupported, PermissionDenied, ResultTooLarge
+from nokv.errors import (
+    ImportedObjectChanged,
+    NotSupported,
+    ObjectUnreadable,
+    PermissionDenied,
+    ResultTooLarge,
+)
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.reads import BytesReply, GetXattr
 from nokv.types.values import StoredChunk
@@ -64,7 +70,7 @@ class Contents:
                     for at in range(start, end, BLOCK_BYTES):
                         if await self._read(one, at) != await self._read(other, at):
                             return False
-        except (PermissionDenied, ImportedObjectChanged):  # at worst this causes a conflict
+        except (PermissionDenied, ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
             return False
         return True
 
@@ -83,7 +89,7 @@ class Contents:
         async def read() -> bytes:
             try:
                 return await self._read(item, 0, length)
-            except (PermissionDenied, ImportedObjectChanged):
+            except (PermissionDenied, ImportedObjectChanged, ObjectUnreadable):
                 return b""
 
         return self._loader.fact((item.at, item.version, length), read)

@@ -12,11 +12,11 @@ from nokv.errors import (
     ForeignVolume,
     ObjectStoreDenied,
     ObjectStoreUnavailable,
+    ObjectUnreadable,
     SnapshotGone,
     Unavailable,
     UploadFailed,
 )
-from nokv.objects.port import ObjectUnreadable
 from nokv.types.values import Attr, FileType
 
 CONCERNS_ALL: Final = (

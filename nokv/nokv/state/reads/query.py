@@ -29,6 +29,7 @@ from nokv.state.context import (
 )
 from nokv.state.ops import import_objects, named_objects, scope, set_acl, set_lock, tokens
 from nokv.state.ops.delegate import get_delegation
+from nokv.state.ops.encryption import decode_kms_key
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import get_quota, need_countable
 from nokv.state.ops.write_back import get_write_back
@@ -374,6 +375,7 @@ def _get_volume(txn: Txn, _caller: Caller, _request: GetVolume) -> VolumeReply:
         v.chunk_bytes,
         v.block_bytes,
         txn.counters.owner_epoch,
+        decode_kms_key(txn.present.get(Family.META, keys.KMS_KEY)),
     )
 
 

@@ -63,6 +63,7 @@ TOKEN_HEIRS_PREFIX = b"token-heirs/"
 NAMED_PREFIX = b"named/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
+KMS_KEY = b"kms-key"
 
 RECORD = b"\x00"
 RESULT = b"\x01"

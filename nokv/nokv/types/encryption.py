@@ -1,0 +1,29 @@
+"""The name of the key with which a volume's store encrypts its objects."""
+
+from __future__ import annotations
+
+import re
+from typing import ClassVar
+
+from nokv.types.formats import KMS_FORMAT
+from nokv.types.values import Strict
+
+
+class SetKmsKey(Strict, frozen=True, tag=108):
+    """Name the key for the volume's new objects, in shard 0. Result: Done."""
+
+    SINCE: ClassVar[int] = KMS_FORMAT
+
+    key: str
+    """Empty: the bucket decides."""
+    if_unset: bool = False
+    """Do nothing if an earlier command has set or removed a key."""
+
+
+def kms_key_flaw(key: str, store_kind: str) -> str:
+    """Return why a store cannot use this name of a key; empty if it can."""
+    if key and store_kind == "local":
+        return "a KMS key needs a store on S3, but this one is a directory"
+    if not re.fullmatch(r"[!-~]{0,2048}", key):
+        return "the name of a KMS key has at most 2,048 printable ASCII characters, without spaces"
+    return ""
