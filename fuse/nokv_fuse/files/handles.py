@@ -47,6 +47,8 @@ class Handle(Struct, eq=False):
     """Whether a lock of the file ended without its program: the handle is of no use."""
     is_replaced: bool | None = None
     """Whether the file lost its name because a directory above was replaced; None: unknown."""
+    top: tuple[int, int] | None = None
+    """View and inode of the mount's root at the open, if the mount has another root by now."""
     checked_s: float = -inf
     """When a write last found the directory of the file, which has no name (monotonic)."""
     is_logged: bool = False

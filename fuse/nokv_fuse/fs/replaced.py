@@ -8,28 +8,21 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.client.inner import query
-from nokv.errors import NokvError, Stale
-from nokv.types.events import EventKind, places
-from nokv.types.reads import EventsReply, ReadEvents
-from nokv.types.shards import shard_of
-from nokv.types.values import ROOT_VIEW, At, Attr
-from nokv_fuse.cluster import ROOT, Requests
+from nokv.errors import Stale
+from nokv.types.values import ROOT_VIEW, At
+from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.table import OpenFiles
 from nokv_fuse.fs.top import has_replaced, was_replaced
+from nokv_fuse.fs.trail import Trail
 from nokv_fuse.fs.tree import Tree
 from nokv_fuse.metadata.nodes import Node, Nodes
-
-PAGES_MAX: Final = 64
-"""Pages of the event feed that are read for one file."""
 
 _LOG: Final = logging.getLogger("nokv.mount")
 
@@ -49,12 +42,14 @@ class Replacements:
 
     async def follow_top(self) -> None:
         """Go on with the directory at the path of a removed root. See `Tree.follow_root`."""
-        if await self.tree.follow_root():
-            for opened in self.table.handles.values():
-                above = self.nodes.places(self.table.files[opened.node].node)
-                if opened.is_replaced is None and above and above[-1][1] is self.nodes.root:
-                    opened.is_replaced = True
-                    self.nodes.touch(opened)
+        root, before = self.nodes.root, self.nodes.root.at
+        is_replaced = await self.tree.follow_root()
+        for opened in self.table.handles.values() if root.at != before else ():
+            above = self.nodes.places(self.table.files[opened.node].node)
+            if opened.is_replaced is None and above and above[-1][1] is root:
+                opened.is_replaced = is_replaced or None
+                opened.top = opened.top or (before.view, before.inode)
+                self.nodes.touch(opened)
 
     async def check(self, opened: Handle, file: File) -> None:
         """Raise Stale if a written file has lost its name because its directory was replaced."""
@@ -72,19 +67,16 @@ class Replacements:
     async def _check_unnamed(self, opened: Handle, file: File) -> None:
         """Raise Stale unless a file has no name because somebody removed or replaced it."""
         node = file.node
-        if node.name is None and not opened.is_replaced:
+        if not self.nodes.places(node) and not opened.is_replaced:
             return
         if opened.is_replaced is None:
-            above = self.nodes.directories(node)
-            is_gone = bool(above) and not await self.requests.find(above[0].at)
+            trail = await self._trail(opened, node, file.contents.attr.version)
+            is_gone = not await self.requests.find(At(*trail.directory))
             is_gone = is_gone or await self._is_trashed(node)
-            opened.is_replaced = is_gone and (
-                await self._is_replaced(node)
-                or await _was_never_removed(self.requests, file.contents.attr)
-            )
+            opened.is_replaced = is_gone and (not trail.is_removed or await self._is_replaced(node))
         if opened.is_replaced:
             raise Stale("the file's directory was replaced")
-        if await self.requests.find(node.at):
+        if node.name is not None and await self.requests.find(node.at):
             raise Stale("the file has returned from the trash without what was written to it")
 
     def may_be_trashed(self, opened: Handle, file: File) -> bool:
@@ -96,7 +88,14 @@ class Replacements:
     async def _check_view(self, opened: Handle, node: Node) -> None:
         """Raise Stale if a file's view has gone to the trash because a directory was replaced."""
         asked_s = time.monotonic()
-        if opened.is_replaced or (await self._is_trashed(node) and await self._is_replaced(node)):
+        if not opened.is_replaced and not await self._is_trashed(node):
+            opened.is_replaced = None
+        elif opened.is_replaced is None:
+            trail = await self._trail(opened, node, opened.generation)
+            if not trail.is_removed or await self._is_replaced(node):
+                raise Stale("the file's directory was replaced")
+            opened.is_replaced = False
+        if opened.is_replaced:
             raise Stale("the file's directory was replaced")
         self._seen_view = node.view, asked_s
 
@@ -108,7 +107,12 @@ class Replacements:
             return False
         steps = 1 + sum(one.view != ROOT_VIEW for one in above[len(own) :])
         steps += len(self.tree.top.path) if above[-1].view != ROOT_VIEW else 0
-        return not await self.requests.find(replace(own[-1].at, path=(b"..",) * steps))
+        reached = None
+        while found := await self.requests.find(replace(own[-1].at, path=(b"..",) * steps)):
+            if found.attr.view == ROOT_VIEW or (found.attr.view, found.attr.inode) == reached:
+                return False
+            reached, steps = (found.attr.view, found.attr.inode), steps + 1  # it was moved deeper
+        return True
 
     async def _is_replaced(self, node: Node) -> bool:
         """Return whether a publish, accept or rollback has replaced a directory above a file."""
@@ -125,32 +129,11 @@ class Replacements:
         # An accept removes a private copy.
         return not is_root or await was_replaced(requests, self.tree.top)
 
-
-async def _was_never_removed(requests: Requests, file: Attr) -> bool:
-    """Return whether nobody has removed a file or a directory above it since `file.version`.
-
-    So if it is gone, a directory was replaced. Returns False if the feed cannot show that.
-    """
-    itself = file.view, file.inode
-    followed: set[tuple[int, int]] = set()
-    """The file and all directories that were above it."""
-    options, cursor = requests.options._replace(caller=ROOT), file.version - 1
-    with suppress(NokvError):
-        core = await requests.core.shards.core(shard_of(*itself))
-        for _ in range(PAGES_MAX):
-            page = await query(core, options, ReadEvents(cursor), EventsReply)
-            for event in page.events:
-                inode = event.inode_view, event.inode
-                if not followed:  # only the file's own event names its directories
-                    if (inode, event.version) != (itself, file.version):
-                        return False
-                    followed.add(itself)
-                if event.kind == EventKind.REMOVE and inode in followed:
-                    return False
-                if inode in followed or event.other in followed:
-                    followed.update(places(event.view, event.chain))
-                    followed.update(places(event.view, event.to_chain))
-            if not page.more:
-                return bool(followed)
-            cursor = page.cursor
-    return False
+    async def _trail(self, opened: Handle, node: Node, version: int) -> Trail:
+        """Return what has happened to the path of a file from a version on."""
+        above = self.nodes.places(node)
+        inodes = [(one.view, one.inode) for one in (node, *(place[1] for place in above))]
+        inodes[-1] = opened.top or inodes[-1]
+        trail = Trail(inodes, [place[2] for place in above], self.tree.top.path)
+        await trail.read(self.requests, version)
+        return trail

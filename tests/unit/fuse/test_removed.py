@@ -16,7 +16,8 @@ from tests.unit.fuse.test_top import mounted
 
 from nokv.client import AsyncClient
 from nokv.errors import Stale
-from nokv.types.commands import ReserveNames
+from nokv.types.commands import ReserveNames, TrimEvents
+from nokv_fuse.fs import trail
 from nokv_fuse.fs.operations import Operations
 from nokv_fuse.values import Changes
 
@@ -53,6 +54,10 @@ async def remove_each(fs: AsyncClient) -> None:
 
 async def remove_tree(fs: AsyncClient) -> None:
     await fs.remove_tree("/a/run")
+
+
+async def remove_above(fs: AsyncClient) -> None:
+    await fs.remove_tree("/a")
 
 
 async def remove_inside(fs: AsyncClient) -> None:
@@ -146,7 +151,16 @@ STATES = pytest.mark.parametrize(
 @pytest.mark.long(keep=25)
 @STATES
 @pytest.mark.parametrize(
-    "change", [remove_each, remove_tree, remove_inside, move_to_trash, make_again, publish_again]
+    "change",
+    [
+        remove_each,
+        remove_tree,
+        remove_above,
+        remove_inside,
+        move_to_trash,
+        make_again,
+        publish_again,
+    ],
 )
 @pytest.mark.parametrize("looks", [False, True])
 def test_a_writer_goes_on_after_a_removal(
@@ -213,31 +227,115 @@ async def roll_back_new_parent(fs: AsyncClient) -> None:
     await fs.rollback("/kept", "s")
 
 
+async def publish_there_and_keep(fs: AsyncClient) -> None:
+    await fs.publish("/kept", {}, mode="replace", trash=True)
+
+
+async def accept_there(fs: AsyncClient) -> None:
+    await fs.runs.accept((await fs.runs.start("/kept/final")).name)
+
+
+async def tidy_and_publish(fs: AsyncClient) -> None:
+    await fs.rmdir("/a")
+    await publish_there(fs)
+
+
+async def reuse_the_name_and_publish(fs: AsyncClient) -> None:
+    await plain(fs)
+    await publish_there(fs)
+
+
+async def publish_and_move_on(fs: AsyncClient) -> None:
+    await publish_there(fs)
+    await fs.rename("/kept/final", "/last")
+    await fs.rmdir("/kept")
+
+
+async def move_the_file_and_publish(fs: AsyncClient) -> None:
+    await fs.mkdir("/kept/final/other")
+    await fs.rename("/kept/final/b/c/log", "/kept/final/other/log")
+    await fs.publish("/kept/final/other", {}, mode="replace")
+
+
 async def remove_new_parent(fs: AsyncClient) -> None:
     await fs.remove_tree("/kept")
 
 
-@pytest.mark.parametrize("change", [publish_there, roll_back_new_parent, remove_new_parent])
-@pytest.mark.parametrize("writes_between", [False, True])
+async def trash_there(fs: AsyncClient) -> None:
+    await fs.trash.put("/kept/final")
+
+
+async def remove_the_file_there(fs: AsyncClient) -> None:
+    await fs.unlink("/kept/final/b/c/log")
+
+
+REMOVALS = [remove_new_parent, trash_there, remove_the_file_there]
+REPLACEMENTS = [publish_there, publish_there_and_keep, roll_back_new_parent, accept_there]
+REPLACEMENTS += [tidy_and_publish, reuse_the_name_and_publish, publish_and_move_on]
+REPLACEMENTS += [move_the_file_and_publish]
+
+
+@pytest.mark.long(keep=41)
+@pytest.mark.parametrize("change", REMOVALS + REPLACEMENTS)
+@pytest.mark.parametrize("make", [plain, cloned])
+@pytest.mark.parametrize("top", ["/", "/a/run"])
+@pytest.mark.parametrize("past", ["unwritten", "written", "written between", "trimmed", "busy"])
+@pytest.mark.parametrize("looks", [False, True])
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_a_rename_by_another_machine_hides_no_replacement(
-    change: Change, *, writes_between: bool
+    change: Change,
+    make: Change,
+    top: str,
+    past: str,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    looks: bool,
 ) -> None:
     async def main() -> None:
-        async with client(1) as (_, other):
-            await other.publish("/a", {"run/b/c/log": b"old"})
-            fs = await mounted(other, "/")
-            handle = (await fs.open(ROOT, await look_up(fs, "/"), os.O_RDWR)).handle
-            await write(fs, handle, 3, b"one")
-            await fs.fsync(handle)
+        async with client(1) as (cluster, other):
+            cluster.internal(ReserveNames())
+            await other.mkdir("/a")
+            await make(other)
+            fs = await mounted(other, top, valid_s=0)
+            handle = (await fs.open(ROOT, await look_up(fs, top), os.O_RDWR)).handle
+
+            async def log() -> None:
+                await write(fs, handle, 3, b"new")
+                await fs.fsync(handle)
+
+            if past != "unwritten":
+                await log()
+            if past == "trimmed":
+                cluster.internal(TrimEvents((await other.mkdir("/later")).version + 1, 100))
+            if past == "busy":
+                monkeypatch.setattr(trail, "VERSIONS", 20)
+                for number in range(300):
+                    await other.create(f"/{number}")
             await rename_away(other)
-            if writes_between:
-                await write(fs, handle, 6, b"two")
-                await fs.fsync(handle)
+            if past == "written between":
+                await log()
             await change(other)
-            await write(fs, handle, 9, b"new")
-            with nullcontext() if change is remove_new_parent else pytest.raises(Stale):
-                await fs.fsync(handle)
+            if looks:
+                with suppress(OSError):
+                    await fs.follow_top()
+                    await look_up(fs, top)
+            with nullcontext() if change in REMOVALS else pytest.raises(Stale):
+                await log()
             await fs.close()
 
     asyncio.run(main())
+
+
+@pytest.mark.allow_logs("changes of .* were lost")
+def test_a_replacement_is_reported_without_any_event() -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        await other.publish("/a", {"run/b/c/log": b"old"})
+        handle = (await fs.open(ROOT, await look_up(fs, "/"), os.O_RDWR)).handle
+        await rename_away(other)
+        await publish_there(other)
+        cluster.internal(TrimEvents(cluster.machine.version + 1, 100))
+        await write(fs, handle, 3, b"new")
+        with pytest.raises(Stale):
+            await close(fs, handle)
+
+    run_on_root(test)

@@ -21,8 +21,9 @@ from nokv_fuse.fs.top import find_top
 Test = Callable[[AsyncClient, Operations], Awaitable[None]]
 
 
-async def mounted(fs: AsyncClient, path: str) -> Operations:
-    return Operations(fs, await find_top(Requests(fs.core, Options(60.0)), components(path)))
+async def mounted(fs: AsyncClient, path: str, **options: float) -> Operations:
+    top = await find_top(Requests(fs.core, Options(60.0)), components(path))
+    return Operations(fs, top, **options)
 
 
 def run(test: Test) -> None:
