@@ -59,6 +59,7 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 0
         self._closed = False
+        self._was_slow = False
         group.wake = self._wake
 
     async def start(self) -> None:
@@ -91,14 +92,20 @@ class Driver:
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
+        if self._was_slow:  # first read what the peers have sent meanwhile, as in `_on_timer`
+            self._was_slow = False
+            self._loop.call_later(_POLL_S, self._step)
+            return
         self._scheduled = False
         if self._closed:
             return
+        started_ns = self._group.clock.monotonic_ns()
         try:
             self._group.step()
         except BaseException as error:  # noqa: BLE001 - any error may have broken a promise
             self._fail(error)
             return
+        self._was_slow = self._group.clock.monotonic_ns() - started_ns > _LATE_NS
         while self._group.warnings:
             log.warning("%s", self._group.warnings.popleft())
         self._arm()

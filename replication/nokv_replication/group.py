@@ -159,6 +159,7 @@ class Group:
         self._term = self._core.term()
         self._leader: int | None = None
         self._send_now = False
+        self._kept_alive_ns = 0
         # When anything other than reads needs a step; 0 after such input.
         self._full_step_ns = 0
         self._free_bytes_ns = -_FREE_BYTES_PERIOD_NS
@@ -550,6 +551,17 @@ class Group:
         if not is_short or not self._full_step_ns:
             self._do_everything()
         self._failed = False
+
+    def keep_alive(self) -> None:
+        """Show the peers that this node is busy, not dead. The machine calls it often in `apply`.
+
+        One command can take longer than an election timeout. This reads nothing, and changes
+        neither log nor role.
+        """
+        now_ns = self.clock.monotonic_ns() - self._zero_ns
+        if now_ns - max(self._now_ns, self._kept_alive_ns) >= self._config.heartbeat_ns:
+            self._kept_alive_ns = now_ns
+            self._sending.keep_alive()
 
     def _has_only_reads(self) -> bool:
         """Return whether reads have work; other input would have reset `_full_step_ns`."""

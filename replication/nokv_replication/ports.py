@@ -207,6 +207,7 @@ class Machine(Protocol):
 
         The group reads results until its time slice is over, lets replication continue, and then
         resumes. Until the iterator is exhausted there is no read, no `commit` and no `digest`.
+        While one payload takes long, call `Group.keep_alive` every few milliseconds.
         """
 
     def commit(self) -> int:

@@ -37,6 +37,11 @@ class Outbox:
         """Hold a frame until it may be sent in this step."""
         (self._early if isinstance(body, Append) else self._late).append((peer, body))
 
+    def send_now(self, peer: Peer, body: Body) -> None:
+        """Send a frame that promises nothing but this node's term, if that is durable."""
+        if self._log.term_is_durable:
+            self._flush([(peer, body)])
+
     def release_appends(self) -> None:
         """Send the appends, or keep them until the sync if this term is not durable yet.
 

@@ -193,6 +193,11 @@ class Peers:
             self._core.forget_match(peer.node)
             self._core.set_next_index(peer.node, peer.owed_index + 1)
 
+    def matched(self, peer: Peer) -> tuple[int, int]:
+        """Return (index, term) of the entry after which a heartbeat fits a peer's log."""
+        index = max(self._acknowledged(peer), self._log.base_index)
+        return index, self._log.term_at(index)
+
     def _acknowledged(self, peer: Peer) -> int:
         """Return the largest index a peer acknowledged in this term, on any connection."""
         return max(self._core.match_index(peer.node), peer.owed_index)
@@ -223,8 +228,7 @@ class Peers:
             self._counters.window_full += 1
             peer.held_index = self._resume_index(peer, entries[0][1], now_ns)
             core.set_next_index(peer.node, log.last_index + 1)
-            match = max(self._acknowledged(peer), log.base_index)
-            prev, entries = (match, log.term_at(match)), []
+            prev, entries = self.matched(peer), []
         if entries:
             entries = self._fit(entries)
             last = entries[-1][1]

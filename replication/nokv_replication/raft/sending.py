@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from nokv_replication.frames import Ack, RequestVote, TooFar, Vote
+from nokv_replication.frames import Ack, Append, RequestVote, TooFar, Vote
 from nokv_replication.ports import Clock
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.raft.apply import Applier
@@ -51,6 +51,18 @@ class Sending:
             message_text = f"the library sent {kind!r}"
             raise AssertionError(message_text)
 
+    def keep_alive(self) -> None:
+        """Send a leader's heartbeats, or a follower's answer that acknowledges nothing."""
+        core, peers = self._core, self._peers
+        for peer in peers.all.values():
+            if peer.member and core.is_leader():
+                commit_index = min(core.commit_index(), self._log.synced_index)
+                heartbeat = Append(core.term(), *peers.matched(peer), commit_index, [])
+                self._outbox.send_now(peer, heartbeat)
+            elif peer.node == core.leader():
+                answer = self._answer(core.term(), 0, 1, success=False, reset=False)
+                self._outbox.send_now(peer, answer)
+
     def _append(self, peer: int, message: dict[str, Any]) -> None:
         if "prevLogIdx" not in message:
             # The library would send a dump here: the peer needs entries that this log dropped.
@@ -72,8 +84,13 @@ class Sending:
         next_index, success, reset = self._receiver.filter.rewrite_answer(message)
         if success:
             self._receiver.too_far_base = None
+        self._send(peer, self._answer(term, sequence, next_index, success=success, reset=reset))
+
+    def _answer(
+        self, term: int, sequence: int, next_index: int, *, success: bool, reset: bool
+    ) -> Ack:
         applier = self._applier
-        ack = Ack(
+        return Ack(
             term=term,
             sequence=sequence,
             success=success,
@@ -85,4 +102,3 @@ class Sending:
             free_bytes=self.free_bytes,
             sync_ns=self._outbox.recent_sync_ns(),
         )
-        self._send(peer, ack)

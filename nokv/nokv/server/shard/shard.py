@@ -161,7 +161,7 @@ class Shard:
             self.kv: Final = LmdbKV(state_path(data_dir, shard))
         except StoreBusy as error:
             raise DataDirectoryError(f"{data_dir} is in use: {error}") from error
-        self.port: Final = MachinePort(StateMachine(self.kv), self.kv)
+        self.port: Final = MachinePort(StateMachine(self.kv, self._keep_alive), self.kv)
         self._disk = OsDisk(log_path(data_dir, shard))
         peers = {node: member.peer for node, member in configured.items()}
         # A node that joins later contacts the initial members first.
@@ -490,6 +490,9 @@ class Shard:
         self.service.shares.read_now()
 
     # ------------------------------------------------------------ timers
+
+    def _keep_alive(self) -> None:
+        self.group.keep_alive()
 
     def _later(self, delay_s: float, callback: Callable[[], None]) -> None:
         self._timers = [timer for timer in self._timers if timer.when() > self._loop.time()]

@@ -11,7 +11,6 @@ from nokv.errors import LockHeld, ResultTooLarge
 from nokv.state.context import (
     Context,
     enter,
-    entries_of,
     is_alive,
     is_directory,
     load_dentry,
@@ -24,11 +23,12 @@ from nokv.state.store.families import Family
 from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.records import Snapshot
+from nokv.state.store.records import Snapshot, body_of, decode_dentry
+from nokv.state.store.txn import Txn
 from nokv.state.tree.cover import Place
 from nokv.state.tree.reach import may_reach
 from nokv.types.formats import SAFE_MERGE_FORMAT
-from nokv.types.limits import MERGE_LOCKS_MAX, UINT63_MAX
+from nokv.types.limits import MERGE_LOCKS_MAX
 from nokv.types.merges import JOURNAL_SUFFIXES
 
 NAMED_MAX = 16
@@ -115,10 +115,14 @@ def _names(source: Source, view: int, ino: int) -> Iterator[tuple[Place, bytes]]
             yield (view, directory), b"" if others else inode.name
 
 
-def _names_by_inode(source: Source, directory: Place) -> dict[int, list[bytes]]:
+def _names_by_inode(txn: Txn, directory: Place) -> dict[int, list[bytes]]:
     found: dict[int, list[bytes]] = {}
-    for ino, name in entries_of(source, directory, UINT63_MAX):
-        found.setdefault(ino, []).append(name)
+    prefix = keys.inode(*directory)
+    for key, value in txn.scan(Family.DENTRY, prefix, keys.after_prefix(prefix)):
+        txn.on_work()
+        dentry = decode_dentry(body_of(value))
+        if dentry.view is None:
+            found.setdefault(dentry.inode, []).append(key[len(prefix) :])
     return found
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterator, KeysView, Mapping
+from collections.abc import Callable, Iterator, KeysView, Mapping
 from itertools import compress, groupby, islice
 from operator import itemgetter
 
@@ -59,6 +59,9 @@ FRESH_MAX = 32
 
 PARENTS_MAX = 65_536
 """Limit of directories whose parents are cached."""
+
+_WORK_MASK = 127
+"""`on_work` is called once for this many reads and writes. The count is inlined for speed."""
 
 
 def _layer() -> _Layer:
@@ -145,7 +148,10 @@ class Txn:
     at_version = PRESENT
     top = None
 
-    def __init__(self, kv: KV, counters: Counters) -> None:
+    def __init__(
+        self, kv: KV, counters: Counters, on_work: Callable[[], None] = lambda: None
+    ) -> None:
+        self.on_work, self._work = on_work, 0
         self._kv = kv
         self._overlay = _layer()
         self._own = _layer()
@@ -271,6 +277,7 @@ class Txn:
         assert not any(self._own), "a command is still open"
         for family in compress(_FAMILIES, self._overlay):
             overlay = self._overlay[family]
+            self.on_work()
             self._kv.write(family, sorted(overlay.items()))
             overlay.clear()
             self._overlay_order[family].clear()
@@ -290,6 +297,9 @@ class Txn:
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         """Return the value that the key's view shows to this command, or None."""
+        self._work += 1
+        if not self._work & _WORK_MASK:
+            self.on_work()
         layer = self._own[family]
         if key in layer:
             value = layer[key]
@@ -302,6 +312,9 @@ class Txn:
 
     def own(self, family: Family, key: bytes) -> bytes | None:
         """Return the row itself that this command sees, even if it is a whiteout, or None."""
+        self._work += 1
+        if not self._work & _WORK_MASK:
+            self.on_work()
         layer = self._own[family]
         if key in layer:
             return layer[key]
@@ -361,6 +374,9 @@ class Txn:
 
     def encode(self, record: object) -> bytes:
         """Return a record's bytes at the state format in force."""
+        self._work += 1
+        if not self._work & _WORK_MASK:
+            self.on_work()
         state_format = self.counters.format
         if type(record) is StoredChunk:
             return encode_chunk(record, state_format)
