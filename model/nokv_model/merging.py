@@ -18,7 +18,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.commands import Merge, MergeStep, MergeSteps
-from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT
 from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import (
@@ -175,7 +175,8 @@ def _replaced(step: Step, op: Merge, target: Inode, seen: Snapshot, before: str)
         message = "the root has no name"
         raise InvalidArgument(message)
     [(parent, name)] = target.names
-    accept = Accept(At(*parent), name, op.seen, op.replacement, seen.path, op.keep_ns)
+    force = step.state.format >= INHERITING_FORMAT
+    accept = Accept(At(*parent), name, op.seen, op.replacement, seen.path, op.keep_ns, force)
     done = views.accepted(step, accept, before)
     step.places.add(parent)
     return step.forest.inodes[done.view, done.inode]

@@ -521,6 +521,7 @@ def _snapshot_reply(state: State, cluster_ns: int, snapshot: Snapshot) -> v.Snap
         maker=snapshot.maker,
         identity=snapshot.identity,
         message=snapshot.message,
+        incomplete=state.marks_of(snapshot),
     )
 
 

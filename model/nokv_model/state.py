@@ -54,6 +54,8 @@ class View:
     """Of a clone or a view below it: its origin, as long as it has no record."""
     is_flattened: bool = False
     """Whether flattening has begun."""
+    line: int = 0
+    """The first view that it continues, by replacements and copies of directories above."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,7 @@ class Snapshot:
     place: Key | None
     """The newest inode of the directory; None if it was made under state format 1."""
     message: str = ""
+    incomplete: tuple[int, ...] | None = None
 
     def is_over(self, cluster_ns: int) -> bool:
         """Return whether its lease has expired."""
@@ -248,6 +251,13 @@ class State:
         """Return whether a view is delegated to a session that has not ended."""
         session = self.sessions.get(self.writers[view].session) if view in self.writers else None
         return session is not None and not session.died
+
+    def marks_of(self, snapshot: Snapshot) -> tuple[int, ...]:
+        """Return the incomplete views of a snapshot. An older format has not recorded them."""
+        if snapshot.incomplete is not None:
+            return snapshot.incomplete
+        views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
+        return tuple(filter(self.is_incomplete, views))
 
     def is_incomplete(self, view: int) -> bool:
         """Return whether a view is marked, or its holder's session has ended."""

@@ -16,7 +16,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT, MERGE_FORMAT
 from nokv.types.limits import (
     NESTED_VIEWS_MAX,
     PINS_MAX,
@@ -47,6 +47,7 @@ from nokv.types.views import (
 )
 from nokv_model import access, logs
 from nokv_model.access import R, Resolver, X
+from nokv_model.heritage import Heritage
 from nokv_model.state import Origin, Snapshot, State, View
 from nokv_model.step import Step, require_here
 from nokv_model.tree import ROOT, Forest, Inode, Key
@@ -132,6 +133,8 @@ def take(
         maker=maker,
         place=directory.key if step.state.format > FIRST_STATE_FORMAT else None,
     )
+    if step.state.format >= INHERITING_FORMAT:
+        snapshot = replace(snapshot, incomplete=step.state.marks_of(snapshot))
     step.state.snapshots[name] = snapshot
     return snapshot
 
@@ -314,7 +317,8 @@ def _keep_marks(state: State, first: int) -> None:
     for copy in range(first, state.next_view):
         view = state.views[copy] = replace(state.views[copy], inherited=None)
         origin = view.origins[0][0]
-        if view.root == state.views[origin].root and state.is_incomplete(origin):
+        is_old = state.format < INHERITING_FORMAT  # otherwise every copy has them
+        if is_old and view.root == state.views[origin].root and state.is_incomplete(origin):
             state.incomplete.add(copy)
 
 
@@ -355,7 +359,8 @@ def graft_copy(
     more = len(shown.views_below(source))
     require_room(step, parent, more)
     _require_room_in_itself(step, source.key, parent, more)
-    root = _copied(step, shown, source, version)
+    snapshots = [one for one in step.state.snapshots.values() if one.version == version]
+    root = _copied(step, shown, source, version, snapshot=next(iter(snapshots), None))
     foreign = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
     root.maker = step.caller.uid if foreign else 0
     step.attach(parent, name, root)
@@ -384,6 +389,7 @@ def accept(step: Step, op: Accept) -> RolledBack:
     before, fields = f"rollback-{step.version}", _described(step, op)
     done = accepted(step, op, before)
     root = step.forest.inodes[done.view, done.inode]
+    step.state.incomplete.discard(done.view)
     logs.add(step, root, RecordKind.ACCEPT, before=before, **fields)
     return done
 
@@ -441,7 +447,7 @@ def accepted(step: Step, op: Accept, before: str) -> RolledBack:
 def require_complete(state: State, snapshot: Snapshot, *, force: bool) -> None:
     """Raise NotPermitted if a snapshot shows an incomplete view, unless that is forced."""
     views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
-    if not force and any(map(state.is_incomplete, views)):
+    if not force and (snapshot.incomplete or any(map(state.is_incomplete, views))):
         message = "the copy is incomplete"
         raise NotPermitted(message)
 
@@ -503,8 +509,12 @@ def _replace(
     more = len(snapshot.shown.views_below(source)) - len(step.forest.views_below(directory))
     require_room(step, parent, more + int(replaces < 0))
     origin = step.state.origins.pop(replaces, None)
+    heritage = Heritage(step, directory, snapshot, is_accepted=isinstance(op, Accept))
     step.remove(parent, op.name)
-    root = _copied(step, snapshot.shown, source, snapshot.version, identity, replaces)
+    root = _copied(
+        step, snapshot.shown, source, snapshot.version, identity, replaces, snapshot=snapshot
+    )
+    heritage.pass_on()
     step.state.follow(directory.key, root.key)
     root.quota, root.maker, root.log = directory.quota, directory.maker, directory.log
     if origin is not None:
@@ -528,13 +538,15 @@ def _copied(
     version: int,
     identity: Key | None = None,
     replaces: int = -1,
+    *,
+    snapshot: Snapshot | None = None,
 ) -> Inode:
     """Copy a directory and everything below it into new views; return it without a name."""
     origins = shown.views_below(source)
     _require_few(origins)
     require_here(shown, source)
     by_rollback = identity is not None and step.state.format > FIRST_STATE_FORMAT
-    first = step.state.next_view
+    state, first = step.state, step.state.next_view
     copied = shown.clone(source, {origin: first + at for at, origin in enumerate(origins)})
     step.forest.inodes.update(copied.inodes)
     for number, origin in enumerate(origins, first):
@@ -553,6 +565,11 @@ def _copied(
             if identity
             else _origin(step, shown, shown.inodes[origin, root.number], version),
         )
+        if state.format >= INHERITING_FORMAT:
+            continued = state.views.get(replaces if top else origin)
+            view = replace(view, line=continued.line or continued.number if continued else 0)
+            if origin in state.marks_of(snapshot) if snapshot else state.is_incomplete(origin):
+                state.incomplete.add(number)
         enter(step, view)
     for inode in copied.inodes.values():
         inode.version = step.version  # the copy is as new as its view

@@ -10,7 +10,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def test_the_largest_merge_keeps_the_leader(tmp_path) -> None:
-    with LocalCluster.start(directory=tmp_path) as cluster, nokv.connect_sync(cluster.addresses) as fs:
+    with (
+        LocalCluster.start(directory=tmp_path) as cluster,
+        nokv.connect_sync(cluster.addresses) as fs,
+    ):
         deep = "/d" * 20
         files = {str(number): b"1" * 3000 for number in range(MERGE_STEPS_MAX)}
         fs.mkdir(f"/repo{deep}", parents=True)

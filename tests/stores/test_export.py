@@ -17,6 +17,7 @@ import pytest
 from tests.stores.exports import Bucket
 from tests.stores.servers import MinIO
 from tests.unit.client import loopback
+from tests.unit.client.test_incomplete import mark
 
 from nokv import connect_sync
 from nokv.cli.main import main
@@ -692,3 +693,15 @@ def test_the_command_prints_what_it_does(
         0,
         {"key": "a", "state": "deleted", "size": 3},
     )
+
+
+@with_client
+async def test_an_incomplete_workspace_needs_force(fs: AsyncClient, bucket: Bucket) -> None:
+    await fs.workspaces.create("/d/build")
+    await fs.write_bytes("/d/build/a", b"1")
+    await mark(fs, "/d/build")
+    await fs.snapshots.create("/d", "bad")
+    for path, at in (("/d", None), ("/d/build", None), ("/d", "bad")):
+        with pytest.raises(PermissionError):
+            await bucket.export(fs, path, at=at)
+    assert await bucket.export(fs, force=True) == {"build/a": "written"}

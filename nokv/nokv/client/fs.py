@@ -884,6 +884,7 @@ class AsyncClient(ReadHandle):
         replace: bool = True,
         preserve: bool = False,
         keep_links: bool = False,
+        force: bool = False,
         on_outcome: OnOutcome | None = None,
     ) -> None:
         """Copy files and directories like `nokv cp -r`.
@@ -896,8 +897,9 @@ class AsyncClient(ReadHandle):
             preserve: keep modes, times and extended attributes; for root, also owners. A directory
                 or link that cannot get them has a second outcome.
             keep_links: copy a source that is a link as a link, instead of following it.
+            force: also copy a directory that `is_incomplete`.
         """
-        rules = Rules(recursive, replace, keep_links=keep_links)
+        rules = Rules(recursive, replace, keep_links=keep_links, force=force)
         shown: ReadHandle = self
         if at is not None:
             shown = snapshot = self.at(at)
@@ -914,6 +916,7 @@ class AsyncClient(ReadHandle):
         at: str | None = None,
         delete: bool = False,
         allow_empty: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         endpoint: str = "",
         region: str = "",
@@ -932,6 +935,7 @@ class AsyncClient(ReadHandle):
             at: read the directory in this snapshot.
             delete: delete each object in the manifest whose file is gone, unless a file fails.
             allow_empty: let `delete` proceed although the directory has no files.
+            force: export it even if it, or a workspace in it, `is_incomplete`.
             dry_run: report the outcomes, and change nothing.
             endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
             region: the bucket's region, if its server does not name it.
@@ -947,7 +951,9 @@ class AsyncClient(ReadHandle):
         """
         from nokv.client.buckets import export, places  # botocore loads slowly
 
-        wishes = export.Wishes(at, delete, allow_empty, dry_run, on_start, progress, on_outcome)
+        wishes = export.Wishes(
+            at, delete, allow_empty, force, dry_run, on_start, progress, on_outcome
+        )
         target = await places.locate(self._core, url, endpoint, region, profile)
         return await export.export(self, self._options, plain_path(path), target, wishes)
 

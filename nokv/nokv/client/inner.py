@@ -37,7 +37,8 @@ from nokv.client.entries import SKIPPED, entry_of, file_type, has_magic, is_same
 from nokv.client.paths import AnyPath, Components, at, components, join, split
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.reads import shown_path
-from nokv.client.views import plain_path, write_back_of
+from nokv.client.views import plain_path
+from nokv.client.incomplete import write_back_of
 
 # Reading contents.
 from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at

@@ -21,6 +21,7 @@ from nokv.client.cluster.calls import (
     ask,
     change,
     count_volume,
+    find_snapshot,
     on_its_shard,
     with_placed,
 )
@@ -36,6 +37,7 @@ from nokv.client.files.file_objects import (
     Opening,
 )
 from nokv.client.files.origins import Origin, origins_of
+from nokv.client.incomplete import write_back_of
 from nokv.client.paths import AnyPath, Paths, at, components, decode_name, encode_name, texts
 from nokv.client.trees.get import GetTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
@@ -50,6 +52,7 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
     ReadOnly,
+    Stale,
     TooManyLinks,
 )
 from nokv.objects.upload import Progress
@@ -607,6 +610,23 @@ class ReadHandle:
 
         return many.get_files(self._core, files, self._locate, get_one, progress)
 
+    async def is_incomplete(self, path: AnyPath) -> bool:
+        """Return whether a path lies in a workspace that may lack changes of a write-back mount.
+
+        A snapshot answers for the time at which it was made.
+        """
+        if name := self._options.snapshot:
+            view = (await self.stat(path)).view
+            return view in (await find_snapshot(self._core, self._options, name)).incomplete
+        options = self._options._replace(at_version=0)
+        try:
+            found = await write_back_of(self._core, options, await self._at(path))
+        except (NotFound, NotADirectory, Stale):
+            if not self._options.at_version:
+                raise
+            return False  # only the pinned version has it
+        return found is not None and found.is_incomplete
+
     async def get_tree(
         self,
         sources: Paths,
@@ -614,6 +634,7 @@ class ReadHandle:
         *,
         recursive: bool = True,
         update: bool = False,
+        force: bool = False,
         on_start: OnStart | None = None,
         progress: Progress | None = None,
         on_outcome: OnOutcome | None = None,
@@ -621,9 +642,10 @@ class ReadHandle:
         """Download files and directories like `nokv get -r`.
 
         Each file is written as by `get_file`. The rules and arguments are those of `put_tree`. If a
-        publish replaces a source meanwhile, that directory fails with Stale at the end.
+        publish replaces a source meanwhile, that directory fails with Stale at the end. A directory
+        that `is_incomplete` fails with NotPermitted, unless `force` is set.
         """
-        rules, paths = Rules(recursive, update=update), texts(sources)
+        rules, paths = Rules(recursive, update=update, force=force), texts(sources)
         with reporting(on_outcome) as report:
             await GetTree(self, rules, report).run(paths, os.fspath(local), on_start, progress)
 

@@ -23,6 +23,7 @@ from nokv.client.cluster.confine import inside
 from nokv.client.diff import Comparison, Difference
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
+from nokv.client.incomplete import write_back_of
 from nokv.client.merging.merger import Directory, Wishes, merge
 from nokv.client.merging.results import MergeResult
 from nokv.client.paths import AnyPath, Components, components, decode_name, join
@@ -39,7 +40,6 @@ from nokv.client.views import (
     replace_contents,
     send_snapshot,
     temporary_snapshot,
-    write_back_of,
 )
 from nokv.errors import (
     AlreadyExists,

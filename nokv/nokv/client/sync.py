@@ -517,6 +517,7 @@ class SyncReadHandle(Facade[R]):
     imported_from = _sync(ReadHandle.imported_from)
     get_file = _sync(ReadHandle.get_file)
     get_files = _at_once(_sync_iterator(ReadHandle.get_files))
+    is_incomplete = _sync(ReadHandle.is_incomplete)
     get_tree = _sync(ReadHandle.get_tree)
     warm = _sync(ReadHandle.warm)
 

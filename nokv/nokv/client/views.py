@@ -31,6 +31,7 @@ from nokv.client.cluster.session import Session
 from nokv.client.cluster.shards import LISTING_S
 from nokv.client.entries import file_type
 from nokv.client.files.locks import AsyncLock
+from nokv.client.incomplete import write_back_of
 from nokv.client.paths import AnyPath, Components, components, encode_name, join, split
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle, shown_path
@@ -46,7 +47,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.types.commands import Op, PinView, RemoveTree, UnpinView, VersionIs
-from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN, SYMLINK_HOPS_MAX
 from nokv.types.reads import (
     AttrReply,
@@ -80,7 +81,6 @@ from nokv.types.views import (
     WorkspaceConvert,
     WorkspaceCreate,
 )
-from nokv.types.write_back import GetWriteBack, WriteBackReply
 from nokv.wire.codec import expect
 
 HAS_DEFAULT_LIST: Final = 2
@@ -455,17 +455,6 @@ class Workspaces(Part):
             return attr
         message = f"{shown_path(path)} is not a workspace"
         raise InvalidArgument(message, hint="list the workspaces: nokv workspace list")
-
-
-async def write_back_of(core: Core, options: Options, at: At) -> WriteBackReply | None:
-    """Return the write-back state of the view that has an address; None: its shard is too old."""
-
-    async def read(there: Core) -> WriteBackReply | None:
-        if not await there.speaks(WRITE_BACK_FORMAT):
-            return None
-        return await query(there, options, GetWriteBack(at), WriteBackReply)
-
-    return await on_shard(core, options, at, read, ask=True)
 
 
 async def followed(core: Core, options: Options, path: AnyPath) -> tuple[Components, bytes]:

@@ -67,6 +67,9 @@ SAFE_MERGE_FORMAT: Final = 19
 KMS_FORMAT: Final = 19
 """From this format on, a volume can name the key with which its store encrypts."""
 
+INHERITING_FORMAT: Final = 19
+"""From this format on, copies inherit the mark "incomplete", and an accept keeps nested clones."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

@@ -176,6 +176,9 @@ UNDOS_MAX = 600
 LOG_RECORDS_MAX = 1000
 """The newest records that the log of a directory retains."""
 
+ACCEPT_LOGS_MAX = 16_384
+"""Logs of plain directories that an accept keeps: those of the youngest ones in its views."""
+
 MESSAGE_BYTES_MAX = 4096
 """The message of a snapshot or merge, and the command line of a private copy."""
 

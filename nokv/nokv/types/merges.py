@@ -139,6 +139,8 @@ class SidesReply(Lenient, frozen=True, tag=43):
     the source never got, so they would look as if the source had reversed them."""
     is_update: bool = False
     """The target is the caller's own clone, so the source's changes need no rights there."""
+    is_incomplete: bool = False
+    """The source may lack changes, so the merge needs `force`."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

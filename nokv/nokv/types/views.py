@@ -258,6 +258,8 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     identity: tuple[int, int] = (0, 0)
     """(view, inode) of the directory; it stays the same after moves and rollbacks."""
     message: str = ""
+    incomplete: tuple[int, ...] = ()
+    """Its views that were incomplete, because a write-back mount had lost changes."""
 
     @property
     def path_text(self) -> str:

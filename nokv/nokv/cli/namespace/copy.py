@@ -31,7 +31,7 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(
         parser, "-f --force",
-        "has no effect: cp never asks, and replaces only files that you may write",
+        "also copy a directory that is marked as incomplete; cp never asks",
     )  # fmt: skip
     add_flag(parser, "-n --no-replace", "fail for files that exist")
     add_flag(
@@ -53,6 +53,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
         replace=not options.no_replace,
         preserve=options.preserve or options.archive,
         keep_links=options.archive,
+        force=options.force,
         on_outcome=failures,
     )
     return failures.finish()

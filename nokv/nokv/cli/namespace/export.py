@@ -26,6 +26,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     add_at(parser)
     add_flag(parser, "--delete", "delete the objects of earlier exports whose files are gone")
     add_flag(parser, "--allow-empty", "let --delete proceed although the directory has no files")
+    add_flag(parser, "--force", "export the directory even if it is marked as incomplete")
     add_flag(parser, "--dry-run", "list what would be written and deleted, and change nothing")
     add_flag(parser, "--json", "print a JSON object for each key that differs, then the totals")
     for flag, metavar, text in (
@@ -60,6 +61,7 @@ async def _export(fs: AsyncClient, options: argparse.Namespace) -> int:
             at=options.at or None,
             delete=options.delete,
             allow_empty=options.allow_empty,
+            force=options.force,
             dry_run=options.dry_run,
             endpoint=options.endpoint,
             region=options.region,

@@ -143,6 +143,7 @@ def add_get(parser: argparse.ArgumentParser) -> None:
     ).required = False  # fmt: skip
     add_flag(parser, "-r -R --recursive", "copy directories too")
     add_flag(parser, "-u --update", UPDATE_HELP)
+    add_flag(parser, "--force", "also copy a directory that is marked as incomplete")
     add_at(parser)
     set_command(parser, with_reader(_get))
 
@@ -168,6 +169,7 @@ async def _get(fs: ReadHandle, options: argparse.Namespace) -> int:
             options.paths,
             options.local,
             recursive=options.recursive,
+            force=options.force,
             update=options.update,
             on_start=bar.start,
             progress=bar.advance,

@@ -58,6 +58,7 @@ class Wishes(NamedTuple):
     at: str | None
     delete: bool
     allow_empty: bool
+    force: bool
     dry_run: bool
     on_start: OnStart | None
     progress: Progress | None
@@ -80,7 +81,7 @@ async def export(
     with closing(bucket), scratch_errors(), closing(open_scratch()) as database:
         async with tree_at(fs, options, decode_name(path), wishes.at, database) as tree:
             work = _Export(core, tree, bucket, database, run, wishes)
-            await tree.walk(target.place, work.report)
+            await tree.walk(target.place, work.report, force=wishes.force)
             return await work.run(lister)
 
 

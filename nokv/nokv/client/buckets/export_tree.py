@@ -28,6 +28,7 @@ from nokv.client.entries import SKIPPED, Entry, file_type
 from nokv.client.files import many
 from nokv.client.files.bodies import EAGER_CHUNKS, fetch_map
 from nokv.client.files.publish import in_parallel
+from nokv.client.incomplete import incomplete
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.errors import (
@@ -132,9 +133,12 @@ class Tree:
 
             yield read
 
-    async def walk(self, place: Place, report: Callable[[Exported], None]) -> None:
-        """Fill `wanted` and `skipped`, and report the names that fail."""
-        wanted = self.wanted
+    async def walk(self, place: Place, report: Callable[[Exported], None], *, force: bool) -> None:
+        """Fill `wanted` and `skipped`, and report the names that fail.
+
+        Raises NotPermitted for an incomplete directory, unless that is forced.
+        """
+        wanted, views = self.wanted, set[int]()
 
         def leave_out(key: str, error: OSError) -> None:
             report(Exported(key, "failed", error=error))
@@ -147,7 +151,11 @@ class Tree:
                 else:
                     leave_out(row.key, error)
 
-        async def add_directory(folder: str) -> None:
+        async def add_directory(folder: str, view: int = -1) -> None:
+            if not force and view not in views:
+                if await self._handle(folder).is_incomplete(self.path_of(folder)):
+                    raise incomplete(self.path_of(folder), "export it with --force")
+                views.add(view)
             content = FOLDER
             files: list[Row] = []
             async for entry in self._handle(folder).scandir(self.path_of(folder)):
@@ -165,7 +173,7 @@ class Tree:
                 content = FILLED
                 if entry.is_dir():
                     try:
-                        await add_directory(key)
+                        await add_directory(key, entry.attr.view)
                     except SKIPPED as error:
                         leave_out(key, error)
                     continue

@@ -19,6 +19,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.stage import Stage, staged
 from nokv.client.files.upload import uploading
+from nokv.client.incomplete import incomplete
 from nokv.client.merging.comparing import Comparison
 from nokv.client.merging.conflicts import Conflicts
 from nokv.client.merging.contents import Contents
@@ -176,6 +177,8 @@ class _Attempt(Part):
         start = reserved.snapshot_of(*copy) if copy else ""
         read = GetSides(seen, given, start, undoes)
         sides = await query(self._home, self._options, read, SidesReply)
+        if sides.is_incomplete and not wishes.force:  # also if it has lost all its changes
+            raise incomplete(tops[-1], "merge it with --force")
         self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
         ours, theirs, ignore = await self._patterns(sides, tops)
         is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)

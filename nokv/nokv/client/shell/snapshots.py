@@ -64,7 +64,13 @@ async def restore_part(fs: AsyncClient, path: str, snapshot: str, on_outcome: On
             return
         source = child(was, ".") if is_refilled else was
         await fs.copy_tree(
-            source, path, at=snapshot, preserve=True, keep_links=True, on_outcome=on_outcome
+            source,
+            path,
+            at=snapshot,
+            preserve=True,
+            keep_links=True,
+            force=True,
+            on_outcome=on_outcome,
         )
     finally:
         if is_protected and not is_refilled:  # otherwise it has the mode in the snapshot now

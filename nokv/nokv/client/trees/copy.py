@@ -55,9 +55,8 @@ class CopyTree(IntoNamespace):
         if self._snapshot is None and await self._is_inside(top.target, top.attr):
             message = f"{top.source} cannot be copied into itself"
             raise NotSupported(message, hint=Remedy.CLONE)
-        found = listed(
-            self._shown, top._replace(source=posixpath.normpath(top.source)), self.report
-        )
+        plain = top._replace(source=posixpath.normpath(top.source))
+        found = listed(self._shown, plain, self.report, force=self.rules.force)
         yield await anext(found)
         copy = await self.fs.stat(top.target)
         skipped: tuple[str, ...] = ()

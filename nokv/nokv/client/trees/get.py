@@ -93,7 +93,9 @@ class GetTree(TreeCopy):
     async def items(self, top: Item) -> AsyncIterator[Item]:
         """List everything first: through a mount, the copy may lie inside its source."""
         self._tops.append(top)
-        for item in [one async for one in listed(self._fs, top, self.report)]:
+        for item in [
+            one async for one in listed(self._fs, top, self.report, force=self.rules.force)
+        ]:
             yield item
 
     async def make_directory(self, item: Item) -> None:

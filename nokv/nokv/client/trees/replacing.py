@@ -34,6 +34,7 @@ class Rules(NamedTuple):
     replace: bool = True
     update: bool = False
     keep_links: bool = False
+    force: bool = False
 
 
 def decide(source: Attr, there: Attr, rules: Rules, *, is_local: bool) -> Verdict:

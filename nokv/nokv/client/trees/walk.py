@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import ClassVar, Protocol
 
 from nokv.client.entries import SKIPPED, Entry, file_type
+from nokv.client.incomplete import incomplete
 from nokv.client.paths import AnyPath, basename, child
 from nokv.client.trees.outcomes import Item, Outcome, Report
 from nokv.client.trees.replacing import Rules, decide, link_in_the_way
@@ -21,6 +22,7 @@ from nokv.errors import (
     IsADirectory,
     NotADirectory,
     NotFound,
+    NotPermitted,
     NotSupported,
     Remedy,
 )
@@ -42,6 +44,7 @@ class Lister(Reader, Protocol):
     """The namespace as a source: a `ReadHandle`."""
 
     async def is_dir(self, path: str) -> bool: ...
+    async def is_incomplete(self, path: str) -> bool: ...
     async def listxattr(self, path: AnyPath) -> list[str]: ...
     async def getxattr(self, path: AnyPath, name: str) -> bytes: ...
     def scandir(self, path: str) -> AsyncIterator[Entry]: ...
@@ -55,18 +58,25 @@ async def look_up(fs: Reader, path: str, *, follow: bool = True) -> Attr | None:
         return None
 
 
-async def listed(fs: Lister, top: Item, report: Report | None) -> AsyncIterator[Item]:
+async def listed(
+    fs: Lister, top: Item, report: Report | None, *, force: bool = False
+) -> AsyncIterator[Item]:
     """Yield a name and everything below it, each directory just before its entries.
 
     With `report`, leave out the directories below that have disappeared or cannot be read.
+    Without `force`, an incomplete directory cannot be read.
     """
     if top.file_type != FileType.DIRECTORY:
         yield top
         return
-    waiting = [top]
+    waiting, views = [top], set[int]()
     while waiting:
         directory, below = waiting.pop(), []
         try:
+            if not force and directory.attr.view not in views:
+                if await fs.is_incomplete(directory.source):
+                    raise incomplete(directory.source, "copy it with nokv cp or get, and --force")
+                views.add(directory.attr.view)
             entries = fs.scandir(directory.source)
             entry = await anext(entries, None)
             yield directory
@@ -78,10 +88,10 @@ async def listed(fs: Lister, top: Item, report: Report | None) -> AsyncIterator[
                 else:
                     yield item
                 entry = await anext(entries, None)
-        except (NotFound, NotADirectory, *SKIPPED) as error:
+        except (NotFound, NotADirectory, NotPermitted, *SKIPPED) as error:
             if report is None or directory is top:
                 raise
-            if isinstance(error, SKIPPED):
+            if isinstance(error, (NotPermitted, *SKIPPED)):
                 report.add(directory, "failed", error, directory.source)
         waiting += reversed(below)
 

@@ -47,7 +47,7 @@ from nokv.state.views import snapshots
 from nokv.state.views.bases import base_name, find_base, load_cloned, move_base
 from nokv.state.views.lifecycle import subject_of
 from nokv.types.commands import Merge
-from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT
 from nokv.types.limits import (
     IGNORED_BYTES_MAX,
     MERGE_CHECKS_MAX,
@@ -205,7 +205,8 @@ def _replace(ctx: Context, op: Merge, seen: Snapshot, before: str) -> tuple[int,
         message = "the root cannot be replaced"
         raise InvalidArgument(message, hint="merge less at a time, with --ignore")
     accept = Accept(At(*holder[:2]), holder[2], op.seen, op.replacement, seen.path, op.keep_ns)
-    done = take_copy(ctx, accept, before)
+    # The prepared copy has inherited the target's own marks.
+    done = take_copy(ctx, replace(accept, force=ctx.counters.format >= INHERITING_FORMAT), before)
     return done.view, done.inode
 
 

@@ -47,7 +47,7 @@ from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.visiting import visit
 from nokv.state.views import numbers
-from nokv.state.views.lifecycle import Shown
+from nokv.state.views.lifecycle import Shown, shown_by
 from nokv.types.commands import Merge, MergeStep, MergeSteps
 from nokv.types.events import EventKind
 from nokv.types.formats import SAFE_MERGE_FORMAT
@@ -211,7 +211,8 @@ class _Copier:
             if one.in_view in views:
                 views.add(one.view)
                 nested.append(one)
-        return Shown(view, view_of(self._source, view).root, self._snapshot.version, tuple(nested))
+        root = view_of(self._source, view).root
+        return replace(shown_by(self._snapshot), view=view, ino=root, nested=tuple(nested))
 
     def _make(self, ctx: Context, found: Found, parent: Found, op: Bring) -> None:
         view, old, name = parent.view, found.inode, op.name

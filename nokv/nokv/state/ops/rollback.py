@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nokv.errors import InvalidArgument, PredicateFailed, quoted
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import Context, need_inode, view_of
+from nokv.state.ops import succession
 from nokv.state.ops.remove import find_entry, need_directory
 from nokv.state.ops.replacing import replaced_at
 from nokv.state.ops.set_quota import set_limits
@@ -45,7 +46,7 @@ from nokv.state.views.lifecycle import (
 from nokv.state.views.snapshots import need_snapshot
 from nokv.state.views.touched import need_unchanged
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT, MERGE_FORMAT
 from nokv.types.logs import RecordKind
 from nokv.types.views import Accept, Rollback, RolledBack
 
@@ -78,6 +79,8 @@ def accept(ctx: Context, op: Accept) -> RolledBack:
     """Replace the contents of an unchanged directory by those of a copy."""
     fields = _of_copy(ctx, op) if ctx.counters.format >= MERGE_FORMAT else {}
     done = take_copy(ctx, op, _automatic(ctx))
+    if (view := view_of(ctx.txn, done.view)).incomplete:  # the caller has checked the files
+        ctx.store_view(done.view, replace(view, incomplete=False))
     add_record(ctx, done.view, done.inode, RecordKind.ACCEPT, before=done.name, **fields)
     return done
 
@@ -163,6 +166,11 @@ def _replace(
         ctx.successors.append((replaced, copy.number, snapshot.inode))
     for old in subject.nested:
         _note_successor(ctx, old, snapshot, copy, is_accepted=isinstance(op, Accept))
+    logs: list[succession.Move] = []
+    if ctx.counters.format >= INHERITING_FORMAT and isinstance(op, Accept):
+        copy, logs = succession.after_accept(ctx, subject, snapshot, copy)
+    elif ctx.counters.format >= INHERITING_FORMAT:
+        succession.after_rollback(ctx, subject, snapshot, copy)
     was = ctx.usage(before.view, before.ino)
     replaces = None
     if newer:
@@ -170,6 +178,7 @@ def _replace(
         replaces = before.view, before.ino, since
     detach(ctx, parent.view, before.view, before.ino, before.inode)
     make_copy(ctx, copy)
+    succession.move_logs(ctx, logs)
     touch_directory(ctx, parent.view, parent.ino, parent.inode)
     now = ctx.usage(copy.number, snapshot.inode)
     limits = was.entries_max, was.size_bytes_max

@@ -21,7 +21,7 @@ from nokv.state.store.records import Snapshot, View, Writer
 from nokv.state.store.txn import Txn
 from nokv.state.tree.access import need_root
 from nokv.state.tree.resolve import resolve
-from nokv.state.views.lifecycle import is_incomplete, is_live
+from nokv.state.views.lifecycle import incomplete_in, is_incomplete, is_live, shown_by
 from nokv.types.commands import (
     INTERNAL_OPS,
     DelegateWrites,
@@ -129,10 +129,15 @@ def is_reachable(source: Source, view: int) -> bool:
     return True
 
 
+def lacks_changes(source: Source, snapshot: Snapshot) -> bool:
+    """Whether a view that a snapshot shows was incomplete then, or is now."""
+    now = replace(shown_by(snapshot), incomplete=None)
+    return bool(snapshot.incomplete or incomplete_in(source, now))
+
+
 def need_complete(source: Source, snapshot: Snapshot, verb: str = "accept") -> None:
-    """Raise NotPermitted if a view that a snapshot shows is incomplete."""
-    views = snapshot.view, *(one.view for one in snapshot.nested)
-    if any(is_incomplete(source, view_of(source, view)) for view in views):
+    """Raise NotPermitted if a snapshot `lacks_changes`."""
+    if lacks_changes(source, snapshot):
         message = "the copy is incomplete: its mount ended before all changes were stored"
         raise NotPermitted(message, hint=f"check its files, then {verb} it with --force")
 

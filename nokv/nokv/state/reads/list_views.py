@@ -21,7 +21,7 @@ from nokv.state.tree.cover import cover_of
 from nokv.state.tree.reach import may_reach
 from nokv.state.tree.visiting import is_open, need_open
 from nokv.state.views.bases import load_cloned
-from nokv.state.views.lifecycle import depth_of, identity_of, origin_at
+from nokv.state.views.lifecycle import depth_of, identity_of, incomplete_in, origin_at, shown_by
 from nokv.state.views.snapshots import is_over, need_snapshot, snapshots_of
 from nokv.types.limits import PAGE_MAX
 from nokv.types.values import Caller
@@ -98,6 +98,7 @@ def _snapshot_reply(
         tuple(given_name(number, need_backup(source, number)) for number in named),
         s.identity,
         s.message,
+        incomplete_in(source, shown_by(s)),
     )
 
 

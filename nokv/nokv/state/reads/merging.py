@@ -16,6 +16,7 @@ from nokv.errors import (
 )
 from nokv.state.arguments import check_at
 from nokv.state.context import is_directory, load_usage
+from nokv.state.ops.write_back import lacks_changes
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
 from nokv.state.reads.paging import page_of_entries
@@ -82,7 +83,8 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     theirs, ours = (_shown(shard, caller, regions_of(shard, one)) for one in (source, seen))
     is_own = own_clone(shard, caller, seen, clone) is not None
     is_update = is_own and txn.counters.format >= SAFE_MERGE_FORMAT
-    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, is_update)
+    is_marked = not request.undoes and lacks_changes(shard, source)
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, is_update, is_marked)
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:

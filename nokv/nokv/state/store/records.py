@@ -249,6 +249,9 @@ class View(Strict, frozen=True):
     """The number by which tokens refer to it, or 0. Views that it has replaced have the same."""
     token: Annotated[int, since(17)] = 0
     """The token that made this copy, and so could read its origin; 0 without one."""
+    line: Annotated[int, since(19)] = 0
+    """The first of the views that it continues, as a replacement or in a copy of a directory above;
+    0 if that is itself."""
 
 
 class TrashEntry(Strict, frozen=True):
@@ -353,6 +356,8 @@ class Snapshot(Strict, frozen=True):
     message: Annotated[str, since(16)] = ""
     token: Annotated[int, since(17)] = 0
     """The token that made it, or 0."""
+    incomplete: Annotated[tuple[int, ...] | None, since(19)] = None
+    """Its views that were incomplete; None if it was made under an older format."""
 
 
 class Cloned(Strict, frozen=True):

@@ -36,7 +36,7 @@ from nokv.state.store.records import Dentry, Inode, Nested, Pin, Snapshot, View,
 from nokv.state.views.bases import end_cloned
 from nokv.state.views.pins import add_pin
 from nokv.state.views.snapshots import Subject
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX, VIEW_DEPTH_MAX
 from nokv.types.values import FileType
 
@@ -240,17 +240,37 @@ class Shown(msgspec.Struct, frozen=True):
     ino: int
     version: int
     nested: tuple[Nested, ...]
+    incomplete: tuple[int, ...] | None = None
+    """As in `Snapshot`; None: the present marks count."""
+
+
+def incomplete_in(source: Source, shown: Shown) -> tuple[int, ...]:
+    """Return the views of a state that may lack changes."""
+    if shown.incomplete is not None:
+        return shown.incomplete
+    views = shown.view, *(one.view for one in shown.nested)
+    return tuple(view for view in views if is_incomplete(source, view_of(source, view)))
+
+
+def line_of(source: Source, view: int) -> int:
+    """Return the number that a view shares with those that continue it (`View.line`)."""
+    return view_of(source, view).line or view
 
 
 def subject_of(ctx: Context, view: int, ino: int, inode: Inode) -> Subject:
     """Return a directory as the subject of a snapshot. Raises ResultTooLarge."""
     nested = nested_below(ctx, view, ino)
-    return Subject(view, ino, inode.uid, identity_of(ctx.txn, view, ino), nested)
+    marked = None
+    if ctx.counters.format >= INHERITING_FORMAT:
+        marked = incomplete_in(ctx.txn, Shown(view, ino, 0, nested))
+    return Subject(view, ino, inode.uid, identity_of(ctx.txn, view, ino), nested, marked)
 
 
 def shown_by(snapshot: Snapshot) -> Shown:
     """Return what a copy of a snapshot shows."""
-    return Shown(snapshot.view, snapshot.inode, snapshot.version, snapshot.nested)
+    return Shown(
+        snapshot.view, snapshot.inode, snapshot.version, snapshot.nested, snapshot.incomplete
+    )
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -278,6 +298,8 @@ def plan_copy(
     Raises ResultTooLarge.
     """
     number, source = _plan(ctx, shown.view, shown.version), view_of(ctx.txn, shown.view)
+    inherits = ctx.counters.format >= INHERITING_FORMAT
+    marked = set(incomplete_in(ctx.txn, shown) if inherits or moved else ())
     outer = View(
         shown.ino,
         ctx.version,
@@ -290,7 +312,8 @@ def plan_copy(
         maker=maker,
         moved=moved,
         restorer=restorer,
-        incomplete=moved and shown.ino == source.root and is_incomplete(ctx.txn, source),
+        incomplete=shown.view in marked and (inherits or shown.ino == source.root),
+        line=line_of(ctx.txn, replaces) if inherits and replaces else 0,
         token=ctx.caller.token,
     )
     copies = {shown.view: number}
@@ -309,7 +332,8 @@ def plan_copy(
             replaces=None,
             identity=(inner, source.root),
             maker=source.maker,
-            incomplete=moved and is_incomplete(ctx.txn, source),
+            incomplete=one.view in marked,
+            line=line_of(ctx.txn, one.view) if inherits else 0,
         )
         views.append((inner, record))
     return Copy(number, tuple(views))

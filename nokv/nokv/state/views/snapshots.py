@@ -158,6 +158,7 @@ class Subject(msgspec.Struct, frozen=True):
     identity: tuple[int, int]
     nested: tuple[Nested, ...]
     """The views below it."""
+    incomplete: tuple[int, ...] | None
 
 
 def hold(
@@ -205,6 +206,7 @@ def hold(
         join_track(ctx, subject.view, subject.ino) if tracked else 0,
         message,
         token,
+        subject.incomplete,
     )
     for view in _views(snapshot):
         pin = Pin(0, snapshot.snapshot, until_cluster_ns=snapshot.until_cluster_ns)
