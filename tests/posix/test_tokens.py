@@ -157,6 +157,15 @@ def test_a_run_outlives_its_token(namespace, top, operator, nokv_cluster) -> Non
 
 
 @pytest.mark.mount
+def test_a_run_names_the_place_of_its_copy_after_a_renewal(namespace, top, operator, nokv_cluster):
+    (first,) = (one for one in operator.tokens.list() if one.name == top[1:])
+    script = shlex.quote(f"{renewing(top, operator, nokv_cluster)}; echo 1 > new")
+    run = f"{COMMAND} run --from {top}/results --on $M --name kept -- sh -ec {script} 2>&1"
+    assert first.scopes[-1].place in namespace.shell(run)
+    assert operator.read(f"{first.scopes[-1].place}/run-{UID}/kept/new") == b"1\n"
+
+
+@pytest.mark.mount
 @pytest.mark.allow_logs("token")
 def test_a_revoked_mount_refuses_and_can_be_unmounted(namespace, top, operator) -> None:
     namespace.mount()

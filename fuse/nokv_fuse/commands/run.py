@@ -280,6 +280,19 @@ def _say_next(
         words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
         _say(f"{verb}: {output.command(options.printed, 'run', *words)}")
     _say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
+    _warn_if_renewed(name, options)
+
+
+def _warn_if_renewed(name: str, options: argparse.Namespace) -> None:
+    """Say how to reach a copy that belongs to an earlier token than the one in the file."""
+    from nokv.types.tokens import hash_secret, id_of, label_of
+
+    token = getattr(options, "own_token", "")
+    if not isinstance(token, str) and token.first != token.last:
+        label = label_of(id_of(hash_secret(token.first)))
+        text = f"copy {name} belongs to the token with which this run began, not to the renewed one"
+        hint = f"use that token; or an operator can merge it from /.nokv/token-{label} for a week"
+        output.warn(text, hint)
 
 
 def _say(text: str) -> None:
