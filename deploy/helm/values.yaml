@@ -9,6 +9,8 @@ bucket:
   # The URL of an S3 server other than AWS, and its region. Fixed, too.
   endpoint: ""
   region: ""
+  # The KMS key with which S3 encrypts a new or restored volume. Later: nokv volume encrypt KEY.
+  kmsKey: ""
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Each key of it becomes a variable,
   # and a file in /etc/nokv/bucket. Write "" if the pods have a role instead.
   secret: null

@@ -112,6 +112,9 @@ spec:
             {{- with .Values.bucket.region }}
             - {{ print "--region=" . | quote }}
             {{- end }}
+            {{- with .Values.bucket.kmsKey }}
+            - {{ print "--kms-key=" . | quote }}
+            {{- end }}
             {{- with .Values.nodes.restore }}
             - {{ print "--restore=" . | quote }}
             {{- end }}

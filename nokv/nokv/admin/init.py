@@ -33,6 +33,7 @@ from nokv.server.datadir import (
     read_identity,
     write_durably,
 )
+from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP, INLINE_BYTES_MAX
 from nokv.types.values import Volume
 from nokv.wire.address import parse_address
@@ -59,6 +60,8 @@ class StoreSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Bucket name, or the absolute directory of a local store."""
     prefix: str = ""
     region: str = ""
+    kms_key: str = ""
+    """The key with which S3 encrypts the objects; empty: the bucket decides."""
     inline_max: int = INLINE_BYTES_MAX
     """Maximum size of bodies that are stored in the metadata."""
 
@@ -86,6 +89,7 @@ def init_cluster(
         members=checked_members(members, tls=config.tls.enabled),
         root_uid=os.getuid(),
         root_gid=os.getgid(),
+        kms_key=store.kms_key or msgspec.UNSET,
     )
     identity = _identity(cluster, node, config)
     if len(cluster.members) > 1 and join_file is None:
@@ -237,6 +241,8 @@ def new_volume(store: StoreSpec) -> Volume:
         raise ConfigError(
             message, hint="use an absolute path, because all nodes and clients need it"
         )
+    if flaw := kms_key_flaw(store.kms_key, store.kind):
+        raise ConfigError(flaw, hint="correct --kms-key")
     if not 0 <= store.inline_max <= INLINE_BYTES_CAP:
         raise ConfigError(
             f"inline_max is out of range: {store.inline_max}",

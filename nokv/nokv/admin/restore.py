@@ -44,6 +44,7 @@ from nokv.backup.manage import read_manifest, verify_stream
 from nokv.errors import (
     BackupDamaged,
     BackupGone,
+    ConfigError,
     DataDirectoryError,
     ForeignVolume,
     WrongCluster,
@@ -52,6 +53,8 @@ from nokv.kv.errors import StoreFailed
 from nokv.kv.image import restore_image
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.port import ObjectStore
+from nokv.objects.retry import RetryingStore
+from nokv.objects.s3 import S3Store
 from nokv.objects.volume import check_volume
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import (
@@ -71,6 +74,7 @@ from nokv.server.datadir import (
 )
 from nokv.state.machine import StateMachine
 from nokv.state.ops.backup import backups_of, origin_of
+from nokv.state.ops.encryption import decode_kms_key
 from nokv.state.ops.internal import STEP_MAX
 from nokv.state.store import keys
 from nokv.state.store.families import Family
@@ -85,6 +89,7 @@ from nokv.types.commands import (
     Reap,
     RemoveTree,
 )
+from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import SESSION_TTL_NS_MIN
 from nokv.types.results import Reaped, Result, SessionOpened
 from nokv.types.shards import ListPlaced, PlacedReply, ShardMember
@@ -170,12 +175,14 @@ async def restore(
     held: bool = True,
     name: str = "",
     identity: NodeFile | None = None,
+    kms_key: str = "",
 ) -> Restored:
     """Create the data directory of `config` from the backup in the file `source`.
 
     With `held` False, the restore continues even if the backup's cluster no longer retains it. The
     mark is written in any case, for other clusters that share the bucket. Errors refer to the
     backup by `name` or by its file. Without `identity`, the new cluster gets a random id and token.
+    `kms_key` replaces the KMS key of the backup.
 
     Raises:
         BackupDamaged: the backup is damaged; nothing was created.
@@ -193,7 +200,7 @@ async def restore(
     try:
         before = _cut_short(data_dir)
         init.refuse_initialised(data_dir)
-        identity = identity or _identity(head, before, MemberAddress(node, peer, rpc))
+        identity = identity or _identity(head, before, MemberAddress(node, peer, rpc), kms_key)
         encoded = msgspec.json.format(msgspec.json.encode(identity), indent=2)
         write_durably(data_dir / RESTORING_FILE, encoded)
         _receive(source, data_dir)
@@ -209,6 +216,7 @@ async def restore(
                     _end_nameless(kv, trees)
                 else:
                     lineage = _lineage(kv)
+                    _encrypt(kv, head, store, kms_key)
                     await check_allowed(store, head, held=held)
                     trees = _lead_here(kv, identity.cluster.members[0])
                 _reap(kv)
@@ -227,8 +235,7 @@ async def restore(
             _rename(_made(data_dir, image.shard), state_path(data_dir, image.shard))
             if image.shard:
                 write_durably(home(data_dir, image.shard) / IDENTITY_FILE, encoded)
-        linked = [where for _, where in lineage]
-        await mark(store, head, identity.cluster.cluster, linked, held=held)
+        await mark(store, head, identity.cluster.cluster, [one for _, one in lineage], held=held)
         if join_file is not None:
             write_durably(join_file, msgspec.json.format(msgspec.json.encode(identity.cluster)))
         give_to_owner(data_dir)
@@ -288,7 +295,7 @@ def _receive(source: Path, data_dir: Path) -> None:
         raise DataDirectoryError(str(error)) from error
 
 
-def _identity(head: Head, before: NodeFile | None, member: MemberAddress) -> NodeFile:
+def _identity(head: Head, before: NodeFile | None, member: MemberAddress, kms_key: str) -> NodeFile:
     """Return the identity of the new cluster's first node.
 
     An interrupted restore continues with its own identity.
@@ -300,11 +307,23 @@ def _identity(head: Head, before: NodeFile | None, member: MemberAddress) -> Nod
         members=(member,),
         root_uid=os.getuid(),
         root_gid=os.getgid(),
+        kms_key=kms_key or msgspec.UNSET,
     )
     if cluster.cluster == head.cluster:
         raise WrongCluster("a restored cluster must have its own id")
     incarnation = before.incarnation if before else secrets.randbits(62) + 1
     return NodeFile(node=member.node, incarnation=incarnation, cluster=cluster)
+
+
+def _encrypt(kv: KV, head: Head, store: ObjectStore, given: str) -> None:
+    """Let the store and the state use the given KMS key, or else that of the backup."""
+    if flaw := kms_key_flaw(given, head.volume.kind):
+        raise ConfigError(flaw, hint="correct --kms-key")
+    stored = decode_kms_key(kv.get(Family.META, keys.KMS_KEY))
+    if given and stored is not None:  # otherwise the worker records it
+        kv.write(Family.META, [(keys.KMS_KEY, msgspec.msgpack.encode(given))])
+    if isinstance(store, RetryingStore) and isinstance(store.inner, S3Store):
+        store.inner.use_kms_key(given or stored or "")
 
 
 def _lineage(kv: KV) -> tuple[tuple[str, str], ...]:

@@ -165,7 +165,8 @@ async def prepare(config: NodeConfig, wanted: Wanted, waits: Callable[[str], Non
 
 async def attempt(config: NodeConfig, wanted: Wanted) -> str:
     """Do what is possible now for an empty directory. Return why it must wait, or "" if done."""
-    store = open_store(wanted.store).inner  # without retries, so that the reason shows at once
+    # Without retries, so that the reason shows at once.
+    store = open_store(wanted.store, kms_key=wanted.store.kms_key).inner
     try:
         await _Attempt(config, wanted, store).run()
     except _REFUSALS:
@@ -261,6 +262,7 @@ class _Attempt:
             members=tuple(members),
             root_uid=record.root_uid,
             root_gid=record.root_gid,
+            kms_key=self._wanted.store.kms_key or msgspec.UNSET,
         )
 
     def _founders_identity(self, record: Founding) -> NodeFile:
@@ -363,6 +365,7 @@ class _Attempt:
                 silence_ns=SILENCE_NS,
                 name=source,
                 identity=self._founders_identity(record),
+                kms_key=self._wanted.store.kms_key,
             )
         finally:
             await store.close()

@@ -53,7 +53,7 @@ def is_claimed(location: Location) -> bool:
     return bool(_ask(location, ask))
 
 
-def claim(volume: Volume, claimed: Path) -> None:
+def claim(volume: Volume, claimed: Path, kms_key: str = "") -> None:
     """Mark the store as this volume's, as its nodes do when they start (see `take_store`).
 
     Does nothing if the store does not answer, because it may do so later.
@@ -65,14 +65,16 @@ def claim(volume: Volume, claimed: Path) -> None:
     async def ask(store: ObjectStore) -> None:
         await take_store(store, volume.volume, claimed)
 
-    _ask(volume, ask)
+    _ask(volume, ask, kms_key)
 
 
-def _ask(location: Location, request: Callable[[ObjectStore], Awaitable[T]]) -> T | None:
+def _ask(
+    location: Location, request: Callable[[ObjectStore], Awaitable[T]], kms_key: str = ""
+) -> T | None:
     """Send requests without retries. Return None if there is no answer."""
 
     async def main() -> T | None:
-        store = open_store(location).inner
+        store = open_store(location, kms_key=kms_key).inner
         try:
             async with asyncio.timeout(ANSWER_S):
                 return await request(store)

@@ -333,7 +333,7 @@ async def _volume_store(volume: VolumeReply, patience_s: float = 0.0) -> Finding
     place = "/".join(part for part in (volume.endpoint.rstrip("/"), volume.bucket) if part)
     subject = f"{volume.kind} store {place}"
     try:
-        store = open_store(volume, RetryPolicy(deadline_s=REQUEST_S))
+        store = open_store(volume, RetryPolicy(deadline_s=REQUEST_S), kms_key=volume.kms_key or "")
     except NokvError as error:
         return Finding("failure", subject, error.message, error.hint)
     try:

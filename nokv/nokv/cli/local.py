@@ -117,6 +117,23 @@ def add_store(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--region", default="", help="region of the bucket")
 
 
+def add_kms_key(parser: argparse.ArgumentParser) -> None:
+    """Add the option that names the key of a new or restored volume."""
+    parser.add_argument(
+        "--kms-key",
+        default="",
+        type=str.strip,
+        metavar="KEY",
+        help="the KMS key with which S3 encrypts new objects; change it with nokv volume encrypt",
+    )
+
+
+def new_store(options: argparse.Namespace) -> Store:
+    """Return the store that the options of `add_store` and `add_kms_key` describe."""
+    store = parse_store(options.store, options.endpoint, options.region)
+    return store._replace(kms_key=options.kms_key)
+
+
 def _add_directory(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--dir",
@@ -142,6 +159,7 @@ def add_up(parser: argparse.ArgumentParser) -> None:
         help="add shards until the volume has this many (default: 1; see nokv shard)",
     )
     add_store(parser)
+    add_kms_key(parser)
     add_flag(
         parser, "--free-ports", "use any free ports instead of 7101, 7201, 7301 and the following"
     )
@@ -178,7 +196,7 @@ def _up(options: argparse.Namespace) -> int:
             )
         return _ephemeral(options)
     path: Path = options.dir or default_folder()
-    store = parse_store(options.store, options.endpoint, options.region)
+    store = new_store(options)
     with _interruptible() as check_interrupt:
         folder = _start(path, store, options, check_interrupt)
     _announce(folder, as_json=options.json)
@@ -323,7 +341,9 @@ def _found_or_made(path: Path, store: Store, options: argparse.Namespace) -> Clu
     region = store.region or folder.store.region
     if without_bucket(store.endpoint) == without_bucket(folder.store.endpoint):
         store = store._replace(endpoint=folder.store.endpoint)  # a volume keeps its style
-    if options.store and folder.store != store._replace(region=region):
+    if store.kms_key:
+        output.note("an existing volume keeps its KMS key", "change it: nokv volume encrypt KEY")
+    if options.store and folder.store.place != store._replace(region=region).place:
         message = f"the cluster in {path} uses another object store: {_place(folder.store)}"
         raise ConfigError(message, hint="choose another directory with --dir")
     if options.require_token and not _requires_token(folder):
@@ -513,7 +533,7 @@ def describe(folder: ClusterFolder) -> dict[str, Any]:
     return {
         "cluster": folder.addresses,
         "directory": str(folder.path),
-        "store": folder.store._asdict(),
+        "store": folder.store.place,
         "nodes": [
             {
                 "node": member.node,
@@ -533,8 +553,8 @@ def _ephemeral(options: argparse.Namespace) -> int:
     _on_signals(_interrupt)
     from nokv.local.cluster import LocalCluster
 
-    store = parse_store(options.store, options.endpoint, options.region)
-    given = None if options.store == "" else store
+    store = new_store(options)
+    given = store if options.store or store.kms_key else None
     try:
         nodes, settings = options.nodes or NODES, _settings(options)
         with LocalCluster.start(nodes, store=given, settings=settings) as cluster:

@@ -144,7 +144,9 @@ COMMANDS: Final = {
     ),
     "shard": Command("nokv.cli.admin.shard", "list, add and remove shards of the volume"),
     "backup": Command("nokv.cli.admin.backup", "create, list, verify, delete and restore backups"),
-    "volume": Command("nokv.cli.admin.volume", "show the volume, or adopt a restored one"),
+    "volume": Command(
+        "nokv.cli.admin.volume", "show or encrypt the volume, or adopt a restored one"
+    ),
     "gc": Command("nokv.cli.admin.gc", "show what garbage collection waits for, and run it"),
     "fsck": Command("nokv.cli.admin.gc", "check the metadata and the objects of a volume"),
     "raft-log": Command(

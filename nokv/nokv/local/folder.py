@@ -81,6 +81,12 @@ class Store(NamedTuple):
     endpoint: str = ""
     prefix: str = ""
     region: str = ""
+    kms_key: str = ""
+
+    @property
+    def place(self) -> dict[str, str]:
+        """The fields that never change."""
+        return {name: value for name, value in self._asdict().items() if name != "kms_key"}
 
 
 def lasting_path(path: Path) -> Path:
@@ -182,7 +188,8 @@ class ClusterFolder:
             from nokv.server.datadir import CLAIMED_FILE, read_identity
 
             data_dir = self.first_path / "data"
-            claim(read_identity(data_dir).cluster.volume, data_dir / CLAIMED_FILE)
+            cluster = read_identity(data_dir).cluster
+            claim(cluster.volume, data_dir / CLAIMED_FILE, cluster.kms_key or "")
 
     def add(self, member: NodePorts, settings: Mapping[str, str | int | bool] | None = None) -> int:
         """Create the files of another node and return its incarnation.
@@ -491,7 +498,7 @@ def _write_cluster(path: Path, members: Sequence[NodePorts], store: Store) -> No
     text = {
         "format": FORMAT,
         "members": [member._asdict() for member in members],
-        "store": store._asdict(),
+        "store": store.place,
     }
     new = path / "cluster.json.new"
     new.write_text(json.dumps(text, indent=2) + "\n", encoding="utf-8")

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol
 
 from nokv.errors import ConfigError
 from nokv.objects.local import LocalStore
 from nokv.objects.memory import MemoryStore
 from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
+from nokv.types.reads import VolumeReply
 
 if TYPE_CHECKING:
     from nokv.objects.s3 import S3Store
 
 KINDS = ("local", "s3", "memory")
+
+AskVolume = Callable[[], Awaitable[VolumeReply]]
 
 
 class Location(Protocol):
@@ -45,18 +49,27 @@ class Location(Protocol):
 
 
 def open_store(
-    location: Location, policy: RetryPolicy | None = None, outcomes: Outcomes | None = None
+    location: Location,
+    policy: RetryPolicy | None = None,
+    outcomes: Outcomes | None = None,
+    *,
+    kms_key: str = "",
+    ask: AskVolume | None = None,
 ) -> RetryingStore:
     """Return the volume's store, with deadlines and retries. It connects at its first use.
+
+    S3 encrypts new objects with `kms_key`, until the record that `ask` reads names another one.
 
     Raises:
         ConfigError: this version does not support the kind of store.
         InvalidArgument: the bucket, prefix or endpoint is invalid.
     """
-    return RetryingStore(open_plain(location), policy, outcomes)
+    return RetryingStore(open_plain(location, kms_key=kms_key, ask=ask), policy, outcomes)
 
 
-def open_plain(location: Location) -> LocalStore | MemoryStore | S3Store:
+def open_plain(
+    location: Location, *, kms_key: str = "", ask: AskVolume | None = None
+) -> LocalStore | MemoryStore | S3Store:
     """Return what `open_store` does, without deadlines and retries."""
     if location.kind == "local":
         return LocalStore(location.bucket)
@@ -65,12 +78,14 @@ def open_plain(location: Location) -> LocalStore | MemoryStore | S3Store:
     if location.kind == "s3":
         from nokv.objects.s3 import S3Store
 
-        return S3Store(
+        store = S3Store(
             location.bucket,
             prefix=location.prefix,
             endpoint=location.endpoint,
             region=location.region,
         )
+        store.kms_key, store.ask_volume = kms_key, ask
+        return store
     raise ConfigError(
         f"unknown kind of object store: {location.kind!r}", hint=f"use one of {KINDS}"
     )

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from urllib.parse import quote
@@ -38,6 +41,8 @@ from nokv.objects.s3_errors import answer_in
 if TYPE_CHECKING:
     from obstore.store import S3Store as Obstore
 
+    from nokv.objects.open import AskVolume
+
 _Untyped: TypeAlias = Any
 T = TypeVar("T")
 
@@ -47,6 +52,10 @@ SINGLE_DELETIONS_MAX = 32
 """Requests at a time on servers without bulk deletion."""
 SKIPS_MAX = 64
 """Requests that do without a refused feature before one tries it again."""
+KMS_KEY_S = 30.0
+"""How long a writer uses the name of the volume's KMS key before it asks again."""
+ASK_S = 2.0
+"""How long it waits for the answer. Writes must go on while shard 0 is away."""
 
 
 class _Feature:
@@ -113,6 +122,40 @@ class S3Store(S3Client):
         self._bulk_deletion = _Feature(skips=1)
         self._listings: dict[tuple[str, str, int], _Untyped] = {}
         """Unfinished listings by prefix, last name and size of a page."""
+        self.ask_volume: AskVolume | None = None
+        """Reads the volume's record, whose KMS key an operator may change at any time."""
+        self._asked_s = -math.inf
+        self._asking = asyncio.Lock()
+
+    def use_kms_key(self, key: str) -> None:
+        """Encrypt further objects with this key."""
+        if key != self.kms_key:
+            self.kms_key, self._clients = key, {}
+
+    async def update_kms_key(self, age_s: float = KMS_KEY_S) -> None:
+        """Ask for the volume's key, unless that was done in the last `age_s` seconds."""
+        since_s = time.monotonic() - age_s
+        async with self._asking:
+            if self.ask_volume is not None and self._asked_s < since_s:
+                with suppress(OSError):
+                    volume = await asyncio.wait_for(self.ask_volume(), ASK_S)
+                    async with self._opening:
+                        self.use_kms_key(volume.kms_key or "")
+                self._asked_s = time.monotonic()
+
+    async def _store(self, name: str, request: Callable[[Obstore], Awaitable[object]]) -> None:
+        """Send a PUT. Repeat a refused one if the volume has another KMS key by now."""
+        await self.update_kms_key()
+        used = self.kms_key
+        try:
+            await self._ask("put", name, request)
+        except ObjectStoreUnavailable:
+            raise
+        except ObjectStoreError:
+            await self.update_kms_key(0)
+            if self.kms_key == used:
+                raise
+            await self._ask("put", name, request)
 
     # ------------------------------------------------------------ objects
 
@@ -120,8 +163,7 @@ class S3Store(S3Client):
         """Store an object with one PutObject."""
         key = self.key_of(name)
         assert len(data) <= OBJECT_BYTES_MAX
-        await self._ask(
-            "put",
+        await self._store(
             name,
             lambda client: self._obstore.put_async(client, key, data, use_multipart=False),
         )
@@ -137,7 +179,7 @@ class S3Store(S3Client):
                 if "status code: 409" in str(error):  # the other PUT may still fail
                     raise ObjectStoreUnavailable(f"put {name}: it is being stored") from error
 
-        await self._ask("put", name, request)
+        await self._store(name, request)
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> Data:
         """Return a range of an object with one GetObject."""

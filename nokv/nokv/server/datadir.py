@@ -79,6 +79,8 @@ class ClusterFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     root_uid: Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 2)] = 0
     root_gid: Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 2)] = 0
     """Initial owner of the volume's root directory: the user who ran `nokv init`."""
+    kms_key: str | msgspec.UnsetType = msgspec.UNSET
+    """The volume's KMS key until the state has one. Left out without a key, for older builds."""
 
     def __repr__(self) -> str:
         """Leave the token out."""

@@ -27,7 +27,7 @@ from nokv.cli.connection import (
     with_client,
 )
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.local import add_store, parse_store
+from nokv.cli.local import add_kms_key, add_store, parse_store
 from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, ObjectMissing, UsageError
 from nokv.types.reads import BackupRow, BackupsReply, ListBackups
 from nokv.types.values import Volume
@@ -88,6 +88,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     add_flag(delete, "--abandon", "with --gone: discard the backups that those clusters made")
     restore = add_action(actions, "restore", "create a new cluster from a backup")
     _add_source(restore)
+    add_kms_key(restore)
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE",
         help="settings of the new cluster's first node, whose data directory is created",
@@ -430,6 +431,7 @@ async def _restore(options: argparse.Namespace) -> int:
                 join_file=options.join_file,
                 held=not options.unheld,
                 name=options.source,
+                kms_key=options.kms_key,
             )
             if head.cluster in await unadopted(store, head.volume.volume):
                 text = f"this is a backup {OF_A_COPY}"

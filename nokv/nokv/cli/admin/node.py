@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
 from nokv.cli.arguments import add_action
+from nokv.cli.local import add_kms_key, new_store
 from nokv.errors import DataDirectoryError, UsageError
 
 if TYPE_CHECKING:
@@ -96,6 +97,7 @@ def add_init(parser: argparse.ArgumentParser) -> None:
         help="write the file with which the other nodes join",
     )
     add_store(parser)
+    add_kms_key(parser)
     parser.add_argument(
         "--inline-max",
         type=int,
@@ -108,13 +110,12 @@ def add_init(parser: argparse.ArgumentParser) -> None:
 def _init(options: argparse.Namespace) -> int:
     from nokv.admin import init
     from nokv.admin.store import find_region, is_claimed
-    from nokv.cli.local import parse_store
     from nokv.server.config import load
     from nokv.server.datadir import IDENTITY_FILE, MemberAddress
 
     overrides = _overrides(options)
     if options.join is not None:
-        if options.member or options.store or options.join_file:
+        if options.member or options.store or options.kms_key or options.join_file:
             raise UsageError("--join cannot be combined with --member, --store or --join-file")
         made = init.join(options.config, options.join, node=options.node, overrides=overrides)
         print(f"node {made.node} of cluster {made.cluster.cluster} is initialised")
@@ -129,7 +130,7 @@ def _init(options: argparse.Namespace) -> int:
     if not options.store:
         raise UsageError("--store is missing", hint="write --store s3://bucket/prefix")
     members = _members(options)
-    store = parse_store(options.store, options.endpoint, options.region)
+    store = new_store(options)
     store = store._replace(region=find_region(store))
     config = load(options.config, overrides)
     if not os.path.lexists(Path(config.data_dir, IDENTITY_FILE)) and is_claimed(store):
@@ -191,6 +192,7 @@ def add_start(parser: argparse.ArgumentParser) -> None:
     _add_settings(parser)
     _add_members(parser)
     add_store(parser)
+    add_kms_key(parser)
     parser.add_argument(
         "--restore",
         default="",
@@ -205,7 +207,6 @@ def _start(options: argparse.Namespace) -> int:
     import asyncio
 
     from nokv.admin import init, start
-    from nokv.cli.local import parse_store
     from nokv.client.cluster.routing import waiting_log
     from nokv.server import logs
     from nokv.server.config import load
@@ -218,7 +219,7 @@ def _start(options: argparse.Namespace) -> int:
     for number in stops:  # every step can be repeated, so there is nothing to clean up
         signal.signal(number, lambda *_: os._exit(0))
     config = load(options.config, _overrides(options))
-    store = parse_store(options.store, options.endpoint, options.region)
+    store = new_store(options)
     wanted = start.Wanted(
         os.environ.get(start.CLUSTER_ENV, "").strip(),
         os.environ.pop(start.TOKEN_ENV, "").strip(),

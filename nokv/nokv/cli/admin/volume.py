@@ -1,4 +1,4 @@
-"""`nokv volume`: show the volume of a cluster, and adopt a restored one."""
+"""`nokv volume`: show or encrypt the volume of a cluster, and adopt a restored one."""
 
 from __future__ import annotations
 
@@ -24,6 +24,12 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     add_cluster(show)
     add_node(show)
     show.set_defaults(run=with_client(_show))
+    encrypt = add_action(actions, "encrypt", "name the KMS key with which S3 encrypts new objects")
+    encrypt.add_argument(
+        "key", nargs="?", default="", type=str.strip, metavar="KEY", help="its ARN, or its name"
+    )
+    add_flag(encrypt, "--default", "name no key, so that the bucket's default encryption applies")
+    set_for_operators(encrypt, _encrypt)
     adopt = add_action(
         actions,
         "adopt",
@@ -56,7 +62,7 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
 
 async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
     del options
-    volume, origin = fs.core.volume, await fs.core.read(GetOrigin(), OriginReply)
+    volume, origin = await fs.core.read_volume(), await fs.core.read(GetOrigin(), OriginReply)
     output.line(
         {
             "volume": volume.volume,
@@ -65,6 +71,7 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
             "bucket": volume.bucket,
             "prefix": volume.prefix,
             "region": volume.region,
+            "kms_key": volume.kms_key or "",
             "owner_epoch": volume.owner_epoch,
             "restored": origin.restored,
             "adopted": origin.adopted,
@@ -72,6 +79,17 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
             "lineage": [list(link) for link in origin.lineage],
         }
     )
+    return 0
+
+
+async def _encrypt(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.buckets.encryption import set_kms_key
+
+    if bool(options.key) == options.default:
+        raise UsageError("give either KEY or --default")
+    await set_kms_key(fs.core, options.key)
+    how = f"the key {options.key}" if options.key else "the bucket's default encryption"
+    print(f"new objects get {how}; existing ones remain as they are")
     return 0
 
 

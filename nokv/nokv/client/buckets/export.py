@@ -22,6 +22,7 @@ from nokv.client.buckets.export_manifest import (
 from nokv.client.buckets.export_overlap import refuse_overlap
 from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
 from nokv.client.buckets.export_tree import FILLED, Tree, Versions, folders_of, tree_at
+from nokv.client.buckets.places import own_place
 from nokv.client.buckets.scratch import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
@@ -63,6 +64,7 @@ class Wishes(NamedTuple):
     on_start: OnStart | None
     progress: Progress | None
     on_outcome: OnExported | None
+    kms_key: str = ""
 
 
 async def export(
@@ -75,8 +77,11 @@ async def export(
     await asyncio.to_thread(next, lister.pages(versions=False))  # fail early, and find the region
     target, run = replace(target, region=lister.region), os.urandom(8).hex()
     policy, parallel = core.storage.retries, core.config.parallel
+    own, kms_key = own_place(core.volume), wishes.kms_key
+    if not kms_key and own and own._replace(prefix="").overlaps(target.place):
+        kms_key = (await core.read_volume()).kms_key or ""
     bucket = await asyncio.to_thread(
-        TargetBucket, target, lister.settings, run, policy, parallel, ""
+        TargetBucket, target, lister.settings, run, policy, parallel, kms_key
     )
     with closing(bucket), scratch_errors(), closing(open_scratch()) as database:
         async with tree_at(fs, options, decode_name(path), wishes.at, database) as tree:

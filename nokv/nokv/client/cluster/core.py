@@ -41,7 +41,7 @@ from nokv.types.commands import Op, Predicate
 from nokv.types.formats import FOREIGN_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import GROUPS_MAX, MANY_GROUPS_MAX, SESSION_TTL_NS_DEFAULT
 from nokv.types.locks import Unlock
-from nokv.types.reads import Read, VolumeReply
+from nokv.types.reads import GetVolume, Read, VolumeReply
 from nokv.types.results import Result
 from nokv.types.sources import ListSources, Source, SourcesReply
 from nokv.types.values import At, Caller
@@ -508,7 +508,11 @@ class Core:
         """Return the volume's object store. May raise ForeignVolume or ObjectStoreError."""
         if self.router.caller is not None:
             return await self.storage.signed_store(self.router, self.rng)
-        return await self.storage.store(self.volume)
+        return await self.storage.store(self.volume, self.read_volume)
+
+    async def read_volume(self) -> VolumeReply:
+        """Return the volume's record with its present KMS key, which shard 0 keeps."""
+        return await (await self.shards.core(0)).read(GetVolume(), VolumeReply)
 
     async def reader(self) -> Reader:
         """Return the reader of file contents.

@@ -12,7 +12,7 @@ from nokv.objects.budget import ByteBudget
 from nokv.objects.cache import BlockCache
 from nokv.objects.disk import CacheSettings, DiskCache
 from nokv.objects.foreign import LoadSources, Sources
-from nokv.objects.open import open_store
+from nokv.objects.open import AskVolume, open_store
 from nokv.objects.pieces import GetPiece, Piece
 from nokv.objects.port import Data, ObjectStore
 from nokv.objects.read import GetPart
@@ -105,8 +105,8 @@ class Storage:
         if router in self._signed:
             await self._signed.pop(router).close()
 
-    async def store(self, volume: VolumeReply) -> ObjectStore:
-        """Return the volume's object store.
+    async def store(self, volume: VolumeReply, ask: AskVolume | None = None) -> ObjectStore:
+        """Return the volume's object store. `ask` reads the present record from shard 0.
 
         Raises:
             ForeignVolume: the store belongs to another volume.
@@ -117,7 +117,9 @@ class Storage:
                 if self._store is None:
                     if self.disk is not None:
                         await self.disk.open()
-                    store = self._given or open_store(volume, self.retries, self.outcomes)
+                    store = self._given or open_store(
+                        volume, self.retries, self.outcomes, kms_key=volume.kms_key or "", ask=ask
+                    )
                     waiting = asyncio.get_running_loop().call_later(
                         PATIENCE_S, waiting_log.info, "waiting for the object store"
                     )

@@ -13,6 +13,7 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,7 @@ from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.signer.service import SignerService
 from nokv.server.signer.store import SignerStore
 from nokv.server.tls import CurrentTls
+from nokv.types.reads import GetVolume, VolumeReply
 from nokv.wire.rpc import SIGNER
 
 log = logging.getLogger("nokv.signer")
@@ -46,8 +48,10 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     volume = identity.cluster.volume
-    store = SignerStore(open_plain(volume), volume.volume, config.worker.grace_ms / 1000)
     node = OwnNode(config.rpc.listen, identity, tls.client, "nokv signer")
+    ask = partial(node.read, 0, GetVolume(), VolumeReply)
+    plain = open_plain(volume, kms_key=identity.cluster.kms_key or "", ask=ask)
+    store = SignerStore(plain, volume.volume, config.worker.grace_ms / 1000)
     tokens = Tokens(node.tokens, time.monotonic)
     service = SignerService(config, identity, store, node)
     server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens)

@@ -84,6 +84,8 @@ class SignerStore:
         if self._verdict is None:
             assert self._opening is not None
             await asyncio.shield(self._opening)
+        if self.puts is not None and isinstance(self._store, S3Store):
+            await self._store.update_kms_key()
         if self.gets is not None:
             try:
                 await self.gets.refresh()

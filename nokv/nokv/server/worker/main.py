@@ -57,6 +57,7 @@ from nokv.server.worker.joining import finish_joining
 from nokv.server.worker.private_copies import PrivateCopies
 from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.types.commands import Op
+from nokv.types.encryption import SetKmsKey
 from nokv.types.reads import (
     GetOrigin,
     GetPending,
@@ -240,6 +241,8 @@ class Worker:
         worker = self.config.worker
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._take_orders())
+            if not self.shard and (key := self.identity.cluster.kms_key):
+                tasks.create_task(self._record_kms_key(key))
             await self._claim()
             tasks.create_task(self._watch_gone())
             await self._await_verdict()
@@ -257,6 +260,15 @@ class Worker:
             else:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._release))
             tasks.create_task(self._repeat("sweep", worker.sweep_interval_ms, self._sweep))
+
+    async def _record_kms_key(self, key: str) -> None:
+        """Put the key of `nokv init` into the state, whose first format cannot hold it."""
+        while True:
+            with suppress(NokvError):
+                if await self.client.leads():
+                    await self.client.run(SetKmsKey(key, if_unset=True))
+                    return
+            await asyncio.sleep(ORDERS_S)
 
     async def _claim(self) -> None:
         """Create the bucket if necessary and mark it as this volume's.
@@ -548,7 +560,9 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     outcomes = Outcomes()
-    store = open_store(identity.cluster.volume, outcomes=outcomes)
+    cluster, first = identity.cluster, NodeClient(spec.config.rpc.listen, identity, tls.client, 0)
+    ask = partial(first.read, GetVolume(), VolumeReply)
+    store = open_store(cluster.volume, outcomes=outcomes, kms_key=cluster.kms_key or "", ask=ask)
     workers = [
         Worker(spec.config, identity, store, tls.client, shard=shard, outcomes=outcomes)
         for shard in spec.channel_fds
@@ -571,6 +585,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
         await digester.stop()
     for worker in workers:
         await worker.client.close()
+    await first.close()
     await store.close()
     failure = results[0]
     if isinstance(failure, Exception):
