@@ -27,6 +27,7 @@ from nokv.errors import (
     TooManyLinks,
     VersionNotPinned,
 )
+from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import Routed
 from nokv.types.values import ROOT_INODE, At, Caller, InodeFlag
@@ -138,23 +139,34 @@ def require_writable_file(caller: Caller, inode: Inode, flags: int) -> None:
     require_flags_clear(inode, flags)
 
 
-def require_makeable(caller: Caller, parent: Inode, name: bytes) -> None:
+def require_changeable(caller: Caller, parent: Inode, state_format: int) -> None:
+    """Check that the caller may change the names in a directory."""
+    require(caller, parent, W | X if state_format >= LINUX_RIGHTS_FORMAT else W)
+
+
+def require_makeable(caller: Caller, parent: Inode, name: bytes, state_format: int) -> None:
     """Check that the caller may create `name` in `parent`."""
     require(caller, parent, X)
     if name in parent.entries:
         message = "the name is taken"
         raise AlreadyExists(message)
-    require_writable_parent(caller, parent)
+    require_writable_parent(caller, parent, state_format)
 
 
-def require_writable_parent(caller: Caller, parent: Inode) -> None:
+def require_writable_parent(caller: Caller, parent: Inode, state_format: int) -> None:
     """Check that the caller may create a name in `parent` that is known to be free."""
-    require(caller, parent, W)
+    require_changeable(caller, parent, state_format)
     require_flags_clear(parent, InodeFlag.IMMUTABLE)
 
 
 def require_deletable(
-    forest: Forest, caller: Caller, parent: Inode, name: bytes, *, by_maker: bool = False
+    forest: Forest,
+    caller: Caller,
+    parent: Inode,
+    name: bytes,
+    state_format: int,
+    *,
+    by_maker: bool = False,
 ) -> Inode:
     """Check that the caller may remove `name` from `parent`; return its inode.
 
@@ -165,15 +177,17 @@ def require_deletable(
         message = "no such name"
         raise NotFound(message)
     inode = forest.inodes[parent.entries[name]]
-    require_deletable_entry(caller, parent, inode, made=by_maker and inode.maker == caller.uid)
+    require_deletable_entry(
+        caller, parent, inode, state_format, made=by_maker and inode.maker == caller.uid
+    )
     return inode
 
 
 def require_deletable_entry(
-    caller: Caller, parent: Inode, inode: Inode, *, made: bool = False
+    caller: Caller, parent: Inode, inode: Inode, state_format: int, *, made: bool = False
 ) -> None:
     """Check the same as `require_deletable`, for an inode already looked up."""
-    require(caller, parent, W)
+    require_changeable(caller, parent, state_format)
     if parent.mode & STICKY and not (made or owns(caller, inode) or owns(caller, parent)):
         message = "the directory is sticky, and neither it nor the entry is the caller's"
         raise NotPermitted(message)

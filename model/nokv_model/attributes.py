@@ -14,6 +14,7 @@ from nokv.errors import (
 )
 from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetXattr, XattrFlag
 from nokv.types.events import EventKind
+from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.limits import (
     XATTR_LIST_BYTES_MAX,
 )
@@ -67,10 +68,10 @@ def _set_owner(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
         if not owned or given_away or foreign_group:
             message = "only root gives a file away"
             raise NotPermitted(message)
-    inode.uid = before.uid if op.uid is None else op.uid
-    inode.gid = before.gid if op.gid is None else op.gid
     if not inode.is_directory:
         step.clear_privileges(inode)
+    inode.uid = before.uid if op.uid is None else op.uid
+    inode.gid = before.gid if op.gid is None else op.gid
 
 
 def _set_mode(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
@@ -119,8 +120,11 @@ def _truncated(inode: Inode, size: int) -> Content:
 def _set_times(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
     times = (op.atime_ns, op.mtime_ns)
     explicit = any(time not in {None, TIME_NOW} for time in times)
+    if step.state.format >= LINUX_RIGHTS_FORMAT:
+        truncating = op.size is not None or (inode.is_regular and not op.target.path)
+        explicit |= times == (TIME_NOW, None) or (times == (None, TIME_NOW) and not truncating)
     if explicit and not access.owns(step.caller, before):
-        message = "only the owner sets an explicit time"
+        message = "only the owner sets an explicit time, or a single one"
         raise NotPermitted(message)
     if TIME_NOW in times and not access.owns(step.caller, before):
         access.require(step.caller, before, W)

@@ -11,7 +11,7 @@ from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MA
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.values import At, InodeFlag
 from nokv_model import access, views
-from nokv_model.access import FROZEN, R, Resolver, W, X
+from nokv_model.access import FROZEN, R, Resolver, X
 from nokv_model.body import EMPTY
 from nokv_model.reads import forest_at
 from nokv_model.step import Step
@@ -38,7 +38,7 @@ def bring(step: Step, op: Bring) -> None:
     is_alike = len({(one.mode, one.uid, one.gid) for one in (parent, directory)}) == 1
     is_copy = step.merging.brought.get(parent.key) == directory.key or (is_staged and is_alike)
     if not is_copy or op.name != op.source_name:
-        access.require(step.merging.writer, parent, W)
+        access.require_changeable(step.merging.writer, parent, step.state.format)
     access.require_flags_clear(parent, InodeFlag.IMMUTABLE)
     if not is_staged or source.view != directory.view:
         access.require_unstaged(step.forest, parent)
@@ -93,8 +93,8 @@ def bring_staged(step: Step, op: BringStaged) -> None:
         message = "it is not a directory"
         raise NotADirectory(message)
     if op.name not in parent.entries:
-        access.require_deletable_entry(step.caller, stage, inode)
-    access.require_makeable(step.merging.writer, parent, op.name)
+        access.require_deletable_entry(step.caller, stage, inode, step.state.format)
+    access.require_makeable(step.merging.writer, parent, op.name, step.state.format)
     step.attach(parent, op.name, step.detach(stage, op.source_name))
     step.touch(inode)
     step.merging.stages.append(stage)

@@ -41,7 +41,7 @@ def copy(step: Step, op: Copy) -> Published:
         if not access.is_root(step.caller):
             step.clear_privileges(inode)
     else:
-        access.require_writable_parent(step.caller, parent)
+        access.require_writable_parent(step.caller, parent, step.state.format)
         inode = step.make(FileType.REGULAR << 12 | op.mode, parent)
         step.attach(parent, op.name, inode)
     _require_few(content)

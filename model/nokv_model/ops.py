@@ -42,7 +42,7 @@ from nokv_model.tree import ROOT, Inode, file_type
 def make_name(step: Step, at: At, name: bytes, mode: int, umask: int = 0) -> Inode:
     """Create an inode under a free name; `mode` includes the type bits."""
     parent = step.resolver.parent(at)
-    access.require_makeable(step.caller, parent, name)
+    access.require_makeable(step.caller, parent, name, step.state.format)
     inode = step.make(mode, parent, umask=umask)
     step.attach(parent, name, inode)
     return inode
@@ -74,7 +74,7 @@ def bulk_create(step: Step, op: BulkCreate) -> MadeMany:
     if set(op.names) & set(parent.entries):
         message = "a name is taken"
         raise AlreadyExists(message)
-    access.require_writable_parent(step.caller, parent)
+    access.require_writable_parent(step.caller, parent, step.state.format)
     made = []
     for name in op.names:
         made.append(step.make(FileType.REGULAR << 12 | op.mode, parent, umask=op.umask))
@@ -87,7 +87,7 @@ def mknod(step: Step, op: Mknod) -> Made:
     """Create a special file, or an empty regular one (mknod(2))."""
     devices = file_type(op.mode) in DEVICES
     parent = step.resolver.parent(op.parent)
-    access.require_makeable(step.caller, parent, op.name)
+    access.require_makeable(step.caller, parent, op.name, step.state.format)
     if devices and not access.is_root(step.caller):
         message = "devices are root's to make"
         raise NotPermitted(message)
@@ -113,7 +113,7 @@ def link(step: Step, op: Link) -> Made:
         raise AlreadyExists(message)
     access.require_same_tree(step.forest, source, parent)
     access.require_depth(step.forest, step.forest.inodes[step.forest.parent(source) or source.key])
-    access.require(step.caller, parent, W)
+    access.require_changeable(step.caller, parent, step.state.format)
     access.require_flags_clear(parent, InodeFlag.IMMUTABLE)
     access.require_flags_clear(source, FROZEN)
     if source.is_directory:
@@ -193,7 +193,7 @@ def _check_arrival(step: Step, moved: Inode, parent: Inode, name: bytes) -> None
 def _deletable(step: Step, op: Unlink | Rmdir | RemoveTree) -> tuple[Inode, Inode]:
     parent = step.resolver.parent(op.parent)
     return parent, access.require_deletable(
-        step.forest, step.caller, parent, op.name, by_maker=True
+        step.forest, step.caller, parent, op.name, step.state.format, by_maker=True
     )
 
 
@@ -320,11 +320,11 @@ def _check_rename(
     exchange: bool,
 ) -> None:
     """Check permissions, then types, then the directories that get another parent."""
-    access.require_deletable_entry(step.caller, source_parent, source)
+    access.require_deletable_entry(step.caller, source_parent, source, step.state.format)
     if target is None:
-        access.require_writable_parent(step.caller, target_parent)
+        access.require_writable_parent(step.caller, target_parent, step.state.format)
     else:
-        access.require_deletable_entry(step.caller, target_parent, target)
+        access.require_deletable_entry(step.caller, target_parent, target, step.state.format)
     if target is not None and not exchange:
         if source.is_directory and not target.is_directory:
             message = "a directory replaces only a directory"

@@ -123,7 +123,7 @@ def place(step: Step, op: Place) -> ViewMade:
     """Create an entry that leads to another shard."""
     _require_shard(step, first=True)
     parent = step.resolver.parent(op.parent)
-    access.require_makeable(step.caller, parent, op.name)
+    access.require_makeable(step.caller, parent, op.name, step.state.format)
     if not may_reach(step.forest, Caller(), parent.key):
         message = "nothing leads there"
         raise CrossesShard(message)

@@ -239,7 +239,7 @@ def _named_target(step: Step, op: Publish, parent: Inode) -> tuple[Inode, Inode,
     if op.publish_mode == PublishMode.REPLACE_GENERATION and op.if_generation:
         message = "no such file, and so no such generation"
         raise GenerationMismatch(message)
-    access.require_writable_parent(step.caller, parent)
+    access.require_writable_parent(step.caller, parent, step.state.format)
     inode = step.make(FileType.REGULAR << 12 | op.mode, parent, umask=op.umask)
     step.attach(parent, op.name, inode)
     return parent, inode, True
@@ -306,7 +306,7 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
         target = step.forest.inodes[parent.entries[op.name]]
         replaced = remove_or_trash(step, parent, op.name, to_trash=op.trash)
     else:
-        access.require_writable_parent(step.caller, parent)
+        access.require_writable_parent(step.caller, parent, step.state.format)
     del step.forest.staged[root.key]
     root.quota = (0, 0)
     if newer and target is not None and root.is_directory:
@@ -331,7 +331,7 @@ def _require_replaceable(step: Step, op: StageSwap, root: Inode, parent: Inode) 
     if op.stage_mode == StageMode.CREATE:
         message = "the name is taken"
         raise AlreadyExists(message)
-    target = access.require_deletable(step.forest, step.caller, parent, op.name)
+    target = access.require_deletable(step.forest, step.caller, parent, op.name, step.state.format)
     if root.is_directory and not target.is_directory:
         message = "a staged directory replaces only a directory"
         raise NotADirectory(message)

@@ -13,7 +13,7 @@ def remove_or_trash(step: Step, parent: Inode, name: bytes, *, to_trash: bool) -
     """Remove an entry, into the trash or for good."""
     from nokv_model.trash import discard
 
-    inode = access.require_deletable(step.forest, step.caller, parent, name)
+    inode = access.require_deletable(step.forest, step.caller, parent, name, step.state.format)
     if inode.is_directory and not access.owns(step.caller, inode):
         message = "the directory is another's"
         raise NotPermitted(message)

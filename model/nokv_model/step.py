@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from nokv.errors import CrossesShard, ResultTooLarge
 from nokv.types.commands import NewInode, Pack
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT
+from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT, LINUX_RIGHTS_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.locks import LockKind
 from nokv.types.merges import BASE_PREFIX
@@ -257,12 +257,13 @@ class Step:
         return body
 
     def clear_privileges(self, inode: Inode) -> None:
-        """Clear set-uid, and set-gid if the group may execute.
+        """Clear set-uid, and set-gid if the group may execute or the caller is outside of it.
 
         Called after an unprivileged caller changed the file.
         """
         inode.mode &= ~SETUID
-        if inode.mode & 0o010:
+        is_member = is_root(self.caller) or in_group(self.caller, inode.gid)
+        if inode.mode & 0o010 or (self.state.format >= LINUX_RIGHTS_FORMAT and not is_member):
             inode.mode &= ~SETGID
 
     def event(

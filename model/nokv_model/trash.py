@@ -35,7 +35,9 @@ PRIVATE = FileType.DIRECTORY << 12 | 0o700
 def trash(step: Step, op: Trash) -> Trashed:
     """Move an entry into the trash of its view."""
     parent = step.resolver.parent(op.parent)
-    inode = access.require_deletable(step.forest, step.caller, parent, op.name, by_maker=True)
+    inode = access.require_deletable(
+        step.forest, step.caller, parent, op.name, step.state.format, by_maker=True
+    )
     access.require_unstaged(step.forest, parent)
     if inode.entries and step.caller.uid not in {0, inode.uid, inode.maker}:
         message = "the directory is another's, and has entries"
@@ -90,7 +92,7 @@ def restore(step: Step, op: RestoreTrash) -> Made | Published:
     name = op.name or entry.name
     parent = _target(step, op.parent, entry)
     if not op.exchange:
-        access.require_makeable(step.caller, parent, name)
+        access.require_makeable(step.caller, parent, name, step.state.format)
     if parent.view != op.view:
         message = "the entry is in the trash of another view"
         raise CrossesView(message)
@@ -103,7 +105,7 @@ def restore(step: Step, op: RestoreTrash) -> Made | Published:
             there = step.forest.inodes[parent.entries[name]]
             replaced = remove_or_trash(step, parent, name, to_trash=True)
         else:
-            access.require_writable_parent(step.caller, parent)
+            access.require_writable_parent(step.caller, parent, step.state.format)
     require_room(step, parent, taken - int(inode.view == op.view))
     _take(step, op.view, op.trash)
     step.attach(parent, name, inode)

@@ -242,7 +242,7 @@ def _require_fit(forest: Forest, directory: Inode, more: int) -> None:
 def workspace_create(step: Step, op: WorkspaceCreate) -> ViewMade:
     """Create an empty directory that is a view of its own."""
     parent = step.resolver.parent(op.parent)
-    access.require_makeable(step.caller, parent, op.name)
+    access.require_makeable(step.caller, parent, op.name, step.state.format)
     access.require_unstaged(step.forest, parent)
     require_room(step, parent, 1)
     view = step.state.next_view
@@ -280,7 +280,7 @@ def workspace_convert(step: Step, op: WorkspaceConvert) -> ViewMade:
 def clone(step: Step, op: Clone) -> ViewMade:
     """Create a writable copy of a directory, or of a snapshot."""
     parent = step.resolver.parent(op.parent)
-    access.require_makeable(step.caller, parent, op.name)
+    access.require_makeable(step.caller, parent, op.name, step.state.format)
     if op.snapshot:
         snapshot = known(step, op.snapshot)
         if op.snapshot_id and op.snapshot_id != snapshot.number:
@@ -481,7 +481,7 @@ def _own_directory(step: Step, op: Rollback | Accept | WorkspaceConvert) -> tupl
         message = "it is not a directory"
         raise NotADirectory(message)
     if step.state.format == FIRST_STATE_FORMAT:
-        access.require_deletable_entry(step.caller, parent, directory)
+        access.require_deletable_entry(step.caller, parent, directory, step.state.format)
     _require_owner(step, directory)
     access.require_flags_clear(directory, access.FROZEN)
     return parent, directory

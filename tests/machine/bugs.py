@@ -197,8 +197,8 @@ def way_out(original: Any, source: Any, at: Any, directory: Any, top: Any, todo:
     (remove, "may_delete"),
     (rename, "may_delete"),
 )
-def sticky_is_ignored(original: Any, parent: Any, entry: Any, caller: Any) -> Any:
-    return original(msgspec.structs.replace(parent, mode=parent.mode & ~0o1000), entry, caller)
+def sticky_is_ignored(original: Any, parent: Any, *others: Any) -> Any:
+    return original(msgspec.structs.replace(parent, mode=parent.mode & ~0o1000), *others)
 
 
 # ---------------------------------------------------------------- body maps

@@ -507,5 +507,6 @@ def test_modes_restrict_a_token_as_posix_says() -> None:
         p.do(Rollback(At(path=me.path[:-1]), b"me", op.name, op.path, DAY_NS))
     split = access_list((4, 0, -1), (8, os.W_OK, 50), (8, os.X_OK, UID), others=0)
     p.world.do(c.SetXattr(at, ACCESS_LIST, split))
-    with refused(errors.PermissionDenied):
+    older = patch("nokv.state.tree.access.LINUX_RIGHTS_FORMAT", 1 << 30)
+    with older, refused(errors.PermissionDenied):
         p.do(c.Create(at, b"new", 0o666))

@@ -44,7 +44,7 @@ def clear_range(ctx: Context, op: ClearRange) -> Published:
             written.append(need_room(keys.chunk_parts(key)[3], chunk))
     now, mode = ctx.wall_ns, inode.mode
     if ctx.caller.uid or op.clear_set_id:
-        mode = access.clear_privileges(mode)
+        mode = access.clear_privileges(ctx, inode)
     after = replace(
         inode,
         mode=mode,

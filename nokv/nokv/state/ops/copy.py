@@ -167,7 +167,7 @@ def copy(ctx: Context, op: Copy) -> Published:
     drop_body(ctx, view, ino, inode)
     after = write_whole(ctx, body.found.inode, rows, view, ino, inode)
     if ctx.caller.uid:
-        after = replace(after, mode=access.clear_privileges(after.mode))
+        after = replace(after, mode=access.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)
     account(ctx, view, ino, inode, after)
     return _published(ctx, view, parent.ino, op.name, ino, after)
@@ -175,7 +175,7 @@ def copy(ctx: Context, op: Copy) -> Published:
 
 def _make(ctx: Context, op: Copy, body: _Body, parent: Found) -> Published:
     view, directory = parent.view, parent.ino
-    access.may_create(parent.inode, ctx.caller)
+    access.may_create(parent.inode, ctx.caller, ctx.counters.format)
     mode, gid = access.inherit(parent.inode, ctx.caller, REGULAR | op.mode)
     mode, acls = inherited(parent.inode, mode, 0)
     uid, now = ctx.caller.uid, ctx.wall_ns
@@ -302,7 +302,7 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
         imported=b"",
     )
     if ctx.caller.uid:
-        after = replace(after, mode=access.clear_privileges(after.mode))
+        after = replace(after, mode=access.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)
     account(ctx, view, ino, inode, after)
     announce(ctx, view, *place_of(ctx, target), ino, after)

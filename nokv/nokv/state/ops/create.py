@@ -48,7 +48,7 @@ def place(ctx: Context, at: At, name: bytes) -> Found:
     parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, at)
     need(parent.inode, ctx.caller, X)
     need_free(ctx, parent, at, name)
-    may_create(parent.inode, ctx.caller)
+    may_create(parent.inode, ctx.caller, ctx.counters.format)
     return parent
 
 
@@ -57,7 +57,7 @@ def _place(ctx: Context, op: Create | Mkdir | Symlink) -> Found:
     parent = searchable(ctx, op.parent)
     need_free(ctx, parent, op.parent, op.name)
     if not parent.is_writable:
-        may_create(parent.inode, ctx.caller)
+        may_create(parent.inode, ctx.caller, ctx.counters.format)
     return parent
 
 
@@ -152,7 +152,7 @@ def bulk_create(ctx: Context, op: BulkCreate) -> MadeMany:
     if parent.inode.children:
         for name in names:
             need_free(ctx, parent, op.parent, name)
-    may_create(parent.inode, caller)
+    may_create(parent.inode, caller, ctx.counters.format)
     view, now, count = parent.view, ctx.wall_ns, len(names)
     mode, gid = inherit(parent.inode, caller, REGULAR | op.mode)
     mode, acls = inherited(parent.inode, mode, op.umask)
@@ -182,7 +182,7 @@ def link(ctx: Context, op: Link) -> Made:
     if parent.view != view or home(txn, view, ino, inode, root)[1] != root:
         message = "the file and its new name lie in different views or staged trees"
         raise CrossesView(message)
-    may_create(parent.inode, caller)
+    may_create(parent.inode, caller, ctx.counters.format)
     need_not_frozen(inode, "the file")
     if is_directory(inode):
         message = "a directory has one name"

@@ -108,7 +108,7 @@ def import_files(ctx: Context, op: Import) -> Done:
         dentry = load_dentry(txn, view, directory, name) if parent.inode.children else None
         if dentry is None:
             if not count:
-                access.may_create(parent.inode, caller)
+                access.may_create(parent.inode, caller, ctx.counters.format)
             ino = ctx.new_inode()
             after = _with_body(ctx, view, ino, replace(empty, name=name), one, found)
             ctx.store_inode(view, ino, after)
@@ -121,7 +121,7 @@ def import_files(ctx: Context, op: Import) -> Done:
             drop_body(ctx, view, ino, before)
             after = _with_body(ctx, view, ino, before, one, found)
             if caller.uid:
-                after = replace(after, mode=access.clear_privileges(after.mode))
+                after = replace(after, mode=access.clear_privileges(ctx, after))
             ctx.store_inode(view, ino, after)
             account(ctx, view, ino, before, after)
         announce(ctx, view, directory, name, ino, after)

@@ -161,7 +161,7 @@ class _Copier:
         is_staged = ctx.counters.format >= SAFE_MERGE_FORMAT and _is_staged(ctx, parent)
         is_copy = origin == (there.view, there.ino) or (is_staged and _are_alike(parent, there))
         if parent.inode.flags or not is_copy or op.name != op.source_name:
-            may_create(parent.inode, self.writer)
+            may_create(parent.inode, self.writer, ctx.counters.format)
         if not is_staged or dentry.view is not None:
             need_reachable(ctx, parent)
         if dentry.view is None:
@@ -188,8 +188,8 @@ class _Copier:
         if not is_directory(inode):
             raise NotADirectory("{} is not a directory", told_at(op.source, op.source_name))
         create.need_free(ctx, parent, op.parent, op.name)
-        may_delete(stage.inode, inode, ctx.caller)
-        may_create(parent.inode, self.writer)
+        may_delete(stage.inode, inode, ctx.caller, ctx.counters.format)
+        may_create(parent.inode, self.writer, ctx.counters.format)
         inside = ctx.usage(view, ino)
         ctx.delete_dentry(view, stage.ino, op.source_name)
         ctx.put_dentry(view, parent.ino, op.name, dentry)
@@ -258,7 +258,7 @@ class _Copier:
         drop_body(ctx, view, ino, before)
         after = copy.write_whole(ctx, new, rows, view, ino, before)
         if ctx.caller.uid and (new.mode, new.uid, new.gid) != (after.mode, after.uid, after.gid):
-            after = replace(after, mode=clear_privileges(after.mode))
+            after = replace(after, mode=clear_privileges(ctx, after))
         ctx.store_inode(view, ino, after)
         copy.account(ctx, view, ino, before, after)
         copy.announce(ctx, view, *place_of(ctx, target), ino, after)

@@ -180,7 +180,7 @@ def _exchange(ctx: Context, op: RestoreTrash) -> Published:
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, name)
     before, freed = None, Usage(0, 0)
     if dentry is None:
-        may_create(parent.inode, ctx.caller)
+        may_create(parent.inode, ctx.caller, ctx.counters.format)
     else:
         before = put_away(ctx, parent, at, name, dentry, to_trash=True)
         freed = before.freed

@@ -212,7 +212,7 @@ def _make(ctx: Context, op: Publish, parent: Directory) -> Published:
         raise GenerationMismatch(message, told_at(op.parent, op.name), op.if_generation)
     view, directory, now = parent.view, parent.ino, ctx.wall_ns
     if not parent.is_writable:
-        access.may_create(parent.inode, ctx.caller)
+        access.may_create(parent.inode, ctx.caller, ctx.counters.format)
     mode, uid, gid, atime_ns, ctime_ns = first_attributes(ctx, parent.inode, REGULAR | op.mode)
     mode, acls = inherited(parent.inode, mode, op.umask)
     ino, version = ctx.new_inode(), ctx.txn.version
@@ -306,7 +306,7 @@ def _rewrite(
         drop_body(ctx, view, ino, inode)
         after = _new_body(ctx, op, view, ino, inode)
     if ctx.caller.uid or op.clear_set_id:
-        after = replace(after, mode=access.clear_privileges(after.mode))
+        after = replace(after, mode=access.clear_privileges(ctx, after))
     ctx.store_inode(view, ino, after)
     delta = after.size - inode.size
     ctx.counters.size_bytes += delta

@@ -66,7 +66,7 @@ def _entry_in(ctx: Context, parent: Found, op: Named) -> tuple[int, int, Inode]:
 def deletable(ctx: Context, op: Rmdir | RemoveTree) -> tuple[Found, int, int, Inode]:
     """Return the parent and the (view, inode, record) of an entry that the caller may remove."""
     parent, view, ino, inode = find_entry(ctx, op)
-    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller)
+    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller, ctx.counters.format)
     return parent, view, ino, inode
 
 
@@ -86,7 +86,7 @@ def unlink(ctx: Context, op: Unlink) -> Done:
     """Remove a name that is not a directory. The inode is deleted with its last name."""
     parent = searchable(ctx, op.parent)
     view, ino, inode = _entry_in(ctx, parent, op)
-    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller)
+    may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller, ctx.counters.format)
     if is_directory(inode):
         raise IsADirectory("{} is a directory", told_at(op.parent, op.name))
     if is_symlink(inode):

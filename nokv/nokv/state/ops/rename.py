@@ -201,11 +201,11 @@ def _check_access(
     ctx: Context, source: _End, target: _End | None, to_parent: Found, *, exchange: bool
 ) -> None:
     """Check permissions, then types, then write access to directories that get another parent."""
-    may_delete(source.parent.inode, source.inode, ctx.caller)
+    may_delete(source.parent.inode, source.inode, ctx.caller, ctx.counters.format)
     if target is None:
-        may_create(to_parent.inode, ctx.caller)
+        may_create(to_parent.inode, ctx.caller, ctx.counters.format)
     else:
-        may_delete(to_parent.inode, target.inode, ctx.caller)
+        may_delete(to_parent.inode, target.inode, ctx.caller, ctx.counters.format)
         if not exchange:
             _check_replace(source, target)
     if source.parent.ino == to_parent.ino:

@@ -62,7 +62,7 @@ def put_away(
     """
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
-    may_delete(parent.inode, inode, ctx.caller)
+    may_delete(parent.inode, inode, ctx.caller, ctx.counters.format)
     usage, identity, since = Usage(0, 0), (0, 0), 0
     xattrs: tuple[tuple[bytes, bytes], ...] = ()
     if is_directory(inode):

@@ -130,8 +130,8 @@ def _directory(ctx: Context, op: Rollback | Accept) -> tuple[Found, Found]:
     parent, view, ino, inode = find_entry(ctx, op)
     need_directory(inode, op)
     if ctx.counters.format == FIRST_STATE_FORMAT:
-        may_delete(parent.inode, inode, ctx.caller)
-        may_create(parent.inode, ctx.caller)
+        may_delete(parent.inode, inode, ctx.caller, ctx.counters.format)
+        may_create(parent.inode, ctx.caller, ctx.counters.format)
     need_owner(inode, ctx.caller)
     need_not_frozen(inode, "the directory")
     need_no_flags_below(ctx, view, ino)

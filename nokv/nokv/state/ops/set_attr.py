@@ -50,6 +50,7 @@ from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.ways import note_way
 from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetXattr, XattrFlag
 from nokv.types.events import EventKind
+from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.limits import XATTR_LIST_BYTES_MAX
 from nokv.types.results import Done, Made
 from nokv.types.values import Caller
@@ -68,7 +69,7 @@ def set_attr(ctx: Context, op: SetAttr) -> Made:
     if op.flags is not None:
         after = _with_flags(ctx.caller, after, op.flags)
     if op.uid is not None or op.gid is not None:
-        after = _with_owner(ctx.caller, after, op)
+        after = _with_owner(ctx, after, op)
     if op.mode is not None:
         after = _with_mode(ctx.caller, before, after, op.mode)
     if op.size is not None:
@@ -95,7 +96,8 @@ def _with_flags(caller: Caller, inode: Inode, flags: int) -> Inode:
     return replace(inode, flags=flags)
 
 
-def _with_owner(caller: Caller, inode: Inode, op: SetAttr) -> Inode:
+def _with_owner(ctx: Context, inode: Inode, op: SetAttr) -> Inode:
+    caller = ctx.caller
     if caller.uid:
         need_owner(inode, caller)
         is_kept = op.gid == inode.gid and caller.grant is not None
@@ -107,7 +109,7 @@ def _with_owner(caller: Caller, inode: Inode, op: SetAttr) -> Inode:
         inode,
         uid=inode.uid if op.uid is None else op.uid,
         gid=inode.gid if op.gid is None else op.gid,
-        mode=inode.mode if is_directory(inode) else clear_privileges(inode.mode),
+        mode=inode.mode if is_directory(inode) else clear_privileges(ctx, inode),
     )
 
 
@@ -135,13 +137,17 @@ def _with_size(ctx: Context, found: Found, inode: Inode, size: int) -> Inode:
     if size != inode.size:
         cut = truncate_body(ctx, found.view, found.ino, inode, size)
         inode = replace(cut, generation=ctx.version, sha256=b"", imported=b"", mtime_ns=ctx.wall_ns)
-    return replace(inode, mode=clear_privileges(inode.mode)) if ctx.caller.uid else inode
+    return replace(inode, mode=clear_privileges(ctx, inode)) if ctx.caller.uid else inode
 
 
 def _with_times(ctx: Context, before: Inode, inode: Inode, op: SetAttr) -> Inode:
     times = [time for time in (op.atime_ns, op.mtime_ns) if time is not None]
     if not owns(before, ctx.caller):
-        if any(time != TIME_NOW for time in times):
+        # A kernel sends the present mtime alone with each truncation, which needs only w.
+        may_truncate = op.size is not None or (is_regular(before) and not op.target.path)
+        is_single = op.mtime_ns is None or (op.atime_ns is None and not may_truncate)
+        is_explicit = any(time != TIME_NOW for time in times)
+        if is_explicit or (is_single and ctx.counters.format >= LINUX_RIGHTS_FORMAT):
             need_owner(before, ctx.caller)
         need(before, ctx.caller, W)
     now = ctx.wall_ns

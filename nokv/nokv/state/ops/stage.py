@@ -216,7 +216,7 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
             replaced = old.reply
             same = old if is_directory(staged) else None
     else:
-        access.may_create(parent.inode, ctx.caller)
+        access.may_create(parent.inode, ctx.caller, ctx.counters.format)
     directory = is_directory(staged)
     before = need_inode(ctx.txn, parent.view, parent.ino)
     touch_directory(ctx, parent.view, parent.ino, before, children=1, nlink=1 if directory else 0)
@@ -273,7 +273,7 @@ def _replace_target(
     """Remove what the name leads to, if a staged tree or file of this type may replace it."""
     view, ino = enter(parent.view, dentry)
     target = need_inode(ctx.txn, view, ino)
-    access.may_delete(parent.inode, target, ctx.caller)
+    access.may_delete(parent.inode, target, ctx.caller, ctx.counters.format)
     if is_directory(staged) and not is_directory(target):
         raise NotADirectory("{} is not a directory", told_at(op.parent, op.name))
     if not is_directory(staged) and is_directory(target):

@@ -7,9 +7,10 @@ inode flags.
 from __future__ import annotations
 
 from nokv.errors import Immutable, NotPermitted, PermissionDenied
-from nokv.state.context import is_directory
+from nokv.state.context import Context, is_directory
 from nokv.state.store.records import Inode
 from nokv.state.tree.acl import allows
+from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.values import Caller, FileType, InodeFlag
 
 R, W, X = 4, 2, 1
@@ -93,29 +94,29 @@ def need_root(caller: Caller, what: str) -> None:
         raise NotPermitted(message, what)
 
 
-def to_change(caller: Caller) -> int:
-    """Return the permissions to change a directory. A token needs both in one entry of a list."""
-    return W if caller.grant is None else W | X
+def to_change(caller: Caller, state_format: int) -> int:
+    """Return the permissions to change a directory, which one entry of an access list must give."""
+    return W if caller.grant is None and state_format < LINUX_RIGHTS_FORMAT else W | X
 
 
-def may_create(parent: Inode, caller: Caller) -> None:
+def may_create(parent: Inode, caller: Caller, state_format: int) -> None:
     """Raise unless the caller may create an unused name in `parent`.
 
     Check the search permission (x) first. Raises PermissionDenied (no w) or Immutable.
     """
-    need(parent, caller, to_change(caller), "the parent directory")
+    need(parent, caller, to_change(caller, state_format), "the parent directory")
     if parent.flags & _IMMUTABLE:
         message = "the directory is immutable"
         raise Immutable(message)
 
 
-def may_delete(parent: Inode, entry: Inode, caller: Caller) -> None:
+def may_delete(parent: Inode, entry: Inode, caller: Caller, state_format: int) -> None:
     """Raise unless the caller may remove an entry of `parent`.
 
     Check the search permission (x) first. Raises PermissionDenied (no w), NotPermitted (sticky) or
     Immutable.
     """
-    need(parent, caller, to_change(caller), "the parent directory")
+    need(parent, caller, to_change(caller, state_format), "the parent directory")
     if parent.mode & STICKY and not (owns(parent, caller) or owns(entry, caller)):
         message = "uid {} owns neither the entry nor the directory, which is sticky"
         raise NotPermitted(message, caller.uid)
@@ -130,9 +131,15 @@ def need_not_frozen(inode: Inode, what: str) -> None:
         raise Immutable(message)
 
 
-def clear_privileges(mode: int) -> int:
-    """Return the mode without set-uid, and without set-gid if the group may execute the file."""
-    return mode & ~(SET_UID | SET_GID) if mode & GROUP_X else mode & ~SET_UID
+def clear_privileges(ctx: Context, inode: Inode) -> int:
+    """Return a file's mode after a write or chown, which is without set-uid.
+
+    Set-gid remains only if the group may not execute the file, and the caller could set the bit.
+    """
+    is_stranger = ctx.caller.uid and not in_group(ctx.caller, inode.gid)
+    if inode.mode & GROUP_X or (is_stranger and ctx.counters.format >= LINUX_RIGHTS_FORMAT):
+        return inode.mode & ~(SET_UID | SET_GID)
+    return inode.mode & ~SET_UID
 
 
 def inherit(parent: Inode, caller: Caller, mode: int) -> tuple[int, int]:

@@ -34,7 +34,9 @@ def searchable(ctx: Context, at: At) -> Directory:
     if len(txn.walks) >= WALKS_MAX:
         txn.walks.clear()
     inode = found.inode
-    is_writable = may(inode, ctx.caller, to_change(ctx.caller)) and not inode.flags
+    is_writable = (
+        may(inode, ctx.caller, to_change(ctx.caller, ctx.counters.format)) and not inode.flags
+    )
     known = txn.walks[key] = Directory(found.view, found.ino, inode, 0, is_writable)
     return known
 

@@ -133,7 +133,7 @@ def test_arguments_are_checked_before_the_state(shard: Shard, op: Op, error: typ
         (SetAttr(at("l", follow=False), size=0), ALICE, InvalidArgument),
         (SetAttr(at("f"), size=0), BOB, PermissionDenied),
         (SetAttr(at("f"), atime_ns=5), BOB, NotPermitted),
-        (SetAttr(at("f"), atime_ns=TIME_NOW), BOB, PermissionDenied),
+        (SetAttr(at("f"), atime_ns=TIME_NOW, mtime_ns=TIME_NOW), BOB, PermissionDenied),
         (SetAttr(at("f"), atime_ns=TIME_NOW, mtime_ns=5), BOB, NotPermitted),
         (SetAttr(at("f"), atime_ns=5), ALICE, None),
         (SetAttr(at("f"), mode=0o600, size=0), BOB, NotPermitted),

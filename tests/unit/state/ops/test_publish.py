@@ -228,7 +228,7 @@ def test_a_publish_by_another_clears_privileges(files: Files) -> None:
     assert files.stat("f").mode & 0o7777 == 0o777
     files.create("g", 0o2766)
     files.publish("g", inline(b"x"), caller=BOB)
-    assert files.stat("g").mode & 0o7777 == 0o2766
+    assert files.stat("g").mode & 0o7777 == 0o766
 
 
 def test_a_publish_of_root_clears_privileges_on_request(files: Files) -> None:

@@ -5,6 +5,7 @@ Needs root, to act as others, and a file system with POSIX ACLs; else it is skip
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import json
 import os
@@ -12,7 +13,7 @@ import random
 import shutil
 import struct
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -20,9 +21,24 @@ import pytest
 from tests.unit.state.shard import ROOT, Shard, at
 
 from nokv.errors import NokvError
-from nokv.types.commands import Create, Mkdir, Mknod, Op, RemoveXattr, SetAttr, SetXattr
+from nokv.types.commands import (
+    TIME_NOW,
+    Create,
+    Link,
+    Mkdir,
+    Mknod,
+    Op,
+    Publish,
+    PublishMode,
+    RemoveXattr,
+    Rename,
+    SetAttr,
+    SetXattr,
+    Unlink,
+)
+from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import Access, BytesReply, GetXattr, ListXattr, NamesReply
-from nokv.types.values import Caller, FileType
+from nokv.types.values import Caller, ChunkMap, Extent, FileType
 
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
 NO_ID = 2**32 - 1
@@ -36,6 +52,9 @@ others do (`acl_permission_check` in fs/namei.c), where acl(5) gives nothing, as
 MODES = (0o777, 0o755, 0o750, 0o740, 0o666, 0o640, 0o644, 0o070, 0o347, 0o050)
 UMASKS = (0, 0o022, 0o027, 0o077)
 STEPS = 60
+UTIME = {TIME_NOW: (1 << 30) - 1, None: (1 << 30) - 2}
+"""UTIME_NOW and UTIME_OMIT of utimensat(2)."""
+AT_FDCWD = -100
 
 
 def act(do: str, path: str, *rest: Any) -> int:
@@ -57,6 +76,15 @@ def act(do: str, path: str, *rest: Any) -> int:
         os.setxattr(path, rest[0], bytes.fromhex(rest[1]))
     elif do == "remove":
         os.removexattr(path, rest[0])
+    elif do in ("unlink", "rename", "link", "truncate"):
+        getattr(os, do)(path, *rest)
+    elif do == "append":
+        with Path(path).open("ab") as file:
+            file.write(b"x")
+    elif do == "touch":
+        times = (ctypes.c_long * 4)(0, UTIME[rest[0]], 0, UTIME[rest[1]])
+        if ctypes.CDLL(None, use_errno=True).utimensat(AT_FDCWD, path.encode(), times, 0):
+            return ctypes.get_errno()
     elif do == "access" and not os.access(path, rest[0]):
         return errno.EACCES
     return 0
@@ -163,9 +191,9 @@ def acl(rng: random.Random) -> bytes:
 class Both:
     """The same calls to a shard and to the kernel."""
 
-    def __init__(self, kernel: Kernel, seed: int) -> None:
+    def __init__(self, kernel: Kernel, seed: int, state_format: int = STATE_FORMAT) -> None:
         self.kernel = kernel
-        self.shard = Shard()
+        self.shard = Shard(state_format=state_format)
         self.shard.do(SetAttr(at(), mode=0o777))
         self.rng = random.Random(seed)
         self.codes: set[int] = set()
@@ -186,7 +214,17 @@ class Both:
             return SetAttr(at(path), uid=rest[0], gid=rest[1])
         if do == "set":
             return SetXattr(at(path), rest[0].encode(), bytes.fromhex(rest[1]))
-        return RemoveXattr(at(path), rest[0].encode())
+        byte = ChunkMap(0, (), (Extent(0, 1, -1, 0, b"x"),))
+        others: dict[str, Callable[[], Op]] = {
+            "remove": lambda: RemoveXattr(at(path), rest[0].encode()),
+            "unlink": lambda: Unlink(parent, name),
+            "rename": lambda: Rename(parent, name, at(), rest[0].encode()),
+            "link": lambda: Link(at(path), at("d"), rest[0].removeprefix("d/").encode()),
+            "truncate": lambda: SetAttr(at(path), size=rest[0]),
+            "append": lambda: Publish(parent, name, PublishMode.APPEND, 0, 1, 0, (byte,)),
+            "touch": lambda: SetAttr(at(path), atime_ns=rest[0], mtime_ns=rest[1]),
+        }
+        return others[do]()
 
     def step(self) -> None:
         """Let some caller do something, and compare what becomes of it."""
@@ -212,6 +250,11 @@ class Both:
         )
         if request[0] == "chown":
             caller = ROOT
+        got, wanted = self.do(caller, *request)
+        assert got == wanted, (request, caller, errno.errorcode.get(wanted))
+
+    def do(self, caller: Caller, *request: Any) -> tuple[int, int]:
+        """Return 0 or the errno of a call, of the shard and of the kernel."""
         wanted = self.kernel.do(caller, *request)
         try:
             self.shard.do(self.command(*request), caller)
@@ -219,7 +262,7 @@ class Both:
         except NokvError as error:
             got = error.errno_value
         self.codes.add(wanted)
-        assert got == wanted, (request, caller, errno.errorcode.get(wanted))
+        return got, wanted
 
     def compare(self) -> None:
         """Compare mode bits, lists and what every caller may do."""
@@ -263,6 +306,43 @@ def test_lists_do_what_the_kernel_does(kernel: Kernel, seed: int) -> None:
         both.step()
         both.compare()
     assert {0, errno.EACCES, errno.EPERM} <= both.codes
+
+
+@pytest.mark.parametrize("state_format", [18, STATE_FORMAT])
+def test_names_times_and_set_gid_follow_the_kernel(kernel: Kernel, state_format: int) -> None:
+    """Format 18 has to keep its differences."""
+    both, (owner, member, stranger) = Both(kernel, 0, state_format), CALLERS
+
+    def agree(caller: Caller, *request: Any) -> bool:
+        both.do(ROOT, "chmod", "a", 0o2666)
+        got, wanted = both.do(caller, *request)
+        return got == wanted and both.shard.stat("a").mode == (kernel.base / "a").stat().st_mode
+
+    split = [(1, 7, NO_ID), (4, 0, NO_ID), (8, 2, 30_001), (8, 1, 30_002)]
+    split += [(16, 7, NO_ID), (32, 0, NO_ID)]
+    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *one) for one in split)
+    for do, path in (("create", "a"), ("mkdir", "d"), ("create", "d/a"), ("create", "d/b")):
+        assert both.do(ROOT, do, path, 0o666, 0) == (0, 0)
+    assert agree(ROOT, "set", "d", ACCESS, value.hex())
+    assert agree(ROOT, "chown", "a", owner.uid, member.gid)
+    assert agree(ROOT, "append", "a")
+    assert agree(member, "append", "a")
+    assert agree(owner, "touch", "a", TIME_NOW, None)
+    assert agree(stranger, "touch", "a", TIME_NOW, TIME_NOW)
+    corrected = [
+        agree(member, "create", "d/new", 0o666, 0),
+        agree(member, "mkdir", "d/e", 0o777, 0),
+        agree(member, "link", "a", "d/link"),
+        agree(member, "unlink", "d/a"),
+        agree(member, "rename", "d/b", "b"),
+        agree(stranger, "touch", "a", TIME_NOW, None),
+        agree(stranger, "touch", "a", None, TIME_NOW),
+        agree(stranger, "append", "a"),
+        agree(stranger, "truncate", "a", 1),
+        agree(owner, "append", "a"),
+        agree(owner, "chown", "a", owner.uid, owner.gid),
+    ]
+    assert corrected == [state_format > 18] * len(corrected)
 
 
 def test_malformed_lists_are_refused_alike(kernel: Kernel) -> None:
