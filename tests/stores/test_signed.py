@@ -7,6 +7,7 @@ import os
 import random
 import secrets
 import signal
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -531,3 +532,35 @@ def test_other_shards_and_the_loss_of_a_signer_or_node() -> None:
 
     with LocalCluster.start(3, tls=True) as cluster:
         asyncio.run(run(cluster))
+
+
+FORKING = """
+import os, sys, nokv
+fs = nokv.connect_sync(sys.argv[1], token=sys.argv[2], config=nokv.ClientConfig(cache_bytes=0))
+fs.write_bytes(sys.argv[3], data := os.urandom(1 << 20))
+assert fs.read_bytes(sys.argv[3]) == data
+if os.fork():
+    assert os.wait()[1] == 0
+assert fs.read_bytes(sys.argv[3]) == data
+"""
+
+
+@pytest.mark.long
+@pytest.mark.s3
+@pytest.mark.parametrize("volume", ["s3"], indirect=True)
+def test_a_program_forks_and_ends_quietly_with_an_open_client(volume: Volume) -> None:
+    async def run() -> None:
+        async with agent(volume.cluster) as one:
+            arguments = volume.cluster.addresses, one.secret, f"{one.home}/a"
+            child = await asyncio.create_subprocess_exec(
+                sys.executable,
+                "-Wignore",
+                "-c",
+                FORKING,
+                *arguments,
+                stderr=asyncio.subprocess.PIPE,
+            )
+            said = (await child.communicate())[1].decode()
+            assert not (said or child.returncode), said
+
+    asyncio.run(run())

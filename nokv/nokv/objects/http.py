@@ -16,6 +16,7 @@ from aiohttp.abc import AbstractStreamWriter
 from yarl import URL
 
 from nokv.objects.aws import proxy_for, tls_context
+from nokv.objects.plain_ranges import PlainRanges
 from nokv.objects.port import OBJECT_BYTES_MAX, Data
 
 CONNECT_TIMEOUT_S: Final = 3.0
@@ -31,7 +32,7 @@ class Answer(NamedTuple):
 
     status: int
     headers: Mapping[str, str]
-    """Their names are compared without case."""
+    """Ask for their names in lower case."""
     body: Data
     """Empty if it has no length, or is larger than an object."""
 
@@ -78,6 +79,11 @@ class _Body(aiohttp.Payload):
         return str(self._value, encoding, errors)
 
 
+class _Connector(aiohttp.TCPConnector):
+    def __del__(self, _warnings: object = None) -> None:
+        """Leave the connections alone: in a forked child, they are the parent's."""
+
+
 class HttpClient:
     """The connections to the hosts of one server. It follows no redirect.
 
@@ -89,12 +95,15 @@ class HttpClient:
         reuse: whether a connection serves several requests.
     """
 
+    _session: aiohttp.ClientSession | None = None
+
     def __init__(self, url: str, authorities: bytes = b"", *, reuse: bool = True) -> None:
         self._reuse = reuse
         self._tls = tls_context(authorities) if url.startswith("https:") else None
         self._proxy_for = lru_cache(proxy_for)
-        self._session: aiohttp.ClientSession | None = None
         self._buffers = _Buffers()
+        self._plain: dict[str, PlainRanges] = {}
+        """By origin, once aiohttp has received a large range from there without TLS or proxy."""
 
     async def send(
         self,
@@ -109,28 +118,36 @@ class HttpClient:
             OSError: there is no answer. The message does not contain the address.
         """
         self._session = self._session or aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(
-                ssl=self._tls or True, limit=0, force_close=not self._reuse
-            ),
+            connector=_Connector(ssl=self._tls or True, limit=0, force_close=not self._reuse),
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type"),
             auto_decompress=False,
             read_bufsize=OBJECT_BYTES_MAX,
         )
+        address = URL(url, encoded=True)
+        origin = f"{address.scheme}://{address.raw_authority}"
+        proxy, wanted = self._proxy_for(origin), _range_bytes(headers)
+        is_plain = wanted >= REUSED_BYTES_MIN and address.scheme == "http" and not proxy
+        if is_plain and (plain := self._plain.get(origin)):
+            if found := await plain.get(address, headers, body := self._buffers.take(wanted)):
+                return Answer(206, found, body)
+            self._plain.pop(origin, plain).close()
         if self._session.closed:
             message = "the client is closed"
             raise ConnectionError(message)
-        address = URL(url, encoded=True)
         try:
             async with self._session.request(
                 method,
                 address,
                 headers=[(name.lower(), value) for name, value in headers.items()],
                 data=data if isinstance(data, AsyncIterator) else _Body(data) if data else None,
-                proxy=self._proxy_for(f"{address.scheme}://{address.raw_authority}") or None,
+                proxy=proxy or None,
                 allow_redirects=False,
             ) as answer:
+                if is_plain and answer.connection and (transport := answer.connection.transport):
+                    peer = transport.get_extra_info("peername")
+                    self._plain.setdefault(origin, PlainRanges(peer, CONNECT_TIMEOUT_S))
                 length, filled = answer.content_length or 0, 0
                 body = self._buffers.take(length if length <= OBJECT_BYTES_MAX else 0)
                 while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
@@ -142,7 +159,20 @@ class HttpClient:
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:
             raise ConnectionError(type(error).__name__) from None
 
+    def __del__(self) -> None:
+        """Keep aiohttp from complaining, because a program need not close its client."""
+        if self._session is not None:
+            self._session.detach()
+
     async def close(self) -> None:
         """Close the connections."""
+        for plain in self._plain.values():
+            plain.close()
         if self._session is not None:
             await self._session.close()
+
+
+def _range_bytes(headers: Mapping[str, str]) -> int:
+    """Return the length of the range that a request asks for; 0 if it has no closed one."""
+    first, _, last = headers.get("range", "").removeprefix("bytes=").partition("-")
+    return int(last) - int(first) + 1 if first and last else 0
