@@ -921,6 +921,7 @@ class AsyncClient(ReadHandle):
         endpoint: str = "",
         region: str = "",
         profile: str = "",
+        kms_key: str = "",
         on_start: OnStart | None = None,
         progress: Progress | None = None,
         on_outcome: OnExported | None = None,
@@ -940,6 +941,7 @@ class AsyncClient(ReadHandle):
             endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
             region: the bucket's region, if its server does not name it.
             profile: the AWS profile with the credentials; empty: the usual ones.
+            kms_key: the server encrypts with it; empty: in the volume's bucket, the volume's key.
             on_start: called with the number of objects to write and their bytes.
             progress: called with the number of bytes of each piece that was written.
             on_outcome: called for each key. Without it, the first failure is raised at the end.
@@ -952,7 +954,7 @@ class AsyncClient(ReadHandle):
         from nokv.client.buckets import export, places  # botocore loads slowly
 
         wishes = export.Wishes(
-            at, delete, allow_empty, force, dry_run, on_start, progress, on_outcome
+            at, delete, allow_empty, force, dry_run, on_start, progress, on_outcome, kms_key=kms_key
         )
         target = await places.locate(self._core, url, endpoint, region, profile)
         return await export.export(self, self._options, plain_path(path), target, wishes)

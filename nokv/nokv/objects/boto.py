@@ -70,11 +70,15 @@ class BotoClient:
         self._client = _open(place, settings, attempts, parallel)
         self._closed = threading.Event()
         self.region: Final[str] = self._client.meta.region_name
-        encrypted = encryption(kms_key).headers
+        self._encrypted = encrypted = encryption(kms_key).headers
+        self._of_parts: dict[str, str] = {}
+        """The same after a part was denied. MinIO's policies need them there; AWS refuses them."""
         for event, headers in {
             "before-sign.s3": payer_headers(),
             "before-sign.s3.PutObject": encrypted,
             "before-sign.s3.CreateMultipartUpload": encrypted,
+            "before-sign.s3.UploadPart": self._of_parts,
+            "before-sign.s3.CompleteMultipartUpload": self._of_parts,
         }.items():
             self._client.meta.events.register(event, partial(_add_headers, headers))
 
@@ -90,6 +94,7 @@ class BotoClient:
         with typed_errors(operation, url, bucket):
             while True:
                 renewals = settings.renewals
+                lacks_key = method == "upload_part" and self._of_parts != self._encrypted
                 try:
                     reply = getattr(self._client, method)(Bucket=bucket, **arguments)
                 except ClientError as error:
@@ -100,6 +105,8 @@ class BotoClient:
                     may_wait = settings.awaits_renewal(answer) and time.monotonic() < end_s
                     if settings.renewals != renewals and not is_repeated:
                         is_repeated = True
+                    elif lacks_key and answer.code == "AccessDenied" and not answer.blames_key:
+                        self._of_parts.update(self._encrypted)
                     elif not may_wait or self._closed.wait(PAUSE_S):
                         raise
                     if "Body" in arguments:
@@ -115,7 +122,7 @@ class BotoClient:
 
 
 def _add_headers(headers: dict[str, str], request: Untyped, **_: object) -> None:
-    for name, value in headers.items():
+    for name, value in headers.copy().items():  # another thread may add some
         request.headers[name] = value
 
 

@@ -33,6 +33,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
         ("--endpoint", "URL", "the server, or `aws` (default: that of the profile or the volume)"),
         ("--region", "REGION", "the bucket's region, if its server does not name it"),
         ("--profile", "NAME", "the AWS profile with the credentials for the target"),
+        ("--kms-key", "KEY", "the KMS key for the objects (default: in its bucket, the volume's)"),
     ):
         parser.add_argument(flag, default="", metavar=metavar, help=text)
     set_command(parser, with_client(_export))
@@ -66,6 +67,7 @@ async def _export(fs: AsyncClient, options: argparse.Namespace) -> int:
             endpoint=options.endpoint,
             region=options.region,
             profile=options.profile,
+            kms_key=options.kms_key,
             on_start=bar.start,
             progress=bar.advance,
             on_outcome=show,
