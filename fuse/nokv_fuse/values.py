@@ -215,6 +215,7 @@ Ctimes = tuple[int, int] | None
 """The ctime of a file's last publish by this mount, and the earlier one that programs get instead.
 
 They may have seen that before close(2). If it moved, git would take the file for changed.
+From CTIME_FORMAT on, the cluster stores the earlier one.
 """
 
 Holes = tuple[int, int]

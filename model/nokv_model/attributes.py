@@ -41,7 +41,7 @@ def set_attr(step: Step, op: SetAttr) -> Made:
     _set_mode(step, op, inode, before)
     _set_size(step, op, inode, before)
     _set_times(step, op, inode, before)
-    step.touch(inode)
+    step.touch(inode, at_ns=op.ctime_ns)
     step.event_of(EventKind.SETATTR, inode)
     return Made(step.forest.attr(inode))
 

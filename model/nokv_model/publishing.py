@@ -123,7 +123,7 @@ def _publish(step: Step, op: Publish) -> Published:
     step.set_content(inode, content, body=body)
     inode.generation = step.version
     if not created:
-        step.touch(inode)
+        step.touch(inode, at_ns=op.ctime_ns)
     inode.mtime_ns = step.wall_ns if op.mtime_ns == TIME_NOW else op.mtime_ns
     if not created and (op.clear_set_id or not access.is_root(step.caller)):
         step.clear_privileges(inode)

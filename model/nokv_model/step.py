@@ -8,7 +8,7 @@ from nokv.errors import CrossesShard, ResultTooLarge
 from nokv.types.commands import NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT, LINUX_RIGHTS_FORMAT
-from nokv.types.limits import NESTED_VIEWS_MAX
+from nokv.types.limits import CTIME_SKEW_NS_MAX, NESTED_VIEWS_MAX
 from nokv.types.locks import LockKind
 from nokv.types.merges import BASE_PREFIX
 from nokv.types.reads import Event
@@ -106,9 +106,11 @@ class Step:
         trash = {key: entry.uid for key, entry in self.state.trash.items()}
         return Resolver(self.forest, self.caller, trash=trash)
 
-    def touch(self, inode: Inode, *, modified: bool = False) -> None:
+    def touch(self, inode: Inode, *, modified: bool = False, at_ns: int = 0) -> None:
         """Set ctime and the record's version, and mtime if the content changed."""
-        inode.ctime_ns = self.wall_ns
+        earliest = max(1, inode.ctime_ns, self.wall_ns - CTIME_SKEW_NS_MAX)
+        latest = self.wall_ns + CTIME_SKEW_NS_MAX
+        inode.ctime_ns = at_ns if earliest <= at_ns <= latest else self.wall_ns
         if modified:
             inode.mtime_ns = self.wall_ns
         inode.version = self.version

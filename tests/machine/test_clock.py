@@ -13,7 +13,7 @@ from nokv.errors import BodyGone, LockHeld, NokvError, NotFound, SessionExpired,
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.commands import PublishMode
-from nokv.types.limits import SESSION_TTL_NS_MAX, SNAPSHOT_TTL_NS_MAX
+from nokv.types.limits import CTIME_SKEW_NS_MAX, SESSION_TTL_NS_MAX, SNAPSHOT_TTL_NS_MAX
 from nokv.types.locks import SetLock, Unlock
 from nokv.types.results import Made, Pinned, Reaped, Result
 from nokv.types.trash import TRASH_KEEP_NS_MAX, ExpireTrash, KeepTrash, RestoreTrash, Trash, Trashed
@@ -181,3 +181,19 @@ def test_what_the_leader_ends_then_is_what_leases_allow(leased: Leased) -> None:
         leased.read(r.BodyMap(leased.at(name), 0, 8))
         leased.read(r.BodyMap(At(path=(b"clone", name)), 0, 8))
     leased.read(r.GetAttr(leased.at(b"f")))
+
+
+@pytest.mark.parametrize("how", [PublishMode.REPLACE, PublishMode.PATCH, None])
+def test_a_given_ctime_counts_if_it_is_plausible(leased: Leased, how: PublishMode | None) -> None:
+    skew, world = CTIME_SKEW_NS_MAX, leased.world
+    leased.publish(b"dated")
+    for step_ns, ahead_ns, is_kept in [
+        *((5, -5, True), (5, -11, False), (5, skew + 1, False)),
+        *((2 * skew, -skew - 1, False), (2 * skew, -skew, True), (5, skew, True)),
+    ]:
+        given_ns = world.wall_ns + step_ns + ahead_ns
+        op: c.Op = c.SetAttr(At(path=(b"dated",)), mode=0o600, ctime_ns=given_ns)
+        if how is not None:
+            op = c.Publish(TOP, b"dated", how, 0, 1, 0, (), ctime_ns=given_ns)
+        [result] = world.apply([leased.command(op)], wall_step=step_ns)
+        assert result.value.attr.ctime_ns == (given_ns if is_kept else world.wall_ns)

@@ -303,17 +303,20 @@ class Contents:
         self.sending, self.dirty = self.dirty, None
         return self.sending
 
-    def published(self, attr: Attr, *, is_changed: bool = False) -> None:
+    def published(self, attr: Attr, *, is_changed: bool = False, is_dated: bool = False) -> None:
         """Take over the attributes after a publish.
 
         `is_changed`: the file is not only the result of the changes that were sent.
+        `is_dated`: the cluster has received the ctime of these changes.
         """
         if self.sending is not None and not is_changed:
             size, stored = self.attr.size, stored_bytes(self.attr, self.holes)
             if self.is_counted and stored == size:
                 self._counted = attr.generation
             self.holes = attr.generation, attr.size - self.sending.stored_after(size, stored)
-        if self.sending is not None:
+        if is_dated:
+            self.ctimes = None
+        elif self.sending is not None:
             before_ns = with_ctime(self.attr, self.ctimes).ctime_ns
             self.ctimes = attr.ctime_ns, max(before_ns, self.sending.changed_ns)
         self.sending = None
@@ -329,8 +332,7 @@ class Contents:
     def committed(self, attr: Attr) -> None:
         """Take over the attributes after the oldest batch, which has set the exact ctime."""
         self.sending, self.sealed = self.sealed[0], self.sealed[1:]
-        self.published(attr)
-        self.ctimes = None
+        self.published(attr, is_dated=True)
 
     def refused(self) -> None:
         """Drop what could not be published, and what would leave zeros in its place.

@@ -41,6 +41,7 @@ from nokv.types.commands import (
     PublishMode,
     SetAttr,
 )
+from nokv.types.formats import CTIME_FORMAT
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, INLINE_BYTES_CAP
 from nokv.types.results import AtomicDone, Made, Published, Result
 from nokv.types.values import At, Attr, ChunkMap, Extent
@@ -105,7 +106,9 @@ async def publish(
     """
     assert contents.sending is not None
     attr = contents.attr
-    todo = plan(At(attr.view, attr.inode), contents.sending)
+    is_dated = core.router.format >= CTIME_FORMAT
+    ctime_ns = contents.sending.changed_ns if is_dated else 0
+    todo = plan(At(attr.view, attr.inode), contents.sending, ctime_ns)
     is_changed = False
     inline_max = core.volume.inline_max
     if synced:
@@ -120,7 +123,7 @@ async def publish(
                         changed, attr = await _send(core, options, attr, piece, op, upload)
                         is_changed = is_changed or changed
                         if piece is todo[-1]:
-                            contents.published(attr, is_changed=is_changed)
+                            contents.published(attr, is_changed=is_changed, is_dated=is_dated)
                 break
             except SessionExpired:  # nothing was published: repeat it in the next session
                 if session is not None or asyncio.get_running_loop().time() >= end_s:
@@ -173,14 +176,16 @@ async def _blocks(contents: Contents, size: int) -> AsyncIterator[bytes]:
         yield bytes(block)
 
 
-def plan(at: At, changes: Unpublished) -> list[Piece]:
+def plan(at: At, changes: Unpublished, ctime_ns: int = 0) -> list[Piece]:
     """Return the commands that publish changes, one for each chunk.
 
     So no upload remains in flight for long, and a file can be larger than the map that fits one
     command. The first command also cuts the file, the last one sets its attributes.
+
+    With `ctime_ns`, the last command sets that ctime, and each other one an earlier ctime.
     """
     mode = PublishMode.APPEND if changes.append else PublishMode.PATCH
-    ops: list[InnerOp] = []
+    ops: list[Publish | SetAttr] = []
     if changes.cut == 0:
         mode = PublishMode.REPLACE
     elif changes.cut is not None:
@@ -201,6 +206,8 @@ def plan(at: At, changes: Unpublished) -> list[Piece]:
             )
         if attributes and number == len(todo):
             ops.append(SetAttr(at, **attributes))
+        if ctime_ns:
+            ops = [replace(op, ctime_ns=ctime_ns - len(todo) + number) for op in ops]
         found.append(piece._replace(ops=tuple(ops)))
         mode, ops = PublishMode.PATCH, []
     return found

@@ -36,7 +36,7 @@ from nokv.state.store.txn import Txn
 from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import FIRST_STATE_FORMAT
-from nokv.types.limits import DEPTH_MAX
+from nokv.types.limits import CTIME_SKEW_NS_MAX, DEPTH_MAX
 from nokv.types.values import ROOT_INODE, At, Attr, FileType
 
 S_IFMT = 0o170000
@@ -161,6 +161,11 @@ class Context:
         return READER if newer and not at.inode else self.session_id
 
     # ------------------------------------------------------------------ inodes and names
+
+    def ctime(self, inode: Inode, given_ns: int) -> int:
+        """Return the given ctime of a change if it is plausible, or else the entry's time."""
+        is_near = given_ns and abs(given_ns - self.wall_ns) <= CTIME_SKEW_NS_MAX
+        return given_ns if is_near and given_ns >= inode.ctime_ns else self.wall_ns
 
     def new_inode(self) -> int:
         """Return an unused inode number."""

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.encryption import SetKmsKey
-from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT, since
+from nokv.types.formats import CTIME_FORMAT, MERGE_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.shards import (
@@ -204,6 +204,8 @@ class SetAttr(Strict, frozen=True, tag=10):
     """TIME_NOW means the entry's time."""
     mtime_ns: int | None = None
     flags: int | None = None
+    ctime_ns: Annotated[int, since(CTIME_FORMAT)] = 0
+    """As for Publish."""
 
 
 class SetXattr(Strict, frozen=True, tag=11):
@@ -249,6 +251,8 @@ class Publish(Strict, frozen=True, tag=13):
     """Clear the set-id bits of an existing file, as a write by another user than root does."""
     body: Annotated[int, since(3)] = 0
     """FOLD: the body that the client read. The file is then given by its handle."""
+    ctime_ns: Annotated[int, since(CTIME_FORMAT)] = 0
+    """When a program made this change of an existing file; 0: at the entry's time."""
 
 
 class ClearRange(Strict, frozen=True, tag=21):

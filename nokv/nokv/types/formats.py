@@ -70,6 +70,9 @@ KMS_FORMAT: Final = 19
 INHERITING_FORMAT: Final = 19
 """From this format on, copies inherit the mark "incomplete", and an accept keeps nested clones."""
 
+CTIME_FORMAT: Final = 19
+"""From this format on, a mount can store the ctime that its programs have seen."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

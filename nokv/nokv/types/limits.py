@@ -252,6 +252,9 @@ SESSION_TTL_NS_DEFAULT = 30_000_000_000
 UINT63_MAX = 2**63 - 1
 """Every number on the wire, except device numbers and lock owners."""
 
+CTIME_SKEW_NS_MAX = 10 * 10**9
+"""How far a given ctime may be from the time of its entry."""
+
 LOCK_RANGES_MAX = 512
 """Locked ranges of one inode and kind, for all owners together."""
 

@@ -76,7 +76,7 @@ def set_attr(ctx: Context, op: SetAttr) -> Made:
         after = _with_size(ctx, found, after, op.size)
     if op.atime_ns is not None or op.mtime_ns is not None:
         after = _with_times(ctx, before, after, op)
-    after = replace(after, ctime_ns=ctx.wall_ns)
+    after = replace(after, ctime_ns=ctx.ctime(before, op.ctime_ns))
     ctx.store_inode(view, ino, after)
     if is_directory(after):
         ctx.txn.walks.clear()
