@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from nokv.errors import InvalidArgument
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
-from nokv.types.logs import FindMerge, LogRecord, LogReply, ReadLog, RecordKind
+from nokv.types.logs import FindMerge, FullRecord, LogReply, ReadLog, RecordKind, log_reply
 from nokv.types.values import At, Caller
 from nokv_model import access
 from nokv_model.access import R, Resolver, W, X
@@ -21,7 +21,7 @@ def add(step: Step, directory: Inode, kind: RecordKind, **fields: Any) -> None: 
     """Append a record with the step's version as its id."""
     if step.state.format < MERGE_FORMAT:
         return
-    record = LogRecord(
+    record = FullRecord(
         version=step.version,
         kind=int(kind),
         wall_ns=step.wall_ns,
@@ -49,7 +49,7 @@ def newest(directory: Inode | None) -> int:
     return directory.log[-1].version if directory and directory.log else 0
 
 
-def retained(directory: Inode) -> tuple[LogRecord, ...]:
+def retained(directory: Inode) -> tuple[FullRecord, ...]:
     """Return the records that can be read, newest first."""
     return directory.log[-LOG_RECORDS_MAX:][::-1]
 
@@ -64,7 +64,7 @@ def read_log(resolver: Resolver, read: ReadLog) -> LogReply:
     every = retained(directory)
     left = [one for one in every if not read.before or one.version < read.before]
     page = tuple(_shown(resolver.caller, one) for one in left[: read.limit])
-    return LogReply(page, len(page) < len(left), len(directory.log) - len(every))
+    return log_reply(page, more=len(page) < len(left), dropped=len(directory.log) - len(every))
 
 
 def find_merge(resolver: Resolver, read: FindMerge) -> LogReply:
@@ -78,8 +78,8 @@ def find_merge(resolver: Resolver, read: FindMerge) -> LogReply:
         if record.kind == RecordKind.MERGE and not record.is_replaced
         if record.first <= inode.generation <= record.version
     ]
-    return LogReply(tuple(found))
+    return log_reply(found)
 
 
-def _shown(caller: Caller, record: LogRecord) -> LogRecord:
+def _shown(caller: Caller, record: FullRecord) -> FullRecord:
     return record if caller.uid in {0, record.command_uid} else replace(record, command=b"")

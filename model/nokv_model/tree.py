@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from nokv.errors import VersionNotPinned
 from nokv.types.limits import DEPTH_MAX
-from nokv.types.logs import LogRecord
+from nokv.types.logs import FullRecord
 from nokv.types.sources import ForeignObject
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, Attr, FileType
 from nokv_model.acls import Acl
@@ -75,7 +75,7 @@ class Inode:
     """Of the root of a view: the shard that has its contents, if that is another one."""
     maker: int = 0
     """Of the root of a clone of another user's directory: the user who made the clone."""
-    log: tuple[LogRecord, ...] = ()
+    log: tuple[FullRecord, ...] = ()
     """Of a directory: every record that it ever had, oldest first."""
 
     @property

@@ -354,7 +354,7 @@ class World:
                 return None  # what a view inherits is counted when it is written
             case LogReply():
                 records = [self._plain_record(one) for one in reply.records]
-                return records, reply.more, reply.dropped
+                return records, reply.more, reply.dropped, reply.staged
             case SnapshotReply():
                 return _plain_snapshot(reply)
             case SnapshotsReply():

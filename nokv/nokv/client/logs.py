@@ -27,7 +27,7 @@ from nokv.errors import (
 )
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import SYMLINK_HOPS_MAX, VIEW_DEPTH_MAX
-from nokv.types.logs import FindMerge, LogRecord, LogReply, ReadLog, RecordKind
+from nokv.types.logs import FindMerge, FullRecord, LogReply, ReadLog, RecordKind, full_records
 from nokv.types.reads import Access
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
@@ -120,9 +120,9 @@ class _Trace:
     """The records found so far on the way to a file's maker."""
 
     def __init__(self) -> None:
-        self.maker: LogRecord | None = None
+        self.maker: FullRecord | None = None
         self.is_certain = True
-        self.steps: list[LogRecord] = []
+        self.steps: list[FullRecord] = []
         self.gaps: list[str] = []
 
 
@@ -172,7 +172,7 @@ class Logs(Part):
             await self._trace_directory(place, trace)
         elif place.attr.generation:
             found = await self._ask(FindMerge(At(path=place.path)), LogReply)
-            trace.maker = found.records[0] if found.records else None
+            trace.maker = full_records(found)[0] if found.records else None
             await self._trace_file(way, trace)
         maker = await self._entry(trace.maker) if trace.maker else None
         if maker and not maker.path:  # a merge into a directory outside the client's root
@@ -225,7 +225,7 @@ class Logs(Part):
 
     async def _follow(
         self, way: list[_Place], shown: float, trace: _Trace
-    ) -> tuple[LogRecord, Components] | None:
+    ) -> tuple[FullRecord, Components] | None:
         """Add the records up to version `shown` that brought or made a file.
 
         If they end with a clone, return it and the file's path in it.
@@ -269,7 +269,7 @@ class Logs(Part):
                 return None
         return None
 
-    async def _above(self, way: list[_Place], trace: _Trace) -> list[tuple[LogRecord, int]]:
+    async def _above(self, way: list[_Place], trace: _Trace) -> list[tuple[FullRecord, int]]:
         """Return the ancestors' records since a file was written, newest first, with the depth."""
         generation, found = way[-1].attr.generation, []
         for depth, place in enumerate(way[:-1]):
@@ -326,19 +326,19 @@ class Logs(Part):
         """Return the part of the client for the shard that has an inode."""
         return await self._core.shards.core(shard_of(attr.view, attr.inode))
 
-    async def _records(self, place: _Place, since: int = 0) -> tuple[list[LogRecord], int]:
+    async def _records(self, place: _Place, since: int = 0) -> tuple[list[FullRecord], int]:
         """Return a directory's records, at least back to a version, and the number of lost ones."""
         at, options = At(path=place.path), self._options
 
-        async def read(there: Core) -> tuple[list[LogRecord], int]:
+        async def read(there: Core) -> tuple[list[FullRecord], int]:
             if not await there.speaks(MERGE_FORMAT):
                 await query(there, options, Access(at, 0o5), object)
                 return [], 0
             page = await query(there, options, ReadLog(at), LogReply)
-            records = list(page.records)
+            records = full_records(page)
             while page.more and records[-1].version > since:
                 page = await query(there, options, ReadLog(at, records[-1].version), LogReply)
-                records += page.records
+                records += full_records(page)
             return records, page.dropped
 
         return await on_shard(self._core, options, at, read, ask=True)
@@ -351,7 +351,7 @@ class Logs(Part):
         root = self._core.root
         return decode_name(path) if tuple(_names(path)[: len(root)]) == root else ""
 
-    async def _entry(self, record: LogRecord) -> LogEntry:
+    async def _entry(self, record: FullRecord) -> LogEntry:
         kind = RecordKind(record.kind).name.lower()
         path = await self._path(record.path, record.version)
         source = await self._core.shards.path_of(shard_of(record.version), record.source)
@@ -369,13 +369,13 @@ class Logs(Part):
         return LogEntry(*made, message=row.message, snapshot=row.name)
 
 
-def _may_have_made(record: LogRecord, generation: int) -> bool:
+def _may_have_made(record: FullRecord, generation: int) -> bool:
     """Return whether a generation is from the work that a later record has made visible."""
     is_staged = any(first <= generation <= last for first, last in record.staged)
     return is_staged or 0 < record.first <= generation
 
 
-def _is_in_place(record: LogRecord) -> bool:
+def _is_in_place(record: FullRecord) -> bool:
     """Return whether a command changed some names of its directory, and left the others."""
     if record.kind == RecordKind.PUBLISH:
         return bool(record.first)  # a staged directory has no first version
@@ -386,5 +386,5 @@ def _names(path: bytes) -> list[bytes]:
     return [name for name in path.split(b"/") if name not in {b"", b"."}]
 
 
-def _lost(place: _Place, records: list[LogRecord]) -> str:
+def _lost(place: _Place, records: list[FullRecord]) -> str:
     return f"the log of {place.text} has dropped its records before {records[-1].version}"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated, ClassVar
+
+from msgspec.structs import asdict, astuple
 
 from nokv.types.formats import MERGE_FORMAT, since
 from nokv.types.values import At, Lenient, Strict
@@ -66,6 +69,11 @@ class LogRecord(Strict, frozen=True):
     """For a merge: the view whose base it moved, or 0."""
     bases: tuple[int, int] = (0, 0)
     """The ids of that view's base before and after; 0: the state that was cloned."""
+
+
+class FullRecord(LogRecord, frozen=True):
+    """A record as it is stored. Clients of 0.2.0 refuse further fields in a `LogRecord`."""
+
     staged: Annotated[tuple[tuple[int, int], ...], since(19)] = ()
     """For a merge: `Merge.staged`."""
 
@@ -92,3 +100,21 @@ class LogReply(Lenient, frozen=True, tag=46):
     more: bool = False
     dropped: int = 0
     """How many older records the log has lost to its limit."""
+    staged: tuple[tuple[int, int, int], ...] = ()
+    """Each range of `FullRecord.staged`, after the id of its record."""
+
+
+def log_reply(records: Sequence[FullRecord], *, more: bool = False, dropped: int = 0) -> LogReply:
+    """Return the page that has these records."""
+    known = len(LogRecord.__struct_fields__)
+    shown = tuple(LogRecord(*astuple(one)[:known]) for one in records)
+    staged = tuple((one.version, *span) for one in records for span in one.staged)
+    return LogReply(shown, more, dropped, staged)
+
+
+def full_records(page: LogReply) -> list[FullRecord]:
+    """Return the records that `log_reply` has made a page of."""
+    spans: dict[int, tuple[tuple[int, int], ...]] = {one.version: () for one in page.records}
+    for version, first, last in page.staged:
+        spans[version] += ((first, last),)
+    return [FullRecord(**asdict(one), staged=spans[one.version]) for one in page.records]

@@ -19,7 +19,7 @@ from nokv.state.tree.cover import cover_of
 from nokv.state.tree.logs import load_log, load_record, versions_of
 from nokv.state.tree.resolve import resolve, resolve_parent
 from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
-from nokv.types.logs import FindMerge, LogRecord, LogReply, ReadLog, RecordKind
+from nokv.types.logs import FindMerge, FullRecord, LogReply, ReadLog, RecordKind, log_reply
 from nokv.types.values import Caller
 
 RECORDS_A_PAGE = 256
@@ -43,7 +43,9 @@ def read_log(txn: Txn, caller: Caller, request: ReadLog) -> LogReply:
     versions = list(islice(versions_of(source, log.number, before, reverse=True), limit + 1))
     records = filter(None, (load_record(source, version) for version in versions[:limit]))
     shown = tuple(_for(txn, caller, record) for record in records)
-    return LogReply(shown, len(versions) > limit, max(0, log.records - LOG_RECORDS_MAX))
+    return log_reply(
+        shown, more=len(versions) > limit, dropped=max(0, log.records - LOG_RECORDS_MAX)
+    )
 
 
 def find_merge(txn: Txn, caller: Caller, request: FindMerge) -> LogReply:
@@ -57,11 +59,11 @@ def find_merge(txn: Txn, caller: Caller, request: FindMerge) -> LogReply:
         in_place = record.kind == RecordKind.MERGE and not record.is_replaced
         is_shown = cover is None or cover.has_path(record.path)
         if in_place and is_shown and record.first <= inode.generation:
-            return LogReply((_for(txn, caller, record),))
+            return log_reply((_for(txn, caller, record),))
     return LogReply(())
 
 
-def _for(txn: Txn, caller: Caller, record: LogRecord) -> LogRecord:
+def _for(txn: Txn, caller: Caller, record: FullRecord) -> FullRecord:
     """Return a record without another user's command line, or a source outside the scopes."""
     cover = cover_of(txn.present, caller)
     if cover is not None and not cover.has_path(record.source):

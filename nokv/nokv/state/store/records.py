@@ -16,7 +16,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from nokv.types.formats import FIRST_STATE_FORMAT, since
-from nokv.types.logs import LogRecord
+from nokv.types.logs import FullRecord
 from nokv.types.merges import Region
 from nokv.types.sources import Source
 from nokv.types.tokens import Token
@@ -641,7 +641,7 @@ decode_trash_entry = msgspec.msgpack.Decoder(TrashEntry).decode
 decode_snapshot = msgspec.msgpack.Decoder(Snapshot).decode
 decode_cloned = msgspec.msgpack.Decoder(Cloned).decode
 decode_log = msgspec.msgpack.Decoder(Log).decode
-decode_log_record = msgspec.msgpack.Decoder(LogRecord).decode
+decode_log_record = msgspec.msgpack.Decoder(FullRecord).decode
 decode_token = msgspec.msgpack.Decoder(Token).decode
 decode_volume = msgspec.msgpack.Decoder(Volume).decode
 decode_source = msgspec.msgpack.Decoder(Source).decode

@@ -19,7 +19,7 @@ from nokv.state.store.pinned import Source
 from nokv.state.store.records import Log, decode_log, decode_log_record
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import LOG_RECORDS_MAX, MESSAGE_BYTES_MAX
-from nokv.types.logs import LogRecord, RecordKind
+from nokv.types.logs import FullRecord, RecordKind
 
 _META = Family.META
 
@@ -37,7 +37,7 @@ def load_log(source: Source, view: int, ino: int) -> Log | None:
     return None if row is None else decode_log(row)
 
 
-def load_record(source: Source, version: int) -> LogRecord | None:
+def load_record(source: Source, version: int) -> FullRecord | None:
     """Return a record by its id, or None."""
     row = source.get(_META, keys.log_record(version)) if 0 < version < 2**63 else None
     return None if row is None else decode_log_record(row)
@@ -57,7 +57,7 @@ def versions_of(
     return (int.from_bytes(key[-8:], "big") for key, _ in rows)
 
 
-def add_record(ctx: Context, view: int, ino: int, kind: RecordKind, /, **fields: Any) -> None:  # noqa: ANN401 - those of LogRecord
+def add_record(ctx: Context, view: int, ino: int, kind: RecordKind, /, **fields: Any) -> None:  # noqa: ANN401 - those of FullRecord
     """Record the running operation in a directory's log. Older state formats have no logs."""
     if ctx.counters.format < MERGE_FORMAT:
         return
@@ -68,7 +68,7 @@ def add_record(ctx: Context, view: int, ino: int, kind: RecordKind, /, **fields:
     if log.records >= LOG_RECORDS_MAX:
         _delete(ctx, log.number, next(versions_of(txn, log.number)))
     path = path_of(txn, view, ino)
-    record = LogRecord(
+    record = FullRecord(
         version, kind, ctx.wall_ns, ctx.caller.uid, path, ino, log.number, log.newest, **fields
     )
     txn.set_row(_META, keys.log_record(version), txn.encode(record))
