@@ -22,7 +22,15 @@ from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.results import Made
 from nokv.types.trash import EmptyTrash
 from nokv.types.values import At, Caller
-from nokv.types.views import Clone, SnapshotCreate, SnapshotDelete, ViewMade
+from nokv.types.views import (
+    Accept,
+    Clone,
+    Rollback,
+    RolledBack,
+    SnapshotCreate,
+    SnapshotDelete,
+    ViewMade,
+)
 from nokv_model.model import Model
 from nokv_model.state import Snapshot
 from nokv_model.tree import Forest, Inode, Key
@@ -34,7 +42,7 @@ PLAIN_STEPS = (
 )
 REMOVALS = building.remove_tree, building.remove_tree, building.unlink, building.trash
 OWN_RULES = ("merge", "merge", "undo_merge", "merge_steps", "bring_back", "compare_states")
-OWN_RULES += ("bring_staged", "update")
+OWN_RULES += ("bring_staged", "update", "accept_nested")
 """Each example has these, besides those that it draws."""
 
 KEPT_MAX = 7
@@ -123,6 +131,31 @@ class MergeMachine(CarefulMachine):
             for step in draw.some(steps, 0, min(len(steps), 6)):
                 op = c.Merge("seen", "source", (), (step,), LEASE_NS, dry_run=not draw.chance(4))
                 self._run(draw, "update", caller, op)
+
+    @rule
+    def accept_nested(self, draw: Drawing) -> None:
+        """Accept the copy of a directory with a clone and logs in it, and perhaps undo that."""
+        self.flush(draw)
+        forest = self.world.model.state.forest
+        named = [one for one in forest.inodes.values() if one.is_directory and one.names]
+        if draw.crowded() or not named:
+            return
+        top = draw.one(named).key
+        [(parent, name)] = forest.inodes[top].names
+        below = self._below(draw, self.world.model, top)
+        self.act(Clone(below.parent(), *below.place(), keep_base=draw.chance(2)))
+        self.act(SnapshotCreate(below.parent(), draw.snapshot(), b"/", LEASE_NS))
+        made = self.act(Clone(At(*top), At(*parent), draw.name())).value
+        if not isinstance(made, ViewMade):
+            return
+        self._work(draw, (made.view, made.inode))
+        self._snapshot("source", (made.view, made.inode), ROOT)
+        self._snapshot("seen", top, ROOT)
+        result = self.act(Accept(At(*parent), name, "seen", "source", b"/", LEASE_NS))
+        self.outcomes.note("accept_nested", result.code)
+        self.world.compare()
+        if isinstance(result.value, RolledBack) and draw.chance(2):
+            self.act(Rollback(At(*parent), name, result.value.name, b"/", LEASE_NS))
 
     @rule
     def bring_staged(self, draw: Drawing) -> None:
@@ -290,8 +323,7 @@ class MergeMachine(CarefulMachine):
         origin = state.origins.get(view.number, view.inherited)
         if origin is None or origin.base:
             return False
-        has_views = len({key[0] for key in origin.shown.inodes}) > 1
-        return has_views or view.is_flattened or view.created != origin.created
+        return _has_views(origin.shown) or view.is_flattened or view.created != origin.created
 
     def _has_open_origin(self, name: str) -> bool:
         """Whether a snapshot shows a clone without a record, whose origin the rules leave open."""
@@ -300,7 +332,9 @@ class MergeMachine(CarefulMachine):
             return False
         view = state.views[state.snapshots[name].root[0]]
         is_plain = len(view.origins) == 1 and not state.views[view.origins[0][0]].dead
-        return view.inherited is not None and (view.is_flattened or not is_plain)
+        if view.inherited is None:
+            return False
+        return view.is_flattened or not is_plain or _has_views(view.inherited.shown)
 
     def _run(self, draw: Drawing, name: str, caller: Caller, op: c.Op) -> None:
         self.outcomes.note(name, self.act(op, caller).code)
@@ -340,6 +374,10 @@ class MergeMachine(CarefulMachine):
 
 
 Steps = TypeVar("Steps", c.Merge, c.MergeSteps)
+
+
+def _has_views(forest: Forest) -> bool:
+    return len({view for view, _ in forest.inodes}) > 1
 
 
 def _caller(draw: Drawing) -> Caller:

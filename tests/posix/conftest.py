@@ -81,6 +81,10 @@ DIRECT_MODULES: Final = {
 what it lacks: locks between machines, and mappings of files that are open for appending."""
 
 ONLY_DIRECT: Final = {
+    **{
+        f"test_an_open_database_is_not_merged[pyfuse3-work{n}]": "it has local locks"
+        for n in range(3)
+    },
     "test_two_machines_count_under_locks[pyfuse3]": "its locks hold on one machine only",
     "test_a_lock_shows_the_present_file_and_path[pyfuse3]": "it has local locks",
     "test_absent_names_are_remembered[pyfuse3]": "it ignores --absent-ttl",

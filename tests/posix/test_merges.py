@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -91,3 +92,28 @@ def test_a_mount_shows_the_snapshots_of_a_merge(repo: Namespace) -> None:
     number = json.loads(repo.nokv("log", "--json", "/repo").splitlines()[0])["id"]
     shown = repo.shell(f"cd $M/.nokv/snapshots; ls merge+{number}.before; ls merge+{number}")
     assert shown.split() == ["b", "src", "src"]
+
+
+SERVER = """
+import sqlite3, subprocess, sys
+server = sqlite3.connect("db", isolation_level=None)
+server.execute("select * from t").fetchall()
+print(subprocess.run(sys.argv[1:], capture_output=True).returncode)
+server.execute("insert into t values(1)")
+server.close()
+print(sqlite3.connect("db").execute("pragma integrity_check").fetchone()[0])
+"""
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("work", [(), ("--cache-metadata",), ("--write-back",)], indirect=True)
+def test_an_open_database_is_not_merged(work: Namespace) -> None:
+    script = "import sqlite3, sys; d = sqlite3.connect(sys.argv[1]); d.executescript(sys.argv[2])"
+    sql = f"{sys.executable} -c '{script}; d.close()'"
+    merge = f"{COMMAND} merge ../copy . --theirs db"
+    shown = work.shell(f"""
+        mkdir $M/repo; cd $M/repo; {sql} db 'pragma journal_mode=wal; create table t(a)'
+        {COMMAND} clone . ../copy > /dev/null; {sql} ../copy/db 'create table u(a)'
+        {sys.executable} -c '{SERVER}' {merge}
+        {merge} > /dev/null; {sql} db 'select * from u'""")
+    assert shown.split() == ["1", "ok"]

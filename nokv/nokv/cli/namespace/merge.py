@@ -175,8 +175,9 @@ async def perform(
         say(f"nothing to merge into {path}")
     else:
         say(f"merge {done.id} into {path}: {what}")
-        removed = sum(one.before.entries for one in done.changes if one.before and not one.after)
-        is_large = done.is_replaced or len(done.changes) + removed > MERGE_STEPS_MAX
+        new = {one.path for one in done.changes if not one.before}
+        steps = sum(one.path.rpartition("/")[0] not in new for one in done.changes)
+        is_large = done.is_replaced or steps > MERGE_STEPS_MAX // 2  # a replaced file takes two
         undo = ("--undo", str(done.id), target, *["--replace"] * is_large)
         say(f"undo: {output.command(printed, 'merge', *undo)}")
         if done.is_replaced and is_shown:
