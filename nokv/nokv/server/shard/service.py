@@ -58,7 +58,7 @@ from nokv.types.commands import (
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
-from nokv.types.reads import GetVolume, VolumeReply
+from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
 from nokv.types.values import Caller, Marks
 from nokv.wire.rpc import (
@@ -254,7 +254,7 @@ class Service:
             node_of(self._identity.node),
             self.leader_address(),
             tuple(NodeAddress(n, a) for n, a in self._membership.addresses().items()),
-            self._port.volume and self._volume(),
+            self._port.volume and self._with_key(self._port.volume),
             self._machine.format,
             self.is_sharded,
         )
@@ -503,8 +503,8 @@ class Service:
             call.fail(Internal(repr(error)[:500]))
         else:
             read = query.read
-            if type(read) is GetVolume:
-                value = self._volume()
+            if type(value) is VolumeReply:
+                value = self._with_key(value)
             if query.caller.grant is not None:
                 value = with_tickets(self._sealer, query.caller.token, self._shard, value)
             if isinstance(read, WaitLocks) and read.waits and value == _NOTHING_OVER:
@@ -512,13 +512,12 @@ class Service:
             else:
                 call.answer(QueryReply(version, value))
 
-    def _volume(self) -> VolumeReply:
-        """Return the volume's record. The KMS key of `nokv init` counts before the state has it."""
-        _, volume = self._machine.read(Caller(), GetVolume())
-        assert isinstance(volume, VolumeReply)
-        if volume.kms_key is None and (first := self._identity.cluster.kms_key):
-            return msgspec.structs.replace(volume, kms_key=first)
-        return volume
+    def _with_key(self, volume: VolumeReply) -> VolumeReply:
+        """Add the present KMS key. That of `nokv init` counts until the state has one."""
+        key = self._machine.kms_key()
+        if key is None:
+            key = self._identity.cluster.kms_key or None
+        return msgspec.structs.replace(volume, kms_key=key)
 
     def _open_watch(self, call: Call, body: OpenWatch) -> None:
         """Open a watch. The current state contains everything acknowledged before the request."""

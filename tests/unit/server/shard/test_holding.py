@@ -18,6 +18,7 @@ from nokv.server.shard.order import Order, Turn
 from nokv.server.shard.proposals import Proposals, _Batch
 from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.service import Service, Space
+from nokv.state.store.records import Position
 from nokv.types.commands import (
     Command,
     Create,
@@ -34,11 +35,12 @@ from nokv.types.commands import (
 )
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.formats import DELEGATIONS_FORMAT, STATE_FORMAT
+from nokv.types.reads import GetVolume
 from nokv.types.results import WritesDelegated
 from nokv.types.values import At
 from nokv.types.views import WorkspaceCreate
 from nokv.wire.codec import decode_command, encode_command, result_codec
-from nokv.wire.rpc import PollRecalls, Propose, RecallsReply, ResultsReply, Role
+from nokv.wire.rpc import Hello, PollRecalls, Propose, RecallsReply, ResultsReply, Role
 from nokv_replication import Committed, Outcome
 from nokv_replication import NotLeader as Deposed
 
@@ -405,3 +407,14 @@ RULES = {
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_is_needed(rule: str) -> None:
     RULES[rule].check_is_needed()
+
+
+def test_a_client_is_greeted_in_the_middle_of_an_entry() -> None:
+    node = Node()
+    machine, service = node.shard.machine, node.service
+    service._port.volume = machine.read(ROOT, GetVolume())[1]
+    service._membership.addresses = dict
+    payloads = [*map(encode_command, node.commands(*[Delegate(0, 1, 1)] * 2))]
+    times = machine.counters.wall_ns, machine.counters.cluster_ns
+    next(machine.apply(Position(machine.applied().index + 1, 1, b""), *times, payloads))
+    assert service.hello(Hello(1)).volume.volume == service._port.volume.volume
