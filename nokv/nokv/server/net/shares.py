@@ -24,7 +24,7 @@ QUIET_S: Final = 0.1
 """A client counts as active for so long after a read or command. Work for tokens does not count."""
 TURN_S: Final = 0.005
 """After so much work for a token, the process reads its sockets."""
-COST_S_MAX: Final = 1.0
+COST_S_MAX: Final = 5.0
 """Longer work counts as this, because the process was probably suspended."""
 
 FLIGHT_S: Final = 0.01
