@@ -18,12 +18,13 @@ from tests.tokens.world import DAY_NS, OTHER_UID, SESSION_NS, UID, USER, inline,
 from nokv import errors
 from nokv.state.ops import merge, session
 from nokv.state.views import pins, snapshots
+from nokv.state.views.bases import load_cloned
 from nokv.types import commands as c
 from nokv.types.diffs import History, HolderKind
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.locks import LockKind, SetLock, WaitLocks
 from nokv.types.locks import TestLock as AskLock
-from nokv.types.merges import ReadNodes
+from nokv.types.merges import BringStaged, ReadNodes
 from nokv.types.reads import (
     Access,
     BodyMap,
@@ -41,6 +42,7 @@ from nokv.types.trash import EmptyTrash, Trash
 from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks
 from nokv.types.views import (
     HELD,
+    Accept,
     Clone,
     CloneFirst,
     GetSnapshot,
@@ -510,3 +512,23 @@ def test_modes_restrict_a_token_as_posix_says() -> None:
     older = patch("nokv.state.tree.access.LINUX_RIGHTS_FORMAT", 1 << 30)
     with older, refused(errors.PermissionDenied):
         p.do(c.Create(at, b"new", 0o666))
+
+
+def test_a_staged_directory_needs_a_write_scope_at_its_place() -> None:
+    p = Program(0)
+    p.do(snapshot(p, "team/me", "from"))
+    made = p.do(c.StageBegin(handle(p, "team/me").view, 0o40700)).attr
+    step = BringStaged(At(made.view, made.inode), b"d", p.world.at("data"), b"new")
+    with refused(errors.PermissionDenied):
+        p.do(c.MergeSteps("from", (step,)))
+
+
+def test_an_accept_takes_only_the_clones_that_the_token_has_made() -> None:
+    p = Program(0)
+    at = p.world.at
+    p.world.do(Clone(at("team/me"), at("data"), b"copy"), USER)
+    view = p.world.do(Clone(at("data/d"), at("data/copy"), b"theirs"), USER).view
+    for op in (snapshot(p, "team/me", "since"), snapshot(p, "data/copy", "changed")):
+        p.do(op)
+    p.do(Accept(at("team"), b"me", "since", "changed", joined(p.world.path("team/me")), DAY_NS))
+    assert load_cloned(p.twins.full.machine._txn.present, view)

@@ -75,7 +75,7 @@ def _logs_below(ctx: Context, tops: list[tuple[int, int, int]]) -> list[Move]:
         rows = txn.scan(Family.META, keys.log_of(view, 0), keys.log_of(view + 1, 0), reverse=True)
         for key, _ in islice(rows, left):
             ino, left = int.from_bytes(key[-8:], "big"), left - 1
-            if is_below(txn, view, ino, below):
+            if ino != top and is_below(txn, view, ino, below):
                 found.append(((view, ino), (new, ino)))
     return found
 
