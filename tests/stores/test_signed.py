@@ -561,6 +561,6 @@ def test_a_program_forks_and_ends_quietly_with_an_open_client(volume: Volume) ->
                 stderr=asyncio.subprocess.PIPE,
             )
             said = (await child.communicate())[1].decode()
-            assert not (said or child.returncode), said
+            assert (said, child.returncode) == ("", 0)
 
     asyncio.run(run())

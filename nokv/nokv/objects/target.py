@@ -89,10 +89,11 @@ class _Blocks(io.IOBase):
         """Return the argument with the checksum of the bytes, if the settings ask for one."""
         if not wants_checksums():
             return {}
-        digest = hashlib.sha256()
+        # With SHA-256 of parts, Garage reports a checksum that its readers refuse.
+        digest = hashlib.md5(usedforsecurity=False)
         for block in self._blocks:
             digest.update(block)
-        return {"ChecksumSHA256": base64.b64encode(digest.digest()).decode()}
+        return {"ContentMD5": base64.b64encode(digest.digest()).decode()}
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._position = offset + (0, self._position, sum(map(len, self._blocks)))[whence]
@@ -189,12 +190,11 @@ class TargetBucket(S3Client):
             key,
             Metadata=self._marks(key, content),
             ContentType=content_type(key),
-            **({"ChecksumAlgorithm": "SHA256"} if wants_checksums() else {}),
         )
         call = partial(self._call, key=key, UploadId=created["UploadId"])
         step = part_bytes(size)
         offsets, share = enumerate(range(0, size, step), 1), min(step, budget.limit_bytes)
-        sent: dict[int, dict[str, str]] = {}
+        etags: dict[int, str] = {}
 
         async def send(number: int, start: int, end: int) -> None:
             async with all_or_none() as reads:
@@ -202,7 +202,7 @@ class TargetBucket(S3Client):
             with _Blocks([block.result() for block in blocks]) as body:
                 checksum = await asyncio.to_thread(body.checksum)
                 reply = await call("upload_part", PartNumber=number, Body=body, **checksum)
-            sent[number] = {"ETag": reply["ETag"], **checksum}
+            etags[number] = reply["ETag"]
             progress(end - start)
 
         async def worker() -> None:
@@ -214,7 +214,7 @@ class TargetBucket(S3Client):
             async with all_or_none() as tasks:
                 for _ in range(min(-(-size // step), budget.limit_bytes // share)):
                     tasks.create_task(worker())
-            parts = [{"PartNumber": number, **sent[number]} for number in sorted(sent)]
+            parts = [{"PartNumber": number, "ETag": etags[number]} for number in sorted(etags)]
             done = await call("complete_multipart_upload", MultipartUpload={"Parts": parts})
         except BaseException:
             with suppress(OSError):

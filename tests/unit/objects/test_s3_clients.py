@@ -113,8 +113,9 @@ def test_all_clients_send_encryption_checksums_and_payer(
         wanted = ["aws:kms", kms_key or "variable", "true"]
         assert found == ([] if "uploadId" in request.query else wanted)
         if request.operation == "PutObject" and request.key != "signed":
-            digest = base64.b64decode(headers["x-amz-checksum-sha256"])
-            assert digest == hashlib.sha256(request.body).digest()
+            is_small = request.key == "small"
+            name, kind = ("x-amz-checksum-sha256", "sha256") if is_small else ("content-md5", "md5")
+            assert base64.b64decode(headers[name]) == hashlib.new(kind, request.body).digest()
 
 
 def test_a_customer_s_key_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
