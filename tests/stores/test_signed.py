@@ -171,6 +171,9 @@ def small_files(folder: Path, count: int) -> dict[str, bytes]:
 def test_reads_and_writes_need_no_keys(volume: Volume, tmp_path: Path) -> None:
     async def run() -> None:
         async with agent(volume.cluster) as one:
+            async with asyncio.timeout(60):  # a new SeaweedFS stalls the first probes
+                while volume.server and not one.store._is_direct:
+                    await one.store.open()
             fs, path = one.fs, f"{one.home}/big"
             data = bytearray(bytes_of(2 * BLOCK_BYTES + 12_345))
             await fs.write_bytes(path, bytes(data))

@@ -153,7 +153,14 @@ def test_a_node_carries_what_its_probe_cannot_judge(
         await store.open()
         assert (bool(store.gets), store.puts) == (throttled == "second put", None)
         await store.create("a", b"1")
+        if throttled == "probes":
+            server.rules.remove(throttle)
+            await store.open()
+            assert store._opening is not None
+            await store._opening
+            assert store.puts is not None
 
+    monkeypatch.setattr("nokv.server.signer.store.AWAY_S", 0)
     monkeypatch.setattr("nokv.server.signer.store.RetryingStore", lambda store, _: store)
     with s3_mock(throttle) as server:
         server.rules.append(enforcing(server, ""))

@@ -45,6 +45,8 @@ PROBE_S: Final = 4.0
 TRUST_S: Final = 3600.0
 DOUBT_S: Final = 300.0
 """When a store that is in use is probed again: after it has passed, and otherwise."""
+AWAY_S: Final = 5.0
+"""The same after a probe that found the store unavailable."""
 PUTS_MAX: Final = 32
 PUT_S: Final = 60.0
 
@@ -102,17 +104,19 @@ class SignerStore:
 
     async def _probe(self) -> None:
         store, patient = self._store, RetryingStore(self._store, RetryPolicy(PROBE_S))
-        if self._verdict is not None:
-            self._due_s = time.monotonic() + DOUBT_S
-        elif not isinstance(store, MemoryStore):  # each process has its own
+        if self._verdict is None and not isinstance(store, MemoryStore):  # each process has its own
             await await_volume(patient, self._volume, CLAIM_S)
         try:
             verdict = await self._try_s3(store, patient) if isinstance(store, S3Store) else ""
             self.is_conditional = self.puts is not None or await self._has_links(patient)
-        except Exception as error:  # a store that is full or refuses the probe can still be read
-            if isinstance(error, ObjectStoreUnavailable) and self._verdict is not None:
-                raise
+        except Exception as error:  # noqa: BLE001 - a store that fails the probe may still be read
             verdict = f"this node could not probe the store for tokens: {error}"
+            if isinstance(error, ObjectStoreUnavailable):
+                if self._verdict is None:
+                    log.info("%s", verdict)
+                    self._verdict = verdict
+                self._due_s = time.monotonic() + AWAY_S
+                return
         if verdict and verdict != self._verdict:
             log.warning("%s", verdict)
         self._verdict = verdict
