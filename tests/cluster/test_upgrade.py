@@ -225,6 +225,8 @@ def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_
         ):
             asyncio.run(upgrade(cluster, old_client, new_client))
         asyncio.run(check_old_flags(cluster, int(sharded)))
+        for node in cluster.nodes:  # a node outlives the crash of a further shard
+            assert '"level": "critical"' not in cluster.folder.log_path(node).read_text()
         refuse_old_fsck(cluster, released_build)
         asyncio.run(refuse_new_member(cluster, released_build))
         node = cluster.followers()[0]
