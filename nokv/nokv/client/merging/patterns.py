@@ -129,6 +129,8 @@ async def relative(
                 hint = f"write it from that directory on, such as {'.' + written!r}"
                 raise InvalidArgument(message, hint=hint)
             return rest or "/"
+    if ignores and not names_of(written.rstrip()):  # `/` or `.`: nothing to git, else everything
+        raise _invalid(written)
     return written
 
 

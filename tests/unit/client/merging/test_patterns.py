@@ -114,7 +114,7 @@ async def test_paths_are_patterns_too(scene: Scene, pattern: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "pattern", [REPO, f"{REPO}/", f"{REPO}/**", f"{COPY}/a", mounted("/w/a", f"{REPO}/a")]
+    "pattern", ["/", REPO, f"{REPO}/", f"{REPO}/**", f"{COPY}/a", mounted("/w/a", f"{REPO}/a")]
 )
 @in_scene
 async def test_an_ambiguous_absolute_path_is_refused(scene: Scene, pattern: str) -> None:
