@@ -1,4 +1,4 @@
-"""Let users update their own clones, whoever owns the files (docs/namespace.md: Merges).
+"""Let users update their own clones, even if others own the files (docs/namespace.md: Merges).
 
 The client chooses the steps, so they are not trusted. A step needs no rights only if it repeats a
 change that the source has made since the base.

@@ -1,4 +1,4 @@
-"""Users update their own clones whoever owns the files, and gain no other rights by that."""
+"""Users update files of others in their own clones, and gain no other rights by that."""
 
 from __future__ import annotations
 
