@@ -133,7 +133,7 @@ UNSTORED = (WindowFull, Delegated)
 
 
 class Model:
-    """The namespace as docs/namespace.md defines it."""
+    """The namespace as docs/reference/rules.md defines it."""
 
     def __init__(self) -> None:
         self.state = State()
@@ -159,7 +159,7 @@ class Model:
         return results
 
     def read(self, caller: Caller, read: Read) -> ReadValue:
-        """Answer a read; raises the errors that docs/namespace.md defines."""
+        """Answer a read; raises the errors that docs/reference/rules.md defines."""
         return reads.run(self.state, self.version, self.cluster_ns, caller, read)
 
     # ------------------------------------------------------------------ one command

@@ -77,7 +77,7 @@ def test_two_agents_change_one_file_and_undo_it(nokv_cluster: LocalCluster) -> N
 
 
 def test_the_example_of_the_manual(nokv_cluster: LocalCluster) -> None:
-    run_python((ROOT / "docs/agents.md").read_text(encoding="utf-8"), nokv_cluster)
+    run_python((ROOT / "docs/guides/agents.md").read_text(encoding="utf-8"), nokv_cluster)
     with nokv.connect_sync(nokv_cluster.addresses) as fs:
         fs.remove("/plan.md")
 
@@ -85,7 +85,7 @@ def test_the_example_of_the_manual(nokv_cluster: LocalCluster) -> None:
 @pytest.mark.long
 def test_the_configurations_of_the_manual(nokv_cluster: LocalCluster, tmp_path: Path) -> None:
     """As an MCP client uses them: one starts its own server, one connects to a running server."""
-    page = (ROOT / "docs/agents.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/agents.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```json\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     own, shared = (json.loads(block)["mcpServers"]["nokv"] for block in blocks)
     found = {"PATH": str(Path(sys.executable).parent), "XDG_CONFIG_HOME": str(tmp_path)}

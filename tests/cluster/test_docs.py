@@ -112,24 +112,24 @@ def test_the_readme(nokv_cluster: LocalCluster) -> None:
 
 
 def test_getting_started(nokv_cluster: LocalCluster) -> None:
-    page = "docs/getting-started.md"
+    page = "docs/tutorials/getting-started.md"
     run_shell(section(page, "Publish a directory", "Import a bucket"))
     run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)
 
 
 def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
-    text = (ROOT / "docs" / "tokens.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guides/tokens.md").read_text(encoding="utf-8")
     config = nokv_cluster.folder.first_path / "node.toml"
     operated = re.sub(r"token (create|list|revoke)\b", rf"\g<0> --config {config}", text)
     run_shell(re.sub(r"/(agents|datasets)\b", r"/models/\1", operated))
 
 
 def test_the_guide_to_the_sdk(nokv_cluster: LocalCluster) -> None:
-    run_python((ROOT / "docs" / "sdk.md").read_text(encoding="utf-8"), nokv_cluster)
+    run_python((ROOT / "docs/guides/sdk.md").read_text(encoding="utf-8"), nokv_cluster)
 
 
 def test_the_page_about_libraries(nokv_cluster: LocalCluster) -> None:
-    text = (ROOT / "docs" / "fsspec.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guides/fsspec.md").read_text(encoding="utf-8")
     if not all(map(importlib.util.find_spec, ("pandas", "pyarrow"))):
         first, _, text = text.partition("\nLibraries that take no URL")
         assert PYTHON.findall(first)
@@ -137,7 +137,7 @@ def test_the_page_about_libraries(nokv_cluster: LocalCluster) -> None:
 
 
 def test_the_metrics_that_operators_watch(nokv_cluster: LocalCluster) -> None:
-    text = (ROOT / "docs" / "operations" / "monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guides/operations/monitoring.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(nokv_[a-z_]+[a-z])(?:\{\w+\})?`", text))
     named -= {"nokv_tls_expires_seconds"}  # only with TLS
     named = {name for name in named if not name.startswith("nokv_csi_")}  # see tests/csi

@@ -166,7 +166,7 @@ def test_the_alerts_are_those_of_this_release():
     for rule in group["rules"]:
         assert 'job="storage/nokv"' in rule["expr"]
         assert "job=~" not in rule["expr"]
-        assert rule["annotations"]["runbook_url"].startswith("https://example.org/docs/operations/")
+        assert rule["annotations"]["runbook_url"].startswith("https://example.org/docs/guides/")
     assert json.loads(objects["ConfigMap/nokv-board"]["data"]["nokv.json"])["panels"]
 
 

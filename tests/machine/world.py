@@ -234,7 +234,7 @@ class World:
     # ------------------------------------------------------------------ what is left open
 
     def _plain(self, value: Any) -> Any:
-        """A value without what docs/namespace.md leaves open."""
+        """A value without what docs/reference/rules.md leaves open."""
         if isinstance(value, AtomicDone):
             return (value.first_version, tuple(self._plain(inner) for inner in value.values))
         if isinstance(value, Replayed):

@@ -1,4 +1,4 @@
-"""What holds (`docs/mount.md`), as conditions on a history."""
+"""What holds (`docs/guides/mount.md`), as conditions on a history."""
 
 from __future__ import annotations
 

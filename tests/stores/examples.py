@@ -64,8 +64,8 @@ def running(script: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 
 def policy(**more: Any) -> str:
-    """Return the policy of `docs/s3.md` for the bucket of the examples."""
-    page = (DOCS / "s3.md").read_text(encoding="utf-8")
+    """Return the policy of `docs/guides/s3.md` for the bucket of the examples."""
+    page = (DOCS / "guides/s3.md").read_text(encoding="utf-8")
     text = re.findall(r"^```json\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[0]
     found = json.loads(text.replace("BUCKET", BUCKET).replace("PREFIX", PREFIX))
     found["Statement"] = [one | more for one in found["Statement"]]

@@ -1,7 +1,7 @@
 """The S3 servers that `make test-stores` tests, each with its administrator's tools.
 
-`title` names the server's example in `docs/s3-servers.md`, and `tools` is shell text that lets the
-example's commands find this server.
+`title` names the server's example in `docs/guides/s3-servers.md`, and `tools` is shell text that
+lets the example's commands find this server.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bucket of `docs/getting-started.md`, from an empty machine to a file and an import."""
+"""The bucket of the tutorial, from an empty machine to a file and an import."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nokv.testing.programs import ProgramUnavailable, program
 
 def import_a_bucket(addresses: str, home: Path) -> None:
     titles = ("Publish a directory", "Import a bucket")
-    script = "\n".join(commands("getting-started.md", title) for title in titles)
+    script = "\n".join(commands("tutorials/getting-started.md", title) for title in titles)
     with Namespace(addresses, home) as space:
         assert '{"step": 1}\n{"step": 3}\n' in space.shell(f"cd\n{script}")
 
@@ -29,7 +29,7 @@ def test_a_bucket_on_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     except ProgramUnavailable as error:
         pytest.skip(str(error))
     monkeypatch.setenv("MINIO_CI_CD", "1")  # the directory is on the disk of the system
-    script = commands("getting-started.md", "Use a bucket")
+    script = commands("tutorials/getting-started.md", "Use a bucket")
     script = script.replace(":9000", f":{free_ports(1)[0]}").replace("nokv down ", "# ")
     install = f"micromamba() {{ mkdir -p minio/bin; ln -s {minio} minio/bin; }}"
     script = f"{install}\n{script}\necho $! >minio.pid"

@@ -1,4 +1,4 @@
-"""What a volume does in its life, on each S3 server, set up as `docs/s3-servers.md` says."""
+"""What a volume does in its life, on each S3 server, set up as `docs/guides/s3-servers.md` says."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from nokv.types.limits import BLOCK_BYTES
 
 pytestmark = [pytest.mark.s3, pytest.mark.cluster]
 
-PAGE = "s3-servers.md"
+PAGE = "guides/s3-servers.md"
 FILES = 300
 BIG_BYTES = 200 * 1024 * 1024
 PATIENCE_S = 180.0

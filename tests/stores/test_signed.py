@@ -55,7 +55,7 @@ pytestmark = pytest.mark.cluster
 
 LIMIT_BYTES = 32 << 20
 SIGNS_PUTS = {"MinIO": True, "MinIO2024": True, "SeaweedFS": False, "Garage": False, "": False}
-"""What `docs/s3-servers.md` states. All of them sign GETs."""
+"""What `docs/guides/s3-servers.md` states. All of them sign GETs."""
 
 
 class Volume(NamedTuple):

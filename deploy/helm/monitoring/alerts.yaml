@@ -8,7 +8,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Prometheus gets no metrics from {{ or $labels.instance "NoKV" }}.
-          runbook_url: docs/operations/alerts.md#nokvtargetdown
+          runbook_url: docs/guides/operations/alerts.md#nokvtargetdown
 
       - alert: NoKVNoLeader
         expr: max by (job, shard) (nokv_raft_leader{job=~".*nokv.*"}) == 0
@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ or $labels.shard "0" }} of {{ $labels.job }} has no leader.
-          runbook_url: docs/operations/alerts.md#nokvnoleader
+          runbook_url: docs/guides/operations/alerts.md#nokvnoleader
 
       - alert: NoKVNodeNotReady
         expr: nokv_shard_ready{job=~".*nokv.*"} == 0
@@ -24,7 +24,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not serve shard {{ $labels.shard }}."
-          runbook_url: docs/operations/alerts.md#nokvnodenotready
+          runbook_url: docs/guides/operations/alerts.md#nokvnodenotready
 
       - alert: NoKVNodeLags
         expr: max by (job, shard, peer) (nokv_raft_peer_lag_entries{job=~".*nokv.*"}) > 10000
@@ -32,7 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.peer }} of {{ $labels.job }} lacks {{ $value }} entries of the log.
-          runbook_url: docs/operations/alerts.md#nokvnodelags
+          runbook_url: docs/guides/operations/alerts.md#nokvnodelags
 
       - alert: NoKVDiskLow
         expr: nokv_disk_free_bytes{job=~".*nokv.*", shard=""} < 2 * 2^30
@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ humanize1024 $value }}B free."
-          runbook_url: docs/operations/alerts.md#nokvdisklow
+          runbook_url: docs/guides/operations/alerts.md#nokvdisklow
 
       - alert: NoKVDiskFull
         expr: max by (job, instance) (nokv_disk_low{job=~".*nokv.*"}) == 1
@@ -48,7 +48,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is below its reserve of disk space."
-          runbook_url: docs/operations/alerts.md#nokvdisklow
+          runbook_url: docs/guides/operations/alerts.md#nokvdisklow
 
       - alert: NoKVBucketFailing
         expr: max by (job, instance) (nokv_bucket_failing{job=~".*nokv.*"}) == 1
@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use the object store."
-          runbook_url: docs/operations/alerts.md#nokvbucketfailing
+          runbook_url: docs/guides/operations/alerts.md#nokvbucketfailing
 
       - alert: NoKVBackupOld
         expr: time() - max by (job) (nokv_backup_last_seconds{job=~".*nokv.*"}) > 2 * 86400
@@ -64,14 +64,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has no backup of the last two days."
-          runbook_url: docs/operations/alerts.md#nokvbackupold
+          runbook_url: docs/guides/operations/alerts.md#nokvbackupold
 
       - alert: NoKVCertificateExpires
         expr: nokv_tls_expires_seconds{job=~".*nokv.*", shard=""} - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: The certificate of {{ $labels.instance }} is valid for less than 30 days.
-          runbook_url: docs/operations/alerts.md#nokvcertificateexpires
+          runbook_url: docs/guides/operations/alerts.md#nokvcertificateexpires
 
       # The series of an errno begins with its first error, which increase() does not count.
       - alert: NoKVMountErrors
@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Programs got EIO from {{ or $labels.volume "the mount" }} at {{ $labels.instance }}.
-          runbook_url: docs/operations/alerts.md#nokvmounterrors
+          runbook_url: docs/guides/operations/alerts.md#nokvmounterrors
 
       - alert: NoKVMountCrashed
         expr: >-
@@ -91,14 +91,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The process of {{ or $labels.volume "the mount" }} at {{ $labels.instance }} crashed.
-          runbook_url: docs/operations/alerts.md#nokvmountcrashed
+          runbook_url: docs/guides/operations/alerts.md#nokvmountcrashed
 
       - alert: NoKVMountWaits
         expr: nokv_mount_oldest_request_seconds{job=~".*nokv.*"} > 60
         labels: {severity: warning}
         annotations:
           summary: A program waits for {{ or $labels.volume "the mount" }} at {{ $labels.instance }}.
-          runbook_url: docs/operations/alerts.md#nokvmountwaits
+          runbook_url: docs/guides/operations/alerts.md#nokvmountwaits
 
       - alert: NoKVMountLostChanges
         expr: >-
@@ -107,7 +107,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Write-back lost changes of {{ or $labels.volume "the mount" }} at {{ $labels.instance }}.
-          runbook_url: docs/operations/alerts.md#nokvmountlostchanges
+          runbook_url: docs/guides/operations/alerts.md#nokvmountlostchanges
 
       - alert: NoKVVolumeDown
         expr: nokv_csi_mount_up{job=~".*nokv.*"} == 0
@@ -115,4 +115,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot mount {{ $labels.volume }}."
-          runbook_url: docs/operations/alerts.md#nokvvolumedown
+          runbook_url: docs/guides/operations/alerts.md#nokvvolumedown

@@ -1,6 +1,6 @@
 """Copies without data transfer, moves between views, and quotas.
 
-A copy refers to the same objects as its source (docs/namespace.md: Copies).
+A copy refers to the same objects as its source (docs/reference/rules.md: Copies).
 """
 
 from __future__ import annotations

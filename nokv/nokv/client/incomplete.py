@@ -1,4 +1,7 @@
-"""The mark of a directory that has lost changes of a write-back mount (docs/write-back.md)."""
+"""The mark of a directory that has lost changes of a write-back mount.
+
+See docs/guides/write-back.md.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The log of a directory, and the lineage of a file: `fs.log` and `fs.lineage`.
 
 A generation is the version that wrote it, and a record knows which versions its command covered.
-So the lineage of a file follows from the logs of its ancestors (docs/namespace.md: Logs).
+So the lineage of a file follows from the logs of its ancestors (docs/reference/rules.md: Logs).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Shards, and the directories that are placed on them.
 
-docs/namespace.md (Shards) defines the rules.
+docs/reference/rules.md (Shards) defines the rules.
 """
 
 from __future__ import annotations

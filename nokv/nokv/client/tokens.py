@@ -1,4 +1,4 @@
-"""Tokens: create, list, extend and revoke them. docs/namespace.md (Tokens) has the rules."""
+"""Tokens: create, list, extend and revoke them. docs/reference/rules.md (Tokens) has the rules."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The trash: removed files and directories that can be restored for a limited time.
 
-docs/namespace.md (Trash) defines the rules.
+docs/reference/rules.md (Trash) defines the rules.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Snapshots, clones, workspaces and rollback. Each is one command, whatever the tree's size.
 
-docs/namespace.md (Views) defines what they do.
+docs/reference/rules.md (Views) defines what they do.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ class Change(NamedTuple):
     watched directory. After move_in, moved_in, clone and rollback of a directory, list it."""
     path: str | None
     """The changed path; the directory of a bulk create. None if it is not known any more, as
-    after a removal: see "Watches" in docs/namespace.md."""
+    after a removal: see "Watches" in docs/reference/rules.md."""
     to_path: str | None
     """The new path of a rename or exchange, if it is inside the watched directory."""
     names: tuple[str, ...]

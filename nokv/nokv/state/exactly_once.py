@@ -1,6 +1,6 @@
 """Apply each command at most once: the results that a session keeps, and which retries they answer.
 
-Rules: docs/namespace.md, sessions.
+Rules: docs/reference/rules.md, sessions.
 """
 
 from __future__ import annotations

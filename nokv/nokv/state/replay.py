@@ -1,4 +1,4 @@
-"""Apply a batch of the holder of a write delegation (docs/namespace.md: Write-back).
+"""Apply a batch of the holder of a write delegation (docs/reference/rules.md: Write-back).
 
 The steps run their usual functions in one context, with the times and inode numbers that the holder
 has chosen. Each directory and its usage are written once, unless a step reads them.

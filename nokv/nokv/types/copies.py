@@ -1,7 +1,7 @@
 """Copies of files without copying data, and quotas: commands and replies.
 
 A copy refers to the same objects as its source. Each of its extents has a hold of its own, so a
-later change of either file does not affect the other (docs/namespace.md: Copies).
+later change of either file does not affect the other (docs/reference/rules.md: Copies).
 """
 
 from __future__ import annotations

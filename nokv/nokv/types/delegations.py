@@ -1,4 +1,4 @@
-"""Read delegations: commands, reads and their limits (docs/namespace.md: Delegations).
+"""Read delegations: commands, reads and their limits (docs/reference/rules.md: Delegations).
 
 While a directory is delegated, nothing changes it, so its holders answer from memory. A command
 that would change it waits until the holders have dropped that memory.

@@ -1,7 +1,8 @@
 """Diffs between two states of a directory, and the history of a file.
 
 The two sides are versions of one directory, in one view or in views related by clone or rollback.
-Inode numbers identify files, because a clone or rollback keeps them (docs/namespace.md: Diff).
+Inode numbers identify files, because a clone or rollback keeps them (docs/reference/rules.md:
+Diff).
 """
 
 from __future__ import annotations

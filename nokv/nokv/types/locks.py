@@ -3,7 +3,7 @@
 Record locks are those of fcntl(2), for byte ranges; flocks are those of flock(2), for a whole file.
 The two kinds do not conflict with each other, as on Linux. An owner is a pair of session and
 number. For a record lock the number identifies the process (`lock_owner` in FUSE), for a flock the
-open file. Locks belong to inodes, not to names (docs/namespace.md: Locks).
+open file. Locks belong to inodes, not to names (docs/reference/rules.md: Locks).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The log of a directory: what replaced, merged or kept its contents (docs/namespace.md: Logs)."""
+"""The log of a directory: what replaced, merged or kept its contents.
+
+See docs/reference/rules.md: Logs.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Shard 0 has the *entry* of such a placed directory: a view that leads to another shard. Its number
 names the *tree* there, a directory in that shard's root, which holds the contents
-(docs/namespace.md: Shards).
+(docs/reference/rules.md: Shards).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Foreign objects: bytes of files that lie in a bucket which NoKV only reads.
 
 A *source* is a prefix of such a bucket. `Import` makes files whose extents name its objects. The
-rules are in docs/namespace.md: Foreign objects.
+rules are in docs/reference/rules.md: Foreign objects.
 """
 
 from __future__ import annotations

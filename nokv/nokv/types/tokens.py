@@ -1,7 +1,7 @@
 """Tokens, which give a client one user's rights in a few workspaces: records, commands and reads.
 
 Shard 0 keeps the tokens. A node finds a connection's token by the hash of its secret, and puts the
-token's `Grant` into each request. The rules are in docs/namespace.md: Tokens.
+token's `Grant` into each request. The rules are in docs/reference/rules.md: Tokens.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each view has a hidden directory for trash, owned by root and without a path. A name moves there in
 one step, with everything below it. It can be restored until its retention expires
-(docs/namespace.md: Trash).
+(docs/reference/rules.md: Trash).
 """
 
 from __future__ import annotations

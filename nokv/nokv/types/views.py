@@ -2,7 +2,7 @@
 
 A *snapshot* keeps a directory readable as it was just before the command. A *view* is a branch of
 the namespace. View 0 is the live tree; each clone, workspace and rolled-back directory has its own
-view. A graft, a directory entry that names a view, leads into it (docs/namespace.md: Views).
+view. A graft, a directory entry that names a view, leads into it (docs/reference/rules.md: Views).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Events as a watch reports them.
 
 A watch covers one directory, or the whole tree below it. A rename into it is reported as MOVED_IN
-and a rename out of it as MOVED_OUT. Names outside are never reported (docs/namespace.md: Watches).
+and a rename out of it as MOVED_OUT. Names outside are never reported (docs/reference/rules.md:
+Watches).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Write-back: its read and its limits (docs/namespace.md: Write-back).
+"""Write-back: its read and its limits (docs/reference/rules.md: Write-back).
 
 While the writes of a view are delegated, only the holder changes it. So the holder answers from
 memory, and sends its changes in batches. The commands are in `commands.py`.

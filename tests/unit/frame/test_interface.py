@@ -149,7 +149,7 @@ def names_today() -> Iterator[str]:
     for name in COMMANDS:
         yield from commands(f"nokv {name}", actions_of(parser_of(name))[name])
     yield from ("errors", "settings", "nokv", "nokv.client")
-    reference = (FIXTURES.parents[1] / "docs" / "sdk-reference.md").read_text(encoding="utf-8")
+    reference = (FIXTURES.parents[1] / "docs/reference/sdk.md").read_text(encoding="utf-8")
     named = {
         *re.findall(r"^### `?(\w+)", reference, re.MULTILINE),
         *nokv.__all__,

@@ -1,4 +1,4 @@
-"""The model by itself: examples that read like the rules of docs/namespace.md."""
+"""The model by itself: examples that read like the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Views in the model: examples that read like the rules of docs/namespace.md."""
+"""Views in the model: examples that read like the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`nokv debug`: decode stored records, state and log without a running node.
 
-All stored data is MessagePack with arrays (docs/formats.md), so it can be decoded without a schema.
-The `msgpack` package is used if it is installed, otherwise msgspec.
+All stored data is MessagePack with arrays (docs/internals/formats.md), so it can be decoded without
+a schema. The `msgpack` package is used if it is installed, otherwise msgspec.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`export_tree`: write a directory to a bucket as plain objects. docs/export.md has the rules."""
+"""`export_tree`: write a directory to a bucket as plain objects (docs/guides/export.md)."""
 
 from __future__ import annotations
 

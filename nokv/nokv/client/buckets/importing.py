@@ -1,4 +1,4 @@
-"""Import a prefix of a bucket as a new directory, and refresh it (docs/import.md)."""
+"""Import a prefix of a bucket as a new directory, and refresh it (docs/guides/import.md)."""
 
 from __future__ import annotations
 

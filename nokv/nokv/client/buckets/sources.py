@@ -1,4 +1,4 @@
-"""`fs.sources`: import from buckets, and manage their records (docs/import.md)."""
+"""`fs.sources`: import from buckets, and manage their records (docs/guides/import.md)."""
 
 from __future__ import annotations
 

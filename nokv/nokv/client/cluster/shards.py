@@ -1,4 +1,4 @@
-"""The shards of a volume, as one client knows them (docs/namespace.md: Shards).
+"""The shards of a volume, as one client knows them (docs/reference/rules.md: Shards).
 
 A directory can be placed on another shard. Shard 0 has its entry, and refuses every address that
 leads through it. The client then asks where the address goes on, and remembers the answer for a

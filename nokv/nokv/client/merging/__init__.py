@@ -1,1 +1,4 @@
-"""Three-way merges between a clone and its origin. `merger.py` is the entry (docs/merging.md)."""
+"""Three-way merges between a clone and its origin. `merger.py` is the entry.
+
+See docs/guides/merging.md.
+"""

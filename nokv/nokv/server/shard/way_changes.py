@@ -1,4 +1,4 @@
-"""Commands that changed the way to a directory on another shard (docs/namespace.md: Shards).
+"""Commands that changed the way to a directory on another shard (docs/reference/rules.md: Shards).
 
 Their answers wait until no client remembers the old way. If the leader changes meanwhile, the
 client asks the next one, so every node notes such a command when it applies it.

@@ -1,8 +1,8 @@
 """The background work beside the leader of shard 0 that concerns the other shards.
 
-Clients place and remove directories in several steps (docs/namespace.md: Shards). If one dies in
-between, this finishes what it began. It may run at any time, also twice at once, because it never
-ends a tree. It also decides when nothing is left of a removed shard.
+Clients place and remove directories in several steps (docs/reference/rules.md: Shards). If one dies
+in between, this finishes what it began. It may run at any time, also twice at once, because it
+never ends a tree. It also decides when nothing is left of a removed shard.
 """
 
 from __future__ import annotations

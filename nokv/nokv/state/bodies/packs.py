@@ -1,4 +1,4 @@
-"""Packs: objects that many files share from the start (docs/namespace.md: Packs).
+"""Packs: objects that many files share from the start (docs/reference/rules.md: Packs).
 
 The pack's record notes the holds that the publishes began, as `REF` rows would do. A copy writes
 `REF` rows for its own hold and for the one that it was made from, so that one is noted twice.

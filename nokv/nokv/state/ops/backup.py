@@ -3,7 +3,7 @@
 A backup pins every view at the last version of its log entry, which is the version that its image
 shows. The record remains until the backup is released. An `ended` backup still has its pins, but no
 later backup may build on it. The node's worker releases it when its objects are deleted and no
-restored cluster reports that it still needs the pinned data (docs/namespace.md: Backups).
+restored cluster reports that it still needs the pinned data (docs/reference/rules.md: Backups).
 
 The state does not check who may do this: the node requires the cluster's token (`OPERATOR_OPS`).
 """

@@ -1,4 +1,4 @@
-"""Make a range of a file read as zeros (docs/namespace.md: publish)."""
+"""Make a range of a file read as zeros (docs/reference/rules.md: publish)."""
 
 from __future__ import annotations
 

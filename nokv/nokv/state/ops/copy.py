@@ -1,4 +1,4 @@
-"""Copy files and ranges without copying their bytes (docs/namespace.md: copies)."""
+"""Copy files and ranges without copying their bytes (docs/reference/rules.md: copies)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Create files, directories, special files and links (docs/namespace.md: creating)."""
+"""Create files, directories, special files and links (docs/reference/rules.md: creating)."""
 
 from __future__ import annotations
 

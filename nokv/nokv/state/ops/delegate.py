@@ -1,6 +1,6 @@
 """Grant, recall and end read delegations, and find the commands that they hold back.
 
-Rules: docs/namespace.md, Delegations.
+Rules: docs/reference/rules.md, Delegations.
 """
 
 from __future__ import annotations

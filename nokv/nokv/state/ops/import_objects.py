@@ -1,4 +1,7 @@
-"""Make files of foreign objects, and keep their sources (docs/namespace.md: Foreign objects)."""
+"""Make files of foreign objects, and keep their sources.
+
+See docs/reference/rules.md: Foreign objects.
+"""
 
 from __future__ import annotations
 

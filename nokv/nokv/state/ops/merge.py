@@ -1,6 +1,6 @@
 """Merge in one command: checks, steps, snapshots for an undo, the next base and the log.
 
-Rules: docs/namespace.md, Merges. The client has compared the states and chosen the steps.
+Rules: docs/reference/rules.md, Merges. The client has compared the states and chosen the steps.
 """
 
 from __future__ import annotations

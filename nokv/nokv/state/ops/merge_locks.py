@@ -1,4 +1,4 @@
-"""Keep a merge away from the files that programs have locked (docs/namespace.md: Merges)."""
+"""Keep a merge away from the files that programs have locked (docs/reference/rules.md: Merges)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Let users update their own clones, even if others own the files (docs/namespace.md: Merges).
+"""Let users update their own clones, even if others own the files.
 
 The client chooses the steps, so they are not trusted. A step needs no rights only if it repeats a
 change that the source has made since the base.
+
+See docs/reference/rules.md: Merges.
 """
 
 from __future__ import annotations

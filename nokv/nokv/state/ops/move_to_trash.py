@@ -1,4 +1,7 @@
-"""Move names to the trash, restore them, or delete them for good (docs/namespace.md: trash)."""
+"""Move names to the trash, restore them, or delete them for good.
+
+See docs/reference/rules.md: trash.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Directories whose contents another shard keeps (docs/namespace.md: Shards).
+"""Directories whose contents another shard keeps (docs/reference/rules.md: Shards).
 
 The entry comes first, and it decides. Then the other shard makes the tree, once: only above the
 highest number for which it ever made one. A tree ends only there, and only while it is empty; its

@@ -1,4 +1,4 @@
-"""Publish uploaded bytes as the next generation of a file (docs/namespace.md: publish)."""
+"""Publish uploaded bytes as the next generation of a file (docs/reference/rules.md: publish)."""
 
 from __future__ import annotations
 

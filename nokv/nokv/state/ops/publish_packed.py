@@ -1,4 +1,4 @@
-"""Publish many files whose bodies lie in one object (docs/namespace.md: publish)."""
+"""Publish many files whose bodies lie in one object (docs/reference/rules.md: publish)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Remove names: unlink, rmdir and whole trees (docs/namespace.md: removing)."""
+"""Remove names: unlink, rmdir and whole trees (docs/reference/rules.md: removing)."""
 
 from __future__ import annotations
 

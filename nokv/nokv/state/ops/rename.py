@@ -1,4 +1,4 @@
-"""Move, replace or exchange names, like renameat2(2) (docs/namespace.md: rename).
+"""Move, replace or exchange names, like renameat2(2) (docs/reference/rules.md: rename).
 
 All checks come first, on the unchanged records. Then each changed record is written once.
 """

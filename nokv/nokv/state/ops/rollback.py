@@ -1,7 +1,9 @@
-"""Replace the contents of a directory by a snapshot of it, or of a copy (docs/namespace.md: views).
+"""Replace the contents of a directory by a snapshot of it, or of a copy.
 
 The name then leads to a new view. What was there remains readable in an automatic snapshot, and is
 deleted in the background when that ends.
+
+See docs/reference/rules.md: views.
 """
 
 from __future__ import annotations

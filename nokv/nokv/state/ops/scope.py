@@ -1,4 +1,7 @@
-"""Make directories workspaces and scopes, and let scopes follow (docs/namespace.md: Tokens)."""
+"""Make directories workspaces and scopes, and let scopes follow.
+
+See docs/reference/rules.md: Tokens.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Set and release advisory locks: fcntl(2), flock(2), their queues (docs/namespace.md: Locks)."""
+"""Set and release advisory locks: fcntl(2), flock(2), their queues.
+
+See docs/reference/rules.md: Locks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Set and read the quotas of directories (docs/namespace.md: quotas)."""
+"""Set and read the quotas of directories (docs/reference/rules.md: quotas)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshots, clones and workspaces (docs/namespace.md: views).
+"""Snapshots, clones and workspaces (docs/reference/rules.md: views).
 
 Their cost depends on the number of views below the directory, not on the number of files. A
 snapshot pins these views. A clone creates a view for each of them.

@@ -1,7 +1,9 @@
-"""Pass on what belongs to the directories below one that is replaced (docs/namespace.md: Views).
+"""Pass on what belongs to the directories below one that is replaced.
 
 An accept or a rollback gives each of them a new view. Without this, an import or a clone below
 would lose its origin, and a directory its log.
+
+See docs/reference/rules.md: Views.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Create, renew, revoke and read tokens, which shard 0 keeps (docs/namespace.md: Tokens)."""
+"""Create, renew, revoke and read tokens, which shard 0 keeps (docs/reference/rules.md: Tokens)."""
 
 from __future__ import annotations
 

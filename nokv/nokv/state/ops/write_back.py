@@ -1,6 +1,6 @@
 """Grant, return and revoke write delegations, and find the commands that they hold back.
 
-Rules: docs/namespace.md, Write-back. `state/replay.py` applies the holder's batches.
+Rules: docs/reference/rules.md, Write-back. `state/replay.py` applies the holder's batches.
 """
 
 from __future__ import annotations

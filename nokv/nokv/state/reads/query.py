@@ -116,8 +116,8 @@ _DENTRY = Family.DENTRY
 def run(txn: Txn, caller: Caller, request: Read) -> ReadValue:
     """Answer the read of a checked caller, between two entries.
 
-    Raises the errors of docs/namespace.md, and VersionNotPinned if no pin of the view holds the
-    version.
+    Raises the errors of docs/reference/rules.md, and VersionNotPinned if no pin of the view holds
+    the version.
     """
     cover = None if caller.grant is None else cover_of(txn.present, caller)
     if cover is None:

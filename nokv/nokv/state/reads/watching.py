@@ -2,7 +2,7 @@
 
 These are pure functions of a stored record and the watched directory. A record lists the ancestors
 that its directories had at the time. So whether an event lies below a directory can be decided
-without other state, even long afterwards (docs/namespace.md: Watches).
+without other state, even long afterwards (docs/reference/rules.md: Watches).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The checks that `needs.py` combines for the requests of a token (docs/namespace.md: Tokens)."""
+"""The checks that `needs.py` combines for the requests of a token.
+
+See docs/reference/rules.md: Tokens.
+"""
 
 from __future__ import annotations
 

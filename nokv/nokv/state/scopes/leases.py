@@ -1,4 +1,4 @@
-"""Decide which leases a token's session may take (docs/namespace.md: Tokens)."""
+"""Decide which leases a token's session may take (docs/reference/rules.md: Tokens)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where an address leaves this shard (docs/namespace.md: Shards)."""
+"""Where an address leaves this shard (docs/reference/rules.md: Shards)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Which views a token's scopes cover, and which directories lead to them.
 
-Rules: docs/namespace.md, Tokens. No rename or link crosses the border of a view, and a view never
-moves into another one. So whether an inode is in a scope depends only on its view.
+Rules: docs/reference/rules.md, Tokens. No rename or link crosses the border of a view, and a view
+never moves into another one. So whether an inode is in a scope depends only on its view.
 """
 
 from __future__ import annotations

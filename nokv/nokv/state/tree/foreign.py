@@ -1,6 +1,6 @@
 """Keep a token from removing or reverting, as a whole, what it could not change name by name.
 
-For other callers it is enough to own the top directory (docs/namespace.md: Tokens).
+For other callers it is enough to own the top directory (docs/reference/rules.md: Tokens).
 """
 
 from __future__ import annotations

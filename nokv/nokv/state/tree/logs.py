@@ -1,4 +1,4 @@
-"""Write and read the logs of directories (docs/namespace.md: Logs).
+"""Write and read the logs of directories (docs/reference/rules.md: Logs).
 
 Records are stored by their version, so that a generation leads to the merge that made it. A log
 lists them under the id of its first one, so it follows its directory by moving one row.

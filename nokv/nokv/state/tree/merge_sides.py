@@ -1,4 +1,4 @@
-"""Find the target, the source and the clone of a merge (docs/namespace.md: Merges)."""
+"""Find the target, the source and the clone of a merge (docs/reference/rules.md: Merges)."""
 
 from __future__ import annotations
 

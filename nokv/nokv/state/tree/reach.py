@@ -1,4 +1,4 @@
-"""Which directories a caller can reach by their names (docs/namespace.md: Permissions)."""
+"""Which directories a caller can reach by their names (docs/reference/rules.md: Permissions)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The reserved directory `/.nokv`, which listings leave out (docs/namespace.md: reserved names)."""
+"""The reserved directory `/.nokv`, which listings leave out.
+
+See docs/reference/rules.md: reserved names.
+"""
 
 from __future__ import annotations
 

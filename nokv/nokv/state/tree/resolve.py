@@ -1,6 +1,8 @@
-"""Resolve an address to an inode, like path_resolution(7) within a view (docs/namespace.md: names).
+"""Resolve an address to an inode, like path_resolution(7) within a view.
 
 `source` can be the store, the transaction of an entry, or a pinned version.
+
+See docs/reference/rules.md: names.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who may read a snapshot, and how far (docs/namespace.md: views)."""
+"""Who may read a snapshot, and how far (docs/reference/rules.md: views)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keep what each clone was made from, and its base for merges (docs/namespace.md: Merges)."""
+"""Keep what each clone was made from, and its base for merges (docs/reference/rules.md: Merges)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Create, find, renew and delete the records of snapshots (docs/namespace.md: views)."""
+"""Create, find, renew and delete the records of snapshots (docs/reference/rules.md: views)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attributes and predicates, by the rules of docs/namespace.md."""
+"""Attributes and predicates, by the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

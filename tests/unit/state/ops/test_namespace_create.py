@@ -1,4 +1,4 @@
-"""Making names, by the rules of docs/namespace.md."""
+"""Making names, by the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

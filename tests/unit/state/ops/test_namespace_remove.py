@@ -1,4 +1,4 @@
-"""Removing names, by the rules of docs/namespace.md."""
+"""Removing names, by the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

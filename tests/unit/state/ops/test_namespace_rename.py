@@ -1,4 +1,4 @@
-"""renameat2(2), by the rules of docs/namespace.md."""
+"""renameat2(2), by the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Access control lists, by the rules of docs/namespace.md; beside the kernel's: test_acl_kernel."""
+"""ACLs, by the rules of docs/reference/rules.md; beside the kernel's: test_acl_kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Record locks and flocks, by the rules of docs/namespace.md."""
+"""Record locks and flocks, by the rules of docs/reference/rules.md."""
 
 from __future__ import annotations
 
