@@ -50,6 +50,8 @@ class Databases:
             if directory.exists and directory.items[TARGET] and name != suffix
         }
         await self._things.states.loader.each(slots, self._check)
+        if self._things.states.ignored:
+            await self._things.states.loader.each(self._things.all, self._check_ignored)
         await self._things.load_names()
         for thing in self._mixed:
             self._conflicts.add(DATABASE_AND_JOURNAL, thing, None)
@@ -66,8 +68,30 @@ class Databases:
             return
         if any(all(self._is_as_on(side, one) for one in files) for side in (SOURCE, TARGET)):
             return
-        if _HEADER.match(self._contents.beginning(database, _HEADER_BYTES)):
+        if self._is_database(database):
             self._mixed.append(things.at(TARGET, slot) or things.at(SOURCE, slot) or directory)
+
+    def _check_ignored(self, thing: Thing) -> None:
+        """Refuse a database of the source that would arrive without its ignored journal."""
+        database = _filled(thing.items[SOURCE])
+        is_new = thing.final and (thing.is_brought or thing.is_refilled)
+        if not is_new or database is None or database.node.size % _PAGE_BYTES:
+            return
+        journals = (
+            _filled(self._things.states.ignored_file(SOURCE, directory, name + suffix))
+            for directory, name in database.names
+            for suffix in JOURNAL_SUFFIXES
+            if len(name + suffix) <= NAME_BYTES_MAX
+        )
+        # SQLite's mode PERSIST keeps a finished journal, and fills its header with zeros.
+        headers = (self._contents.beginning(one, _HEADER_BYTES) for one in journals if one)
+        if any(one != bytes(_HEADER_BYTES) for one in headers) and self._is_database(database):
+            self._mixed.append(thing)
+
+    def _is_database(self, item: Item) -> bool:
+        """Whether a file beside a journal is a database, or may be because it cannot be read."""
+        header = self._contents.beginning(item, _HEADER_BYTES)
+        return not header or bool(_HEADER.match(header))
 
     def _final(self, slot: Slot) -> Item | None:
         is_changed = slot in self._changes

@@ -159,6 +159,14 @@ class States:
         item = self.item(side, (part or number, ino)) if part or ino else None
         return item if item is not None and (directory.key, name) in item.names else None
 
+    def ignored_file(self, side: int, directory: Key, name: bytes) -> Item | None:
+        """Return the inode that has an ignored name in a directory, or None."""
+        above = self._whole(side, directory)
+        assert above is not None, f"directory {directory} is not there"
+        ino = self._area(side, above).reader.entry(above.node.inode, name)
+        item = self._whole(side, (directory[0], ino)) if ino else None
+        return item if item and self.is_ignored(side, directory, name, item) else None
+
     def listing(self, side: int, directory: Item) -> list[Key]:
         """Return the keys of a directory's entries, including ignored ones."""
         area, ino = self._area(side, directory), directory.node.inode

@@ -87,3 +87,22 @@ async def test_the_journal_of_a_killed_program_needs_its_database(
 async def test_other_files_may_have_the_names_of_journals(scene: Scene) -> None:
     await scene.begin("put lab 1", f"put lab {'x' * 512}", "put lab-journal 1")
     assert (await scene.merge()).id
+
+
+@pytest.mark.parametrize(
+    ("path", "suffix", "ours"),
+    [("db", "-journal", ""), ("db", "-wal", "mv db moved"), ("new/db", "-wal", "")],
+)
+@in_scene
+async def test_a_database_does_not_arrive_without_its_ignored_journal(
+    scene: Scene, tmp_path: Path, path: str, suffix: str, ours: str
+) -> None:
+    await scene.begin("put db 1", "mkdir new", ours)
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        database.execute("create table t(a)")
+    await scene.fs.put_file(tmp_path / "db", f"{COPY}/{path}")
+    await scene.fs.write_text(f"{COPY}/{path}{suffix}", "pages")
+    found = await refusals(scene, ignore=f"*{suffix}")
+    assert found == [("database and journal", "moved" if ours else path)]
+    await scene.fs.write_text(f"{COPY}/{path}{suffix}", "\0" * 28 + "old pages")
+    assert (await scene.merge(ignore=f"*{suffix}")).id
