@@ -242,7 +242,9 @@ class _Attempt(Part):
             return False
 
         async def texts(some: Globs, *, ignores: bool = False) -> list[str]:
-            every = [some] if isinstance(some, str) else some
+            every = [some] if isinstance(some, str) else list(some)
+            # Blank lines of a file mean nothing. Alone, one is probably a variable without a value.
+            every = [one for one in every if one.strip("\ufeff \r\n")] or every
             return [await relative(one, tops, exists, ignores=ignores) for one in every]
 
         wishes, stored = self._wishes, map(decode_name, sides.ignored)

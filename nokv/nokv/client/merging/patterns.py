@@ -140,8 +140,12 @@ def _line_of(text: str) -> str:
     if line.startswith("#"):
         return line
     found = _LINE.fullmatch(line)
-    if not found or not found[1] or ".." in found[1].split("/") or _UNCLEAR.match(line):
+    if not found or not found[1] or ".." in found[1].split("/"):
         raise _invalid(text)
+    if _UNCLEAR.match(line):
+        message = f"the pattern {text!r} is ambiguous: git and NoKV 0.2.0 read it differently"
+        hint = "write /*/ instead of a final /**/, and no backslash between [ and ]"
+        raise InvalidArgument(message, hint=hint)
     if line.startswith("!"):
         message = f"{text!r}: a pattern cannot make an exception to another one"
         hint = f"use narrower patterns; for a name that begins with !, write '**/{text}'"

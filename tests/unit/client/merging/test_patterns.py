@@ -141,3 +141,10 @@ async def test_an_ignored_name_arrives_inside_git_in_both_directions(scene: Scen
     assert (await scene.fs.merge(REPO, COPY)).ignored == ("*.idx",)
     assert await scene.files() == ".git/ .git/a.idx=1 .git/b.idx=2"
     assert await scene.files(COPY) == ".git/ .git/a.idx=1 .git/b.idx=2 a.idx=1"
+
+
+@in_scene
+async def test_the_lines_of_a_file_may_be_blank(scene: Scene) -> None:
+    await scene.begin("", "put a 1; put b 1")
+    await scene.merge(ignore=["\ufeff\r\n", "# build\r\n", "b\r\n", " ", ""])
+    assert await scene.files() == "a=1"
