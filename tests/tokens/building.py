@@ -462,6 +462,13 @@ def _find_changes(d: Draw) -> merges.FindChanges:
     return merges.FindChanges(at, old.version, to, new.version)
 
 
+def _compare_files(d: Draw) -> merges.CompareFiles:
+    sides = []
+    for tree, version in (d.state(), d.state()):
+        sides += d.within(tree, is_file), version
+    return merges.CompareFiles(*sides)
+
+
 def _nodes(d: Draw) -> tuple[At, int, int]:
     """Return a pinned directory, its version, and an inode to ask for."""
     tree, version = d.state()
@@ -590,6 +597,7 @@ ALLOWED: dict[type, Builder] = {
     delegations.GetDelegation: lambda d: delegations.GetDelegation(d.address(is_directory), 77),
     GetWriteBack: lambda d: GetWriteBack(d.address(is_directory)),
     merges.GetSides: _get_sides,
+    merges.CompareFiles: _compare_files,
     merges.FindChanges: _find_changes,
     merges.ReadNodes: _read_nodes,
     merges.ListNodes: lambda d: merges.ListNodes(*_nodes(d)),

@@ -189,6 +189,30 @@ class ListNodes(Strict, frozen=True, tag=70):
     """Cursor: `after` of the previous page."""
 
 
+class CompareFiles(Strict, frozen=True, tag=79):
+    """Compare the maps of two pinned files without the right to read them. Reply: FilesCompared.
+
+    Unless the caller may read both, they must have one owner, and the caller must not be allowed
+    to write either. Otherwise it could test guesses of a secret.
+    """
+
+    at: At
+    at_version: int
+    to: At
+    to_version: int
+    first_chunk: int = 0
+    """Cursor: `next_chunk` of the previous page."""
+
+
+class FilesCompared(Lenient, frozen=True, tag=56):
+    """A page."""
+
+    is_same: bool
+    """Both have the same size, and the chunks of this page name the same bytes."""
+    next_chunk: int = 0
+    """0 at the end."""
+
+
 class Node(Lenient, frozen=True):
     """An inode, with everything that a merge compares."""
 

@@ -20,6 +20,8 @@ from nokv.types.locks import LockConflict, LocksWaited, TestLock, WaitLocks
 from nokv.types.logs import FindMerge, LogReply, ReadLog
 from nokv.types.merges import (
     ChangesReply,
+    CompareFiles,
+    FilesCompared,
     FindChanges,
     GetSides,
     ListNodes,
@@ -288,6 +290,7 @@ Read = (
     | FindChanges
     | ReadNodes
     | ListNodes
+    | CompareFiles
     | ReadLog
     | FindMerge
     | GetTokens
@@ -637,6 +640,7 @@ ReadValue = (
     | WriteBackReply
     | SidesReply
     | ChangesReply
+    | FilesCompared
     | NodesReply
     | LogReply
     | TokensReply

@@ -248,6 +248,16 @@ class StoredChunk(Strict, frozen=True):
         """Whether the record itself contains all its bytes."""
         return not self.objects and not self.has_foreign
 
+    @property
+    def layout(self) -> object:
+        """Where its bytes are stored, without the births of its holds. A copy has the same."""
+        return [
+            (one.offset, one.length, one.object, one.object_offset, one.data)
+            if one.object < 0
+            else (one.offset, one.length, self.objects[one.object], one.object_offset)
+            for one in self.extents
+        ]
+
 
 class Lease(Strict, frozen=True):
     """Keeps one body readable for a client that has the file open."""

@@ -18,9 +18,10 @@ from nokv.errors import (
     PermissionDenied,
     ResultTooLarge,
 )
+from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
+from nokv.types.merges import CompareFiles, FilesCompared
 from nokv.types.reads import BytesReply, GetXattr
-from nokv.types.values import StoredChunk
 
 TEXT_BYTES_MAX: Final = 16 * 1024 * 1024
 """Larger files are not merged by lines."""
@@ -70,14 +71,30 @@ class Contents:
                     for at in range(start, end, BLOCK_BYTES):
                         if await self._read(one, at) != await self._read(other, at):
                             return False
-        except (PermissionDenied, ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
+        except PermissionDenied:
+            return await self._have_same_maps(one, other)
+        except (ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
             return False
         return True
+
+    async def _have_same_maps(self, one: Item, other: Item) -> bool:
+        """Let a node compare files that the caller may not read. An update may have copied one."""
+        if not await self._loader.core.speaks(SAFE_MERGE_FORMAT):
+            return False
+        first = 0
+        while True:
+            read = CompareFiles(one.at, one.version, other.at, other.version, first)
+            try:
+                page = await self._loader.ask(read, one.version, FilesCompared)
+            except PermissionDenied:
+                return False
+            if not (first := page.next_chunk):
+                return page.is_same
 
     async def _chunks(self, item: Item, offset: int) -> dict[int, object]:
         options = self._loader.options(item.version)
         found = await fetch_map(self._loader.core, options, item.at, offset, MAP_BYTES)
-        return {index: _layout(chunk) for index, chunk in found.chunks.items()}
+        return {index: chunk.layout for index, chunk in found.chunks.items()}
 
     async def _read(self, item: Item, offset: int, length: int = BLOCK_BYTES) -> bytes:
         options = self._loader.options(item.version)
@@ -120,16 +137,6 @@ class Contents:
             message = f"the files to merge by lines have over {TEXTS_BYTES_MAX} bytes"
             raise ResultTooLarge(message, hint="leave some out with --ignore")
         return merged
-
-
-def _layout(chunk: StoredChunk) -> object:
-    """Return where a chunk's bytes are stored, without the births of its holds."""
-    return [
-        (one.offset, one.length, one.object, one.object_offset, one.data)
-        if one.object < 0
-        else (one.offset, one.length, chunk.objects[one.object], one.object_offset)
-        for one in chunk.extents
-    ]
 
 
 async def _merge_file(texts: list[bytes]) -> bytes | None:

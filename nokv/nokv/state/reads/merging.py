@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
+from stat import S_ISREG
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,16 +17,18 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.state.arguments import check_at
+from nokv.state.bodies.packs import with_sums
 from nokv.state.context import is_directory, load_usage
 from nokv.state.ops.write_back import lacks_changes
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
 from nokv.state.reads.paging import page_of_entries
 from nokv.state.store import keys
+from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard
-from nokv.state.store.records import Usage, body_of, decode_dentry
+from nokv.state.store.records import Inode, Usage, body_of, decode_chunk, decode_dentry
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import as_owner
+from nokv.state.tree.access import R, W, as_owner, may
 from nokv.state.tree.merge_sides import (
     base_of,
     find_clone,
@@ -37,10 +41,12 @@ from nokv.state.tree.merge_sides import (
 )
 from nokv.state.views.spans import Span, changed_inodes
 from nokv.types.formats import SAFE_MERGE_FORMAT
-from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
+from nokv.types.limits import CHUNKS_MAX, NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (
     UNDO_PREFIX,
     ChangesReply,
+    CompareFiles,
+    FilesCompared,
     FindChanges,
     GetSides,
     ListNodes,
@@ -60,6 +66,9 @@ NODE_BYTES = 1024
 
 LISTED_MAX = 512
 """Entries that one `ListNodes` reads."""
+
+COMPARED_MAX = 16
+"""Chunks that one `CompareFiles` compares."""
 
 
 # ---------------------------------------------------------------- the three states
@@ -275,9 +284,48 @@ def list_nodes(txn: Txn, caller: Caller, request: ListNodes) -> NodesReply:
     return NodesReply(tuple(page.nodes.values()), after=(last or b"")[len(prefix) :])
 
 
+# ---------------------------------------------------------------- contents
+
+
+def compare_files(txn: Txn, caller: Caller, request: CompareFiles) -> FilesCompared:
+    """Answer `CompareFiles`."""
+    first = request.first_chunk
+    if not 0 <= first < CHUNKS_MAX:
+        message = f"a file has no chunk {first}"
+        raise InvalidArgument(message)
+    one, left = _chunks(txn.present, caller, request.at, request.at_version, first)
+    other, right = _chunks(txn.present, caller, request.to, request.to_version, first)
+    may_be_a_guess = one.uid != other.uid or may(one, caller, W) or may(other, caller, W)
+    if may_be_a_guess and not (may(one, caller, R) and may(other, caller, R)):
+        message = "uid {} may not compare these files"
+        raise PermissionDenied(message, caller.uid)
+    if one.size != other.size or left != right:
+        return FilesCompared(is_same=False)
+    return FilesCompared(is_same=True, next_chunk=left[-1][0] if len(left) > COMPARED_MAX else 0)
+
+
+def _chunks(
+    shard: Shard, caller: Caller, at: At, version: int, first: int
+) -> tuple[Inode, list[tuple[int, object]]]:
+    """Return a file with the layouts of a page of chunks, and of the next page's first chunk."""
+    check_at(at)
+    side = Side(shard, as_owner(caller), at, version, may_be_closed=True)
+    inode = side.inode(side.root)
+    if inode is None or not version or not S_ISREG(inode.mode):
+        message = "not a regular file in a pinned version"
+        raise InvalidArgument(message)
+    start, stop = (keys.chunk(side.view, side.root, inode.body, n) for n in (first, CHUNKS_MAX))
+    rows = islice(side.source.scan(Family.CHUNK, start, stop), COMPARED_MAX + 1)
+    return inode, [
+        (keys.chunk_parts(key)[3], with_sums(side.source, decode_chunk(body_of(value))).layout)
+        for key, value in rows
+    ]
+
+
 HANDLERS: dict[type, Callable[[Any, Caller, Any], Any]] = {
     GetSides: get_sides,
     FindChanges: find_changes,
     ReadNodes: read_nodes,
     ListNodes: list_nodes,
+    CompareFiles: compare_files,
 }

@@ -188,6 +188,7 @@ NEEDS: dict[type, Need] = {
     merges.FindChanges: read,
     merges.ReadNodes: read,
     merges.ListNodes: read,
+    merges.CompareFiles: read,
     # reads of the shard
     r.StatFs: filtered,
     r.GetVolume: filtered,

@@ -10,10 +10,14 @@ from tests.merging.trees import Copier, shown
 from tests.merging.watching import flatten, step_limit
 from tests.unit.client.merging.scene import ALICE, BOB, COPY, REPO, Scene, in_scene
 
+from nokv.client.cluster.options import Options
 from nokv.client.merging import merger
-from nokv.errors import NokvError
+from nokv.client.merging.loading import Loader
+from nokv.errors import MergeConflict, NokvError
+from nokv.state.reads.merging import COMPARED_MAX
 from nokv.types.commands import Link, RemoveTree, Rename, RenameFlag, SetAttr, SetXattr, Unlink
-from nokv.types.merges import Bring, Refill
+from nokv.types.limits import CHUNK_BYTES
+from nokv.types.merges import Bring, CompareFiles, FilesCompared, Refill
 from nokv.types.values import At, Caller
 
 BASE = "mkdir d/e; put d/a 1; put d/b 2; put d/e/c 3; put d/secret 4; chmod d/secret 600"
@@ -114,3 +118,35 @@ async def test_a_step_that_repeats_no_change_needs_rights(scene: Scene, monkeypa
             )
             with pytest.raises(PermissionError):
                 await bob.fs.merge(REPO, COPY)
+
+
+@pytest.mark.parametrize("chunks", [1, COMPARED_MAX + 2])
+@in_scene
+async def test_an_unreadable_file_is_unchanged_after_its_update(scene: Scene, chunks: int) -> None:
+    await scene.ours(BASE)
+    await scene.fs.chmod(REPO, 0o777)
+    async with scene.seen_by(caller=BOB) as bob:
+        await bob.begin("", "put own 1")
+        for data in (b"one", b"two"):
+            for offset in range(0, chunks * CHUNK_BYTES, CHUNK_BYTES):  # a patch has no SHA-256
+                await scene.fs.patch(f"{REPO}/d/secret", offset, data)
+            assert (await bob.fs.merge(REPO, COPY)).id
+        assert [one.path for one in (await bob.merge()).changes] == ["own"]
+        for top, data in ((REPO, b"six"), (COPY, b"ten")):
+            await scene.fs.patch(f"{top}/d/secret", offset, data)
+        with pytest.raises(MergeConflict):
+            await bob.fs.merge(REPO, COPY)
+
+
+@pytest.mark.parametrize(("uid", "mode"), [(BOB.uid, 0o400), (0, 0o666)])
+@in_scene
+async def test_a_secret_is_not_compared_with_a_guess(scene: Scene, uid: int, mode: int) -> None:
+    await scene.ours(f"{BASE}; put d/guess 4; chmod d/guess {mode:o}")
+    await scene.fs.chown(f"{REPO}/d/guess", uid, 0)
+    async with scene.seen_by(caller=BOB) as bob, bob.fs.pinned(REPO) as pinned:
+        secret, guess = [await pinned.locate(f"{REPO}/d/{one}") for one in ("secret", "guess")]
+        ask = Loader(bob.fs.core, Options(30)).ask
+        assert (await ask(CompareFiles(*secret, *secret), secret[1], FilesCompared)).is_same
+        for files in ((*secret, *guess), (*guess, *secret)):
+            with pytest.raises(PermissionError):
+                await ask(CompareFiles(*files), secret[1], FilesCompared)
