@@ -128,6 +128,8 @@ class Contents:
         self.fresh = fresh
         """Whether the file was created here and not published yet."""
         self.unnamed = False
+        self.links = attr.version, max(1, attr.nlink)
+        """The last known version at which the file had a name, and its link count then."""
         self.dirty: Unpublished | None = None
         self.sending: Unpublished | None = None
         self.sealed: tuple[Unpublished, ...] = ()
@@ -282,6 +284,7 @@ class Contents:
         """Take over the attributes that a read returned, unless newer ones are known."""
         if self.unnamed or attr.version < self.attr.version:
             return
+        self.links = attr.version, attr.nlink
         if self.sending is not None or self.sealed:  # `attr` may include it already
             known = self.attr
             attr = replace(
@@ -321,7 +324,7 @@ class Contents:
             self.ctimes = attr.ctime_ns, max(before_ns, self.sending.changed_ns)
         self.sending = None
         self.fresh = False
-        self.attr = attr
+        self.attr, self.links = attr, (attr.version, attr.nlink)
 
     def seal(self) -> Unpublished:
         """Return the changes for a batch. They do not change any more."""

@@ -132,6 +132,7 @@ class Names:
         directory, place = self.nodes.get(parent), (parent, name)
         await self.table.keep_readable(self._known(place))
         await self._change(who, Unlink(directory.at, name), [directory], self._known(place))
+        await self._note_hard_links(place)
         self.nodes.drop(parent, name)
 
     async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
@@ -162,7 +163,19 @@ class Names:
         parents = [source] if source is target else [source, target]
         await self._change(who, op, parents, self._known(old, new))
         exchange = bool(flags & RenameFlag.EXCHANGE)
+        if not exchange:
+            await self._note_hard_links(new)
         self.nodes.move(old, new, exchange=exchange, now_ns=time.monotonic_ns())
+
+    async def _note_hard_links(self, removed: Name) -> None:
+        """Remember the removed name of a written file if it has another, for `Replacements`."""
+        for node in self._known(removed):
+            file = self.table.files.get(node.id)
+            if file is not None and any(one.writes for one in file.handles):
+                node.former = removed
+                with suppress(OSError):  # the removal itself has succeeded
+                    if not await self.requests.find(node.at):
+                        node.former = None
 
     def _known(self, *names: Name) -> list[Node]:
         """Return the inodes that the kernel knows under these names."""

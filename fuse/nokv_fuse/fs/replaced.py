@@ -57,7 +57,7 @@ class Replacements:
             if opened.writes and file.contents.unnamed:
                 await self._check_unnamed(opened, file)
             elif self.may_be_trashed(opened, file):
-                await self._check_view(opened, file.node)
+                await self._check_view(opened, file)
         except Stale:
             if not opened.is_logged:
                 _LOG.error("changes of %s were lost: it or its directory was replaced", file.path)
@@ -70,10 +70,12 @@ class Replacements:
         if not self.nodes.places(node) and not opened.is_replaced:
             return
         if opened.is_replaced is None:
-            trail = await self._trail(opened, node, file.contents.attr.version)
+            trail = await self._trail(opened, file, file.contents.attr.version)
             is_gone = not await self.requests.find(At(*trail.directory))
             is_gone = is_gone or await self._is_trashed(node)
-            opened.is_replaced = is_gone and (not trail.is_removed or await self._is_replaced(node))
+            opened.is_replaced = trail.may_be_replaced_elsewhere or (
+                is_gone and (not trail.is_removed or await self._is_replaced(node))
+            )
         if opened.is_replaced:
             raise Stale("the file's directory was replaced")
         if node.name is not None and await self.requests.find(node.at):
@@ -85,14 +87,15 @@ class Replacements:
         is_recent = view == seen and time.monotonic() < seen_s + self.valid_s
         return opened.writes and view != ROOT_VIEW and not is_recent
 
-    async def _check_view(self, opened: Handle, node: Node) -> None:
+    async def _check_view(self, opened: Handle, file: File) -> None:
         """Raise Stale if a file's view has gone to the trash because a directory was replaced."""
-        asked_s = time.monotonic()
+        node, asked_s = file.node, time.monotonic()
         if not opened.is_replaced and not await self._is_trashed(node):
             opened.is_replaced = None
         elif opened.is_replaced is None:
-            trail = await self._trail(opened, node, opened.generation)
-            if not trail.is_removed or await self._is_replaced(node):
+            trail = await self._trail(opened, file, opened.generation)
+            is_removed = trail.is_removed and not trail.may_be_replaced_elsewhere
+            if not is_removed or await self._is_replaced(node):
                 raise Stale("the file's directory was replaced")
             opened.is_replaced = False
         if opened.is_replaced:
@@ -101,7 +104,8 @@ class Replacements:
 
     async def _is_trashed(self, node: Node) -> bool:
         """Return whether a file's view is gone. In the trash it takes writes, but has no `..`."""
-        above = self.nodes.directories(node)
+        places = self.nodes.places(node)
+        above = self.nodes.directories(places[0][1]) if places else []
         own = [one for one in above if one.view == node.view != ROOT_VIEW]
         if not own:
             return False
@@ -129,11 +133,13 @@ class Replacements:
         # An accept removes a private copy.
         return not is_root or await was_replaced(requests, self.tree.top)
 
-    async def _trail(self, opened: Handle, node: Node, version: int) -> Trail:
+    async def _trail(self, opened: Handle, file: File, version: int) -> Trail:
         """Return what has happened to the path of a file from a version on."""
-        above = self.nodes.places(node)
+        node, above = file.node, self.nodes.places(file.node)
         inodes = [(one.view, one.inode) for one in (node, *(place[1] for place in above))]
         inodes[-1] = opened.top or inodes[-1]
-        trail = Trail(inodes, [place[2] for place in above], self.tree.top.path)
+        trail = Trail(
+            inodes, [place[2] for place in above], self.tree.top.path, file.contents.links
+        )
         await trail.read(self.requests, version)
         return trail

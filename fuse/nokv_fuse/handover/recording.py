@@ -157,6 +157,7 @@ class Recorder:
                 file._read_end,
                 file.locks.users,
                 _file_rest(file) if is_whole else None,
+                contents.links,
             )
         )
 

@@ -145,6 +145,7 @@ class Restorer:
             body.outlives_session |= row.is_retired
         file = tree.table.add(node, row.attr, body)
         file.is_retired, file._read_end = row.is_retired, row.read_end
+        file.contents.links = row.links or file.contents.links
         if row.is_unnamed:
             file._local = DiskRanges()
             file.contents.dirty, file.contents.unnamed = Unpublished(file._local), True

@@ -155,6 +155,8 @@ class FileRow(Plain, tag=4):
     users: set[int]
     """See `Locks.users`."""
     rest: FileRest | None = None
+    links: tuple[int, int] | None = None
+    """See `Contents.links`."""
 
 
 class FileClosed(Plain, tag=5):

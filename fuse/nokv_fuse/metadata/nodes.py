@@ -90,7 +90,7 @@ class Node(Struct, eq=False, gc=False):
     links: dict[Name, int] | None = None
     """The other names of a file, with the same time of each."""
     former: Name | None = None
-    """The name that it had until a lookup found another inode there."""
+    """A name that it has lost while it may have had others that the kernel does not know."""
     is_directory: bool = False
     is_top: bool = False
     """Whether paths begin here: the root of the mount, and a directory that covers another one."""

@@ -339,3 +339,105 @@ def test_a_replacement_is_reported_without_any_event() -> None:
             await close(fs, handle)
 
     run_on_root(test)
+
+
+async def replace_by_publish(fs: AsyncClient, path: str) -> None:
+    await fs.publish(path, {}, mode="replace")
+
+
+async def replace_by_rollback(fs: AsyncClient, path: str) -> None:
+    await fs.snapshots.create(path, "s")
+    await fs.rollback(path, "s")
+
+
+async def replace_by_accept(fs: AsyncClient, path: str) -> None:
+    await fs.runs.accept((await fs.runs.start(path)).name)
+
+
+async def replace_renamed_parent(fs: AsyncClient, _: str) -> None:
+    await rename_away(fs)
+    await publish_there_and_keep(fs)
+
+
+async def remove_directory(fs: AsyncClient, path: str) -> None:
+    await fs.remove_tree(path)
+
+
+async def remove_file_and_publish(fs: AsyncClient, path: str) -> None:
+    await fs.unlink(f"{path}/log")
+    await fs.publish("/unrelated", FILES)
+
+
+@pytest.mark.long(keep=12)
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "open link unlink",
+        "link open unlink",
+        "open link sync unlink",
+        "open link unlink sync",
+        "open link unlink stat",
+        "open link overwrite",
+        "open link remove-tree",
+        "open link unlink-here",
+        "open link overwrite-here",
+        "open link unlink trim",
+        "open rename trim",
+        "open trash-and-restore",
+    ],
+)
+@pytest.mark.parametrize(
+    "end",
+    [
+        *(replace_by_publish, replace_by_rollback, replace_by_accept, replace_renamed_parent),
+        *(remove_directory, remove_file_and_publish),
+    ],
+)
+@pytest.mark.parametrize("make", [plain, cloned])
+@pytest.mark.allow_logs("changes of .* were lost")
+def test_no_way_to_move_a_file_hides_a_replacement(steps: str, end, make: Change) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+        cluster.internal(ReserveNames())
+        await other.mkdir("/a")
+        await make(other)
+        await other.mkdir("/a/run/new")
+        await other.create("/a/run/b/c/next")
+        node = await look_up(fs, "/")
+        parent = fs.nodes.get(node).name[0]
+        for step in steps.split():
+            match step:
+                case "open":
+                    handle = (await fs.open(ROOT, await look_up(fs, "/"), os.O_RDWR)).handle
+                case "link":
+                    await other.link(LOG, "/a/run/new/log")
+                case "unlink":
+                    await other.unlink(LOG)
+                case "remove-tree":
+                    await other.remove_tree("/a/run/b")
+                case "unlink-here":
+                    await fs.unlink(ROOT, parent, b"log")
+                case "overwrite":
+                    await other.rename("/a/run/b/c/next", LOG)
+                case "overwrite-here":
+                    await fs.rename(ROOT, parent, b"next", parent, b"log", 0)
+                case "rename":
+                    await other.rename(LOG, "/a/run/new/log")
+                case "trash-and-restore":
+                    await other.trash.put(LOG)
+                    await other.trash.restore((await other.trash.list())[0])
+                    await other.rename(LOG, "/a/run/new/log")
+                case "sync":
+                    await write(fs, handle, 3, b"one")
+                    await fs.fsync(handle)
+                case "stat":
+                    await fs.getattr(ROOT, node, handle)
+                case "trim":
+                    cluster.internal(TrimEvents(cluster.machine.version + 1, 100))
+        await write(fs, handle, 3, b"two")
+        await end(other, "/a/run/new")
+        is_unknown = "trim" in steps and end is remove_directory
+        is_removed = end in {remove_directory, remove_file_and_publish} and not is_unknown
+        with nullcontext() if is_removed else pytest.raises(Stale):
+            await close(fs, handle)
+
+    run_on_root(test, valid_s=0)

@@ -15,7 +15,7 @@ from nokv.types.values import Attr
 from nokv_fuse.files.contents import PERMISSIONS
 from nokv_fuse.files.file import File
 from nokv_fuse.fs.logged.shown import Shown
-from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.metadata.nodes import Name, Node
 from nokv_fuse.values import Entry, Opened, Who
 from nokv_fuse.writeback.detours import Hard, Later
 from nokv_fuse.writeback.image import Inode
@@ -109,7 +109,7 @@ class LoggedNames:
         image.remove(directory, name, inode, now)
         journal.batch.name(now, op(node.at, name), inode)
         self._nodes.drop(parent, name)
-        self._removed(removed, inode)
+        self._removed(removed, inode, (parent, name))
         self._cache.outdated(node)
         journal.logged()
 
@@ -136,7 +136,7 @@ class LoggedNames:
             image.remove(*new, replaced, now)
             image.move(old, new, inode, now)
             journal.batch.name(now, op, inode, replaced)
-            self._removed(removed, replaced)
+            self._removed(removed, replaced, (new_parent, new_name))
         places = (parent, name), (new_parent, new_name)
         self._nodes.move(*places, exchange=False, now_ns=time.monotonic_ns())
         for one in filter(None, (source, moved)):
@@ -158,12 +158,13 @@ class LoggedNames:
             raise Later(partial(_read_map, file))
         return node
 
-    def _removed(self, node: Node | None, inode: Inode) -> None:
+    def _removed(self, node: Node | None, inode: Inode, place: Name) -> None:
         """Let programs go on with an inode that has lost a name."""
         if node is None:
             return
         self._cache.outdated(node)
         attr = inode.attr
+        node.former = place if attr.nlink else None
         if inode.is_directory:
             self._cache.removed(node, attr, time.monotonic_ns())
         elif not attr.nlink:
