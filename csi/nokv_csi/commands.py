@@ -15,9 +15,9 @@ from nokv._guard import need_extra
 from nokv.cli import output
 from nokv.cli.arguments import add_action, count, filled, set_command, size_bytes
 from nokv.cli.connection import connect_to, find_cluster
+from nokv.cli.mount.mount import MEMORY_BYTES, check_memory
 from nokv.errors import UsageError
 from nokv.types.values import Caller
-from nokv_fuse.commands.mount import MEMORY_BYTES, check_memory
 
 if TYPE_CHECKING:
     from nokv_csi.volumes import Connect

@@ -1,1 +1,1 @@
-"""The commands `nokv mount`, `umount`, `run` and `stats`."""
+"""The program that keepers start. The commands of users are in `nokv.cli.mount`."""

@@ -11,19 +11,16 @@ import logging
 import socket
 import sys
 
-from nokv.cli.complaints import complain
-from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.output import LOG_FORMAT
+import uvloop
+
+from nokv.errors import NokvError
+from nokv_fuse.handover.ledger import Ledger
+from nokv_fuse.process.link import Link
+from nokv_fuse.process.serve import LOG_FORMAT, avoid_imports, take_over
 
 
 def main() -> int:
     """Serve the mount until its end, and return the exit code."""
-    import uvloop
-
-    from nokv_fuse.handover.ledger import Ledger
-    from nokv_fuse.process.link import Link
-    from nokv_fuse.process.serve import avoid_imports, take_over
-
     directory = sys.argv[1]
     channel, errors, connection, *files = map(int, sys.argv[2:7])
     link = Link(socket.socket(fileno=channel), directory)
@@ -32,9 +29,12 @@ def main() -> int:
     link.send("started")
     try:
         return int(uvloop.run(take_over(link, Ledger(files), connection, errors)))
+    except NokvError as error:
+        text = f"{error.message}\nhint: {error.hint}" if error.hint else error.message
     except OSError as error:
-        complain(error)
-        return EXIT_FAILED
+        text = str(error)
+    sys.stderr.write(f"nokv: {text}\n")  # during a reload, the old server looks for this prefix
+    return 1
 
 
 if __name__ == "__main__":

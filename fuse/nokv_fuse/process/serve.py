@@ -71,6 +71,7 @@ PUBLISH_FORMAT: Final = 3
 DIRECT: Final = "direct"
 """The binding of this package, as opposed to `pyfuse3`."""
 
+LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 NOT_OPEN: Final = "some users may not read this snapshot, so each open asks the cluster"
 
 _LOG: Final = logging.getLogger("nokv.mount")

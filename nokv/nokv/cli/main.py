@@ -106,15 +106,13 @@ COMMANDS: Final = {
     "source": Command("nokv.cli.namespace.imports", "list, add and remove the sources of imports"),
     "quota": Command("nokv.cli.namespace.quota", "set, get and clear limits on directories"),
     "watch": Command("nokv.cli.namespace.watch", "stream changes to a directory"),
-    "mount": Command(
-        "nokv_fuse.commands.mount", "show the namespace as a filesystem of this machine"
-    ),
-    "umount": Command("nokv_fuse.commands.mount", "unmount a directory after everything is stored"),
+    "mount": Command("nokv.cli.mount.mount", "show the namespace as a filesystem of this machine"),
+    "umount": Command("nokv.cli.mount.mount", "unmount a directory after everything is stored"),
     "run": Command(
-        "nokv_fuse.commands.run",
+        "nokv.cli.mount.run",
         "run a command in a private copy of a directory, then accept, merge or discard it",
     ),
-    "stats": Command("nokv_fuse.commands.stats", "show what a mount does, and how fast"),
+    "stats": Command("nokv.cli.mount.stats", "show what a mount does, and how fast"),
     "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
     "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
     "grep": Command("nokv.cli.agent.search", "search the contents of files"),

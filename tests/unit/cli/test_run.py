@@ -10,10 +10,10 @@ from tests.unit.cli.conftest import Done
 
 from nokv import Client, connect, connect_sync
 from nokv.cli.main import main
+from nokv.cli.mount import run
 from nokv.client.paths import at
 from nokv.types.commands import DelegateWrites
 from nokv.types.values import Caller
-from nokv_fuse.commands import run
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nokv_fuse.commands.stats import quantile_s
+from nokv.cli.mount.stats import quantile_s
 
 
 @pytest.mark.parametrize(

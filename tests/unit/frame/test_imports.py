@@ -63,7 +63,7 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.default_cluster", "nokv.wire", "nokv.client", "nokv.server", "nokv.admin"},
 }
 # These start programs and tie parts together. The command line does so inside functions only.
-COMMANDS = {"nokv.cli", "nokv_fuse.commands", "nokv_csi.commands"}
+COMMANDS = {"nokv.cli", "nokv_csi.commands"}
 TIES = {"nokv.__main__", "nokv.testing", "nokv_campaign", *COMMANDS}
 EAGER_IN_CLI = {
     *COMMANDS,
@@ -76,7 +76,7 @@ SERVER_PACKAGES = {
     "pysyncobj": {"nokv_replication"},
     "crc32c": {"nokv_replication", "nokv.backup", "nokv.kv", "nokv.server"},
     "cryptography": {"nokv.admin"},
-    "uvloop": {"nokv.server", "nokv.testing", *COMMANDS},
+    "uvloop": {"nokv.server", "nokv.testing", "nokv_fuse", *COMMANDS},
 }
 CLIENT_COMPONENTS = [
     name
@@ -130,14 +130,21 @@ def test_imports_follow_the_arrows() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_nokv_never_imports_the_mount() -> None:
-    """The command line loads the commands of mount and driver by name."""
+def test_only_its_commands_import_the_mount() -> None:
+    """The command line loads the commands of the driver by name."""
     wrong = [
         place
         for home, imported, place in project_imports()
         if home.split(".")[0] == "nokv" and imported.startswith(("nokv_fuse", "nokv_csi"))
+        if not (place.startswith("nokv/nokv/cli/mount/") and imported.startswith("nokv_fuse"))
     ]
     assert not wrong
+
+
+def test_the_mount_never_imports_the_command_line() -> None:
+    used = {component(name) for _, name, place in project_imports() if place.startswith("fuse/")}
+    assert "nokv.client" in used
+    assert "nokv.cli" not in used
 
 
 def reached_from(start: str, arrows: dict[str, set[str]]) -> set[str]:
@@ -159,7 +166,9 @@ def test_no_circle_of_imports_runs_through_a_folder() -> None:
             target = imported if imported in modules else imported.rpartition(".")[0]
             pairs = zip(module.split("."), target.split("."), strict=False)
             depth = next((n for n, (one, other) in enumerate(pairs, 1) if one != other), 0)
-            if depth and target in modules:
+            # The command line lies above the mount, although its folder is in `nokv`.
+            starts_mount = module.startswith("nokv.cli.mount.") and target.startswith("nokv_fuse")
+            if depth and target in modules and not starts_mount:
                 ends = (".".join(end.split(".")[:depth]) for end in (module, target))
                 arrows.setdefault(next(ends), set()).add(next(ends))
     folders = {module.rpartition(".")[0] for module in modules} & arrows.keys()

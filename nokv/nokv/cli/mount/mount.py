@@ -226,7 +226,7 @@ def _mount(options: argparse.Namespace) -> int:
     from nokv.wire.address import is_loopback, parse_address
     from nokv_fuse.fs.operations import VALID_S
     from nokv_fuse.process.link import split
-    from nokv_fuse.process.serve import Settings, avoid, limits_of, run
+    from nokv_fuse.process.serve import LOG_FORMAT, Settings, avoid, limits_of, run
 
     check_memory(options.memory)
     if options.metrics and not is_loopback(parse_address(options.metrics)[0]):
@@ -264,7 +264,7 @@ def _mount(options: argparse.Namespace) -> int:
         started()
 
     show_waiting()
-    logging.basicConfig(format=output.LOG_FORMAT)
+    logging.basicConfig(format=LOG_FORMAT)
     how = Settings(
         wait_s=wait_s,
         subdir=options.subdir,
@@ -508,7 +508,7 @@ def _end(path: str, process: int) -> None:
 
 def _failure_of(path: str) -> str:
     """Return why a write-back mount has lost changes so far; or an empty string."""
-    from nokv_fuse.commands.stats import read
+    from nokv.cli.mount.stats import read
 
     with suppress(OSError):  # the cluster knows of the loss too
         if (found := read(path).write_back) is not None:

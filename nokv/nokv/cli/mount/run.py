@@ -27,6 +27,12 @@ from nokv.cli.connection import (
 )
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
+from nokv.cli.mount.mount import (
+    WAIT_S,
+    add_metadata_cache,
+    caches_metadata,
+    is_on,
+)
 from nokv.cli.namespace import merge
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, locate, note_mounted
@@ -44,12 +50,6 @@ from nokv.errors import (
 )
 from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.values import At, Caller
-from nokv_fuse.commands.mount import (
-    WAIT_S,
-    add_metadata_cache,
-    caches_metadata,
-    is_on,
-)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -146,8 +146,14 @@ def _run(options: argparse.Namespace) -> int:
         raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
     relative.await_mount(options)
-    for decision in (_list, _diff, _accept, _merge, _discard):
-        if getattr(options, decision.__name__[1:]):
+    for is_chosen, decision in (
+        (options.list, _list),
+        (options.diff, _diff),
+        (options.accept, _accept),
+        (options.merge, _merge),
+        (options.discard, _discard),
+    ):
+        if is_chosen:
             _refuse_command(options)
             with suppress(UsageError):  # an earlier accept may have replaced the present directory
                 find(".")
