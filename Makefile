@@ -217,6 +217,17 @@ simulate: venv
 		--jobs $(JOBS) $(if $(TOTALS),--totals $(TOTALS))
 	@$(BIN)/python -m tests.simulation.whole --seeds $(SEEDS) --start $(FIRST_SEED) --jobs $(JOBS)
 
+DIST ?= dist
+
+# The wheel is built from the source archive, which proves that the archive is complete.
+## make dist         build the wheel, the source archive and the Helm chart in dist/
+.PHONY: dist
+dist: $(STAMP)
+	@rm -f "$(DIST)"/nokv-*.whl "$(DIST)"/nokv-*.tar.gz "$(DIST)"/nokv-*.tgz
+	@$(BIN)/uv build --quiet --python $(BIN)/python --no-build-isolation --out-dir "$(DIST)"
+	@"$$($(BIN)/python -m nokv.testing.programs helm)" package deploy/helm --destination "$(DIST)"
+	@ls "$(DIST)"
+
 ## make lock         resolve the lock again from pyproject.toml (UPGRADE=1 takes newer versions)
 .PHONY: lock
 lock: venv

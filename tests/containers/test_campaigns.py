@@ -21,7 +21,7 @@ from nokv_campaign import containers, runs
 from nokv_campaign.runs import Options, Outcome
 
 ROOT = Path(__file__).parents[2]
-WORKFLOW = ROOT / "deploy" / "ci" / "campaigns.yml"
+WORKFLOW = ROOT / ".github" / "workflows" / "campaigns.yml"
 SECONDS = 20
 SEED = 8
 """Leaders are killed and cut off, and both faults overlap."""

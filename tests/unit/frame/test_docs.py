@@ -93,9 +93,9 @@ def test_every_make_target_exists() -> None:
 
 
 def test_the_workflow_runs_every_target_of_tests() -> None:
-    jobs = yaml.safe_load(read("deploy/ci/tests.yml"))["jobs"]
+    jobs = yaml.safe_load(read(".github/workflows/tests.yml"))["jobs"]
     nightly = jobs["nightly"]["strategy"]["matrix"]["target"]
-    assert {"test", *nightly} == set(TARGETS) - {"test-kubernetes"}  # which needs a cluster
+    assert {"test", *nightly} == {*TARGETS, "test-stores"} - {"test-kubernetes"}  # needs a cluster
     selected = set(re.findall(r"--target ([a-z-]+)", read("Makefile")))
     assert selected | {"bugs"} == set(TARGETS)  # tests/bugs.py selects its own
 

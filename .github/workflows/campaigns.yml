@@ -1,4 +1,4 @@
-# Campaigns on GitHub: minutes for a pull request, hours at night. Copy this file to .github/workflows/.
+# Campaigns on GitHub: minutes for a pull request, hours at night.
 name: campaigns
 
 on:
@@ -6,6 +6,9 @@ on:
   workflow_dispatch:
   schedule:
     - cron: "0 1 * * *"
+
+permissions:
+  contents: read
 
 jobs:
   quick:
@@ -15,13 +18,13 @@ jobs:
     env:
       SECONDS_OF_FAULTS: 120
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
       - run: pip install '.[campaign]'
       - run: nokv-campaign run --workload publish --nemesis kill,partition --time $SECONDS_OF_FAULTS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: always()
         with:
           name: campaign
@@ -39,8 +42,8 @@ jobs:
     env:
       SECONDS_OF_FAULTS: 3600
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
       - run: pip install '.[campaign]'
@@ -49,7 +52,7 @@ jobs:
       - run: >-
           sudo "$(which nokv-campaign)" run --image nokv --workload ${{ matrix.workload }}
           --nemesis ${{ matrix.nemesis }} --time $SECONDS_OF_FAULTS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: always()
         with:
           name: ${{ matrix.workload }} ${{ strategy.job-index }}
