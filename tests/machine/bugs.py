@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from nokv.errors import NokvError, SessionExpired
+from nokv.server.worker.collector import UPLOAD_MAX, Collector
 from nokv.state import context, dispatch, machine, replay, series
 from nokv.state.bodies import drops, extents, packs
 from nokv.state.context import Context
@@ -296,6 +297,11 @@ def floors_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) ->
 @plant("history", "the collector does not look at leases", (collect, "is_safe"))
 def leases_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
     return original(drop, msgspec.structs.replace(guards, leases={}), grace_ns)
+
+
+@plant("history", "a sweep deletes the open uploads of a live session", (Collector, "_end_of"))
+def sweeps_the_living(original: Any, *arguments: Any) -> int:
+    return original(*arguments) and UPLOAD_MAX
 
 
 # ---------------------------------------------------------------- views

@@ -64,9 +64,9 @@ class CarefulMachine(NamespaceMachine):
         super().__init__(seed)
         self.draw = CarefulDrawing(Random(seed), self.world.model, self.sessions)
 
-    def _found(self, draw: Drawing, number: int | None) -> None:
+    def found(self, draw: Drawing, number: int | None) -> None:
         if number is not None:  # one of two shards
-            super()._found(draw, number)
+            super().found(draw, number)
             return
         begin = c.InitVolume(VOLUME, 7, 0o777), c.RaiseFormat(STATE_FORMAT)
         self.world.apply([internal(op) for op in begin])

@@ -33,10 +33,25 @@ CALLER = Caller()
 def compare(world: World) -> None:
     """Compare everything that both show, at present and at everything that is pinned."""
     invariants.check(world.kv)
+    compare_present(world)
+    compare_pinned(world)
+    _compare_lists(world)
+    importing.compare(world)
+    compare_objects(world)
+    check_replay(world.model, _all_events(world))
+
+
+def compare_present(world: World) -> None:
+    """Compare the names, attributes and contents of all live files."""
     state = world.model.state
     _compare_forest(world, state.forest, ROOT, r.PRESENT)
     for view in state.live_views():
         _compare_handles(world, state.forest, view.number, r.PRESENT)
+
+
+def compare_pinned(world: World) -> None:
+    """Compare each snapshot and pin with the copy that the model took at its creation."""
+    state = world.model.state
     seen: set[tuple[int, int]] = set()
     for version, kept in state.copies(world.cluster_ns):
         forest = state.forest_at(version, world.cluster_ns)
@@ -49,6 +64,10 @@ def compare(world: World) -> None:
         if not snapshot.is_over(world.cluster_ns):
             forest = state.forest_at(snapshot.version, world.cluster_ns)
             _compare_forest(world, forest, snapshot.root, snapshot.version)
+
+
+def _compare_lists(world: World) -> None:
+    state = world.model.state
     for request in (
         r.StatFs(),
         r.ReadEvents(state.first_event, MANY),
@@ -63,9 +82,6 @@ def compare(world: World) -> None:
         if inode.is_directory and not state.forest.owner_session(inode):
             world.read(CALLER, GetQuota(At(*inode.key)))
             world.read(CALLER, ReadLog(At(*inode.key), 0, MANY))
-    importing.compare(world)
-    compare_objects(world)
-    check_replay(world.model, _all_events(world))
 
 
 def _all_events(world: World) -> list[r.Event]:

@@ -119,7 +119,7 @@ class Drawing:
     """Draws the parts of commands; looks at the model for what exists."""
 
     def __init__(self, random: Random, model: Model, sessions: list[int]) -> None:
-        self._random = random
+        self.random = random
         self._model = model
         self._sessions = sessions
 
@@ -168,19 +168,19 @@ class Drawing:
 
     def one(self, values: Sequence[T]) -> T:
         """One of some values."""
-        return self._random.choice(values)
+        return self.random.choice(values)
 
     def some(self, values: Sequence[T], low: int, high: int) -> list[T]:
         """Between `low` and `high` of some values, each once."""
-        return self._random.sample(values, self.number(low, high))
+        return self.random.sample(values, self.number(low, high))
 
     def number(self, low: int, high: int) -> int:
         """A number of [low, high]."""
-        return self._random.randint(low, high)
+        return self.random.randint(low, high)
 
     def chance(self, of: int) -> bool:
         """True once in `of` draws."""
-        return self._random.randrange(of) == 0
+        return self.random.randrange(of) == 0
 
     def often(self, good: Sequence[T], bad: Sequence[T]) -> T:
         """One of `good`; rarely one of `bad`."""

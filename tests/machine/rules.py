@@ -197,7 +197,7 @@ class NamespaceMachine:
 
     def start(self, shard: int | None = None, without: Sequence[str] = ()) -> None:
         """Found the shard with this number, or with any, and choose the rules."""
-        self._found(self.draw, shard)
+        self.found(self.draw, shard)
         rules = [run for name, run in self.rules().items() if name not in without]
         self.chosen = self.draw.some(rules, min(len(rules), RULES_MIN), len(rules))
 
@@ -212,7 +212,7 @@ class NamespaceMachine:
 
     # ------------------------------------------------------------------ sending
 
-    def _found(self, draw: Drawing, number: int | None) -> None:
+    def found(self, draw: Drawing, number: int | None) -> None:
         state_format, shard = STATE_FORMAT, number
         if shard is None:
             state_format = draw.one((*RELEASED_FORMATS, STATE_FORMAT, STATE_FORMAT))

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing, importing, planning
+from tests.machine import comparing, importing, orphans, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -131,6 +131,8 @@ class World:
         """Of the recorded method that runs; 0 between them."""
         self.deleted: set[ObjectName] = set()
         """Objects that a collector was told to delete."""
+        self.swept: set[orphans.Upload] = set()
+        """Uploads whose objects a sweep would have deleted."""
 
     def close(self) -> None:
         """Let the store go."""
@@ -401,6 +403,27 @@ class World:
         comparing.compare(self)
 
     @recorded
+    def check_publishes(self) -> None:
+        """Check that each file has exactly the generation and the bytes of its last publish."""
+        comparing.compare_present(self)
+
+    @recorded
+    def check_snapshots(self) -> None:
+        """Check that no snapshot or pin has changed."""
+        comparing.compare_pinned(self)
+
+    @recorded
+    def check_collection(self) -> None:
+        """Check that each needed object exists, and that a collector would not get it."""
+        comparing.compare_objects(self)
+        self._safe_objects(self.ask(r.GetDrops(0, REAP_LIMIT, GRACE_NS)))
+
+    @recorded
+    def check_orphans(self) -> None:
+        """Check that a sweep would delete exactly the uploads that can never be published."""
+        orphans.compare_orphans(self, GRACE_NS)
+
+    @recorded
     def compare_states(self, old: str, new: str, limit: int) -> None:
         """Check what a client reads of two snapshots to plan a merge."""
         planning.compare_states(self, old, new, limit)
@@ -444,17 +467,22 @@ class World:
             done = tuple((drop.drop, drop.through) for drop in history.drops)
             self.apply([internal(c.Collected(done))])
         reply = self.ask(r.GetDrops(0, limit, GRACE_NS))
-        may = self.model.state.droppable(self.cluster_ns, GRACE_NS)
-        for drop in reply.drops:
-            objects = {
-                ObjectName(o.session, o.upload, o.chunk, o.block, o.piece) for o in drop.objects
-            }
-            assert objects <= may, f"unsafe drops: {objects - may}"
-            self.deleted |= objects
+        self.deleted |= self._safe_objects(reply)
         done = tuple((drop.drop, drop.through) for drop in reply.drops)
         if done:
             self.apply([internal(c.Collected(done))])
         return bool(done)
+
+    def _safe_objects(self, reply: r.DropsReply) -> set[ObjectName]:
+        """Return the objects that a collector gets. The model must allow their deletion."""
+        objects = {
+            ObjectName(one.session, one.upload, one.chunk, one.block, one.piece)
+            for drop in reply.drops
+            for one in drop.objects
+        }
+        unsafe = objects - self.model.state.droppable(self.cluster_ns, GRACE_NS)
+        assert not unsafe, f"unsafe drops: {unsafe}"
+        return objects
 
     @recorded
     def settle(self) -> None:
@@ -481,8 +509,10 @@ class World:
 
         Then let every snapshot and view go: exactly the live tree is left.
         """
+        self.check_orphans()
         self.expire()
         self.drain()
+        self.check_orphans()
         comparing.compare_stored(self)
         if comparing.remove_views(self):
             self.drain()

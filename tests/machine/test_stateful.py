@@ -1,0 +1,63 @@
+"""Under Hypothesis, model and state machine agree, and each invariant finds a planted bug."""
+
+from __future__ import annotations
+
+import hypothesis
+import pytest
+from tests.machine.bugs import BUGS
+from tests.machine.rules import NamespaceMachine
+from tests.machine.running import focused
+from tests.machine.shrinking import play
+from tests.machine.stateful import drive
+from tests.machine.world import World
+
+CHECKS = {
+    "tail_comes_back": World.check_publishes,
+    "deletions_are_final": World.check_snapshots,
+    "pins_hold_nothing": World.check_collection,
+    "sweeps_the_living": World.check_orphans,
+    "links_are_free": World.compare,
+}
+"""A planted bug -> the check that must notice it."""
+COMMANDS_MAX = 30
+"""In a shrunk program. Up to 17 of them create the volume and its first files."""
+
+
+def test_model_and_state_machine_agree():
+    drive(NamespaceMachine, max_examples=hypothesis.settings.default.max_examples // 2)
+
+
+class Noticed(Exception):
+    """A check has failed."""
+
+
+def checked_world(check):
+    """Return a world that runs a check after each entry, and raises Noticed if it fails."""
+    world = NamespaceMachine.make_world()
+
+    def apply(*arguments, **named):
+        results = World.apply(world, *arguments, **named)
+        try:
+            check(world)
+        except AssertionError as error:
+            raise Noticed from error
+        return results
+
+    world.apply = apply
+    return world
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.planted("state", "name")
+@pytest.mark.parametrize("name", CHECKS)
+def test_hypothesis_finds_and_shrinks_a_planted_bug(name):
+    bug = BUGS[name]
+    with bug.planted():
+        with pytest.raises(AssertionError) as found:
+            drive(focused(bug.area), max_examples=1_000)
+        (program,) = [one for one in found.value.__notes__ if one.startswith("apply(")]
+        print(program)
+        with pytest.raises(Noticed):
+            play(lambda: checked_world(CHECKS[name]), program)
+    play(lambda: checked_world(CHECKS[name]), program)
+    assert program.count("Command(") <= COMMANDS_MAX
