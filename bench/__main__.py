@@ -29,27 +29,14 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from bench import (
-    commands,
-    delegations,
-    dlio,
-    exports,
-    features,
-    goals,
-    imports,
-    mount,
-    nodes,
-    original,
-    programs,
-    shares,
-    tokens,
-    warm,
-    write_back,
-)
-from bench.builds import NOKV, ROOT, Build
-from bench.harness import Bench
-from bench.peers import Line
-from bench.report import machine
+from bench import features, goals
+from bench.cluster import commands, fair_share, nodes, rust_workloads
+from bench.data import exports, imports, tokens
+from bench.harness.builds import NOKV, ROOT, Build
+from bench.harness.comparison import Line
+from bench.harness.report import machine
+from bench.harness.run import Bench
+from bench.mounts import cached_reads, delegations, dlio, mount, programs, write_back
 
 
 class Group(NamedTuple):
@@ -63,10 +50,12 @@ class Group(NamedTuple):
 GROUPS: Final = {
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
-    "warm": Group(warm.run, 1.0),
+    "warm": Group(cached_reads.run, 1.0),
     "write-back": Group(write_back.run, 1.0),
-    **{name: Group(partial(original.metadata, name), 0.6) for name in original.METADATA},
-    **{name: Group(partial(original.bodies, name), 1.0) for name in original.BODIES},
+    **{
+        name: Group(partial(rust_workloads.metadata, name), 0.6) for name in rust_workloads.METADATA
+    },
+    **{name: Group(partial(rust_workloads.bodies, name), 1.0) for name in rust_workloads.BODIES},
     "delegations": Group(delegations.run),
     "dlio": Group(dlio.run, 1.0, 1),
     "trees": Group(features.published_trees),
@@ -87,12 +76,12 @@ GROUPS: Final = {
     "gc": Group(features.collector),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
-    "shares": Group(shares.run, 1.0),
+    "shares": Group(fair_share.run, 1.0),
     "imports": Group(imports.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {
-    "original": [*original.METADATA, *original.BODIES],
+    "original": [*rust_workloads.METADATA, *rust_workloads.BODIES],
     "creates": ["mdtest-easy", "mdtest-hard"],
     "serial": ["commands"],
     "stat": ["artifact-index-lookup", "metadata-concurrent-read"],

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.state.machine import StateMachine
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import KV
 from nokv.state.store.records import Position
 from nokv.types.commands import (
     COMMAND_FORMAT,

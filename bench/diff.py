@@ -16,7 +16,7 @@ from itertools import islice
 from pathlib import Path
 
 from bench.apply import ROOT, Driver
-from bench.report import Row, machine, save, show
+from bench.harness.report import Row, machine, save, show
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.state.store.families import Family
 from nokv.types.commands import (

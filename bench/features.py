@@ -6,27 +6,17 @@ import asyncio
 from contextlib import ExitStack
 
 import nokv
-from bench import (
-    agent,
-    branches,
-    copies,
-    diff,
-    gc,
-    index,
-    libraries,
-    merges,
-    searches,
-    shards,
-    trees,
-    watch,
-)
-from bench import views as in_apply
-from bench.harness import Bench, raw_bucket, store_on
-from bench.processes import node_pids, shard_pids
+from bench import agent, diff
+from bench.agent import grep, index
+from bench.cluster import gc, shards, watch
+from bench.data import fsspec_reads, trees
+from bench.harness.processes import node_pids, shard_pids
+from bench.harness.report import Row, save
+from bench.harness.run import Bench, raw_bucket, store_on
+from bench.harness.workloads import each
 from bench.replication import replication
-from bench.report import Row, save
-from bench.workloads import each
-from nokv.objects.local import LocalStore
+from bench.versions import merges, private_copies, views_in_apply, views_on_nodes
+from nokv.objects.stores.local import LocalStore
 
 
 async def published_trees(bench: Bench) -> None:
@@ -44,7 +34,7 @@ async def through_fsspec(bench: Bench) -> None:
     """Read many files through fsspec and through the SDK."""
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 1)
-        rows = await libraries.rows(cluster.addresses, bench.repeats)
+        rows = await fsspec_reads.rows(cluster.addresses, bench.repeats)
     bench.show("fsspec", "Many files through fsspec", rows)
 
 
@@ -52,10 +42,10 @@ async def agent_grep(bench: Bench) -> None:
     """Search files as agents do."""
     with ExitStack() as stack:
         store = LocalStore(bench.scratch(stack))
-        names = [f"grep/{number:05}/0" for number in range(searches.FILES)]
-        await each(names, lambda name: store.put(name, searches.text()))
+        names = [f"grep/{number:05}/0" for number in range(grep.FILES)]
+        await each(names, lambda name: store.put(name, grep.text()))
         cluster = bench.cluster(stack, 1)
-        rows = await searches.rows(cluster.addresses, lambda n: store.get(names[n]), bench.repeats)
+        rows = await grep.rows(cluster.addresses, lambda n: store.get(names[n]), bench.repeats)
         await store.close()
     bench.show("agent-grep", "Searches in files", rows)
 
@@ -95,12 +85,12 @@ async def views(bench: Bench) -> None:
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3)
         async with nokv.connect(cluster.addresses) as fs:
-            rows += await branches.creates_under_a_snapshot(fs, bench.seconds, bench.repeats)
-            rows += await branches.reads_through_clones(fs, bench.seconds, bench.repeats)
+            rows += await views_on_nodes.creates_under_a_snapshot(fs, bench.seconds, bench.repeats)
+            rows += await views_on_nodes.reads_through_clones(fs, bench.seconds, bench.repeats)
             for files in (1_000, 100_000, 1_000_000):
-                rows += await branches.latencies(fs, files, bench.repeats)
+                rows += await views_on_nodes.latencies(fs, files, bench.repeats)
     for files in (1_000, 100_000, 1_000_000):
-        rows += await asyncio.to_thread(in_apply.rows, bench.directory, files)
+        rows += await asyncio.to_thread(views_in_apply.rows, bench.directory, files)
     bench.show("views", "Views", rows)
 
 
@@ -109,8 +99,8 @@ async def runs(bench: Bench) -> None:
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3)
         async with nokv.connect(cluster.addresses) as fs:
-            found = await copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
-    bench.show("runs", copies.TITLE, found)
+            found = await private_copies.rows(fs, cluster.addresses, bench.directory, bench.repeats)
+    bench.show("runs", private_copies.TITLE, found)
 
 
 async def merged(bench: Bench) -> None:
@@ -132,7 +122,7 @@ async def watches(bench: Bench) -> None:
 
 
 async def collector(bench: Bench) -> None:
-    """What is freed a second, alone and beside creates; `python -m bench.gc` runs it by itself."""
+    """Records freed per second, alone and beside creates."""
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3, settings=gc.settings())
         found = await gc.rows(cluster, bench.seconds, bench.repeats)

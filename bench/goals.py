@@ -6,15 +6,15 @@ import statistics
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from bench.builds import NOKV, Build
-from bench.commands import ETCD
-from bench.exports import RCLONE
-from bench.imports import RAW
-from bench.juicefs import JUICEFS
-from bench.peers import Line
-from bench.report import number, print_table
-from bench.tokens import KEYS
-from bench.warm import LOCAL
+from bench.cluster.commands import ETCD
+from bench.data.exports import RCLONE
+from bench.data.imports import RAW
+from bench.data.tokens import KEYS
+from bench.harness.builds import NOKV, Build
+from bench.harness.comparison import Line
+from bench.harness.report import number, print_table
+from bench.mounts.cached_reads import LOCAL
+from bench.peers.juicefs import JUICEFS
 
 AGAINST: Final = "--against"
 

@@ -29,12 +29,12 @@ import uvloop
 from rich.console import Console
 from rich.table import Table
 
-from nokv.objects.local import LocalStore
-from nokv.objects.port import ObjectStore
-from nokv.objects.read import Reader
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
-from nokv.objects.s3 import S3Store
-from nokv.objects.upload import Uploader
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.transfer.read import Reader
+from nokv.objects.transfer.upload import Uploader
 from nokv.testing.programs import add_to_path
 from nokv.testing.s3server import s3_server
 from nokv.types.values import StoredChunk, StoredExtent, StoredObject

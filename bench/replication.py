@@ -27,10 +27,10 @@ import grpc.aio
 import msgspec
 import uvloop
 
-from bench.etcd import PUT, RANGE, Etcd, encode_put, encode_range
+from bench.harness.report import Row, machine, save, show
+from bench.harness.workloads import keep_busy, serial_ms
 from bench.kvnode import Kind, Reply, Request
-from bench.report import Row, machine, save, show
-from bench.workloads import keep_busy, serial_ms
+from bench.peers.etcd import PUT, RANGE, Etcd, encode_put, encode_range
 from nokv.local.ports import free_ports
 from nokv.wire.framing import FrameParser, frame
 

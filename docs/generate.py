@@ -25,9 +25,10 @@ import msgspec
 import nokv
 from nokv import client, errors
 from nokv.cli import main as cli
-from nokv.client import diff, placing, runs, tokens, trash, views, watch
-from nokv.client.buckets import copying, importing, sources, uses
-from nokv.client.files import file_objects, locks, origins, publish, upload
+from nokv.client import shard_placement, tokens, trash, watch
+from nokv.client.buckets import copy_into_volume, find_foreign, importing, sources
+from nokv.client.files import file_objects, foreign_origins, locks, publish, upload
+from nokv.client.versions import clones_workspaces, diff, file_history, private_copies, snapshots
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
 from nokv.types import sources as source_types
@@ -156,11 +157,11 @@ def _help(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
 
 HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
     ("The client", "fs", client.AsyncClient),
-    ("Snapshots", "fs.snapshots", views.Snapshots),
-    ("Workspaces", "fs.workspaces", views.Workspaces),
+    ("Snapshots", "fs.snapshots", snapshots.Snapshots),
+    ("Workspaces", "fs.workspaces", clones_workspaces.Workspaces),
     ("Trash", "fs.trash", trash.TrashCan),
-    ("Private copies", "fs.runs", runs.Runs),
-    ("Shards", "fs.shards", placing.ShardSet),
+    ("Private copies", "fs.runs", private_copies.Runs),
+    ("Shards", "fs.shards", shard_placement.ShardSet),
     ("Sources", "fs.sources", sources.Sources),
     ("Tokens", "fs.tokens", tokens.Tokens),
     ("Files open for reading", "reader", file_objects.AsyncReader),
@@ -178,14 +179,20 @@ VALUES: tuple[type[Any], ...] = (
     *(client.ClientConfig, values.Attr, client.Entry, upload.FileInfo, publish.Published),
     *(results.MadeMany, reads.DirPage, reads.UsageReply, reads.StatFsReply),
     *(view_types.SnapshotMade, view_types.SnapshotReply, view_types.ViewMade),
-    *(view_types.ViewReply, diff.Difference, diffs.Seen, diff.Generation, watch.Change),
-    *(trash_types.Trashed, trash_types.TrashRow, copies.QuotaReply, placing.ShardInfo, runs.Run),
+    *(view_types.ViewReply, diff.Difference, diffs.Seen, file_history.Generation, watch.Change),
+    *(
+        trash_types.Trashed,
+        trash_types.TrashRow,
+        copies.QuotaReply,
+        shard_placement.ShardInfo,
+        private_copies.Run,
+    ),
     *(client.Outcome, client.MergeResult, client.Conflict),
     *(client.ExportResult, client.Exported),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),
-    *(source_types.Source, importing.Imported, importing.Refreshed, copying.Copied),
-    *(origins.Origin, uses.Use),
+    *(source_types.Source, importing.Imported, importing.Refreshed, copy_into_volume.Copied),
+    *(foreign_origins.Origin, find_foreign.Use),
 )
 """What the methods return, and the configuration of a client."""
 

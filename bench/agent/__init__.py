@@ -18,7 +18,7 @@ from bench.agent.conversation import Conversation, n_tokens
 from bench.agent.interfaces import Interface, Tools, Tracker, WideTable
 from bench.agent.questions import QUESTIONS, Rows, is_right, right_answers
 from bench.agent.runs import make_runs
-from bench.report import Row
+from bench.harness.report import Row
 from nokv.agent import Verbs
 from nokv.agent.mcp.server import make_server
 

@@ -20,7 +20,7 @@ from nokv.errors import UsageError
 from nokv.types.values import Caller
 
 if TYPE_CHECKING:
-    from nokv_csi.volumes import Connect
+    from nokv_csi.volume_ids import Connect
 
 NAME: Final = "nokv.csi"
 VOLUMES_MAX: Final = 16
@@ -167,7 +167,7 @@ def _connector(options: argparse.Namespace) -> Connect:
 def _controller(options: argparse.Namespace) -> int:
     need_extra("csi")
     from nokv_csi.controller import Controller
-    from nokv_csi.service import serve
+    from nokv_csi.grpc_server import serve
 
     _start_logging()
     controller = Controller(_connector(options), options.parent)
@@ -177,8 +177,8 @@ def _controller(options: argparse.Namespace) -> int:
 
 def _node(options: argparse.Namespace) -> int:
     need_extra("csi")
+    from nokv_csi.grpc_server import serve
     from nokv_csi.node import Node
-    from nokv_csi.service import serve
 
     _start_logging()
     node = Node(options.node_id, options.mounter, options.max_volumes)
@@ -188,9 +188,9 @@ def _node(options: argparse.Namespace) -> int:
 
 def _mounter(options: argparse.Namespace) -> int:
     from nokv.mounts import check
-    from nokv.objects.disk import find_cache
+    from nokv.objects.cache.disk import find_cache
     from nokv_csi.mounter import serve
-    from nokv_csi.staged import Settings
+    from nokv_csi.staged_volume import Settings
 
     check_memory(options.memory)  # a mount would refuse it only when a pod waits
     if os.geteuid():

@@ -15,11 +15,11 @@ from nokv.client.inner import at
 from nokv.errors import InvalidArgument, NotFound, SnapshotGone
 from nokv.types.commands import VersionIs
 from nokv.types.views import SnapshotReply
-from nokv_csi import options, volumes
-from nokv_csi.refusals import Busy, Code, Refusal, invalid
-from nokv_csi.service import require
+from nokv_csi import options, volume_ids
+from nokv_csi.errors import Busy, Code, Refusal, invalid
+from nokv_csi.grpc_server import require
 from nokv_csi.spec import csi_pb2 as csi
-from nokv_csi.volumes import SNAPSHOT_PREFIX, Connect, Origin
+from nokv_csi.volume_ids import SNAPSHOT_PREFIX, Connect, Origin
 
 DEFAULT_BYTES: Final = 1 << 30
 """The size of a volume if the request names none. Kubernetes always does."""
@@ -60,7 +60,7 @@ class Controller:
         source = content.snapshot.snapshot_id or content.volume.volume_id
         if request.HasField("volume_content_source") and not source:
             raise invalid("volume_content_source names neither a snapshot nor a volume")
-        path = f"{self._root}/{volumes.plain_name(request.name)}"
+        path = f"{self._root}/{volume_ids.plain_name(request.name)}"
         origin = _origin(path, source, request.parameters)
         for capability in request.volume_capabilities:
             options.access_of(capability, write_back=origin.write_back)
@@ -70,12 +70,12 @@ class Controller:
                 if not await fs.exists(path):
                     await _create(fs, origin, content, wanted)
                 size = (await fs.quota(path)).size_bytes_max
-                if await volumes.origin_of(fs, path) != origin or not _fits(size, wanted):
+                if await volume_ids.origin_of(fs, path) != origin or not _fits(size, wanted):
                     message = f"{path} exists with another size, source or parameters"
                     raise Refusal(Code.ALREADY_EXISTS, message)
                 switches = {"cache": origin.cache, "writeBack": origin.write_back}
                 volume = csi.Volume(
-                    volume_id=volumes.volume_id(fs, path),
+                    volume_id=volume_ids.volume_id(fs, path),
                     capacity_bytes=size,
                     volume_context={key: "true" for key, is_on in switches.items() if is_on},
                     content_source=content if source else None,
@@ -87,12 +87,12 @@ class Controller:
         require(request, "volume_id")
         with self._busy(_path_in(request.volume_id)):
             async with self._connect() as fs:
-                path = volumes.path_of(fs, request.volume_id)
-                if path and await volumes.origin_of(fs, path):
+                path = volume_ids.path_of(fs, request.volume_id)
+                if path and await volume_ids.origin_of(fs, path):
                     await fs.trash.put(path, missing_ok=True)
                     _LOG.info("moved %s to the trash", path)
                 elif path and await fs.exists(path):
-                    _LOG.warning("keeping %s, because it lacks its %s", path, volumes.ATTRIBUTE)
+                    _LOG.warning("keeping %s, because it lacks its %s", path, volume_ids.ATTRIBUTE)
         return csi.DeleteVolumeResponse()
 
     async def controller_expand_volume(self, request: csi.ControllerExpandVolumeRequest) -> Message:
@@ -102,7 +102,7 @@ class Controller:
         _check_range(wanted)
         with self._busy(_path_in(request.volume_id)):
             async with self._connect() as fs:
-                origin = await volumes.need(fs, request.volume_id)
+                origin = await volume_ids.need(fs, request.volume_id)
                 quota = await fs.quota(origin.path)
                 size = max(quota.size_bytes_max, wanted.required_bytes)
                 if not _fits(size, wanted):
@@ -121,7 +121,7 @@ class Controller:
         require(request, "volume_id", "volume_capabilities")
         source = options.source_of(request.volume_context)
         async with self._connect() as fs:
-            write_back = (await volumes.locate(fs, request.volume_id, source)).write_back
+            write_back = (await volume_ids.locate(fs, request.volume_id, source)).write_back
         reply = csi.ValidateVolumeCapabilitiesResponse
         try:
             for capability in request.volume_capabilities:
@@ -139,17 +139,17 @@ class Controller:
         """Create a snapshot that never expires, or find the one that the same request created."""
         require(request, "name", "source_volume_id")
         options.check_keys(request.parameters, (), "parameter")
-        name = SNAPSHOT_PREFIX + volumes.plain_name(request.name)
+        name = SNAPSHOT_PREFIX + volume_ids.plain_name(request.name)
         with self._busy(name):
             async with self._connect() as fs:
                 try:
                     found = await fs.snapshots.get(name)
                 except NotFound:
-                    path = (await volumes.need(fs, request.source_volume_id)).path
+                    path = (await volume_ids.need(fs, request.source_volume_id)).path
                     await fs.snapshots.create(path, name, hold=True)
                     _LOG.info("created snapshot %s of %s", name, path)
                     found = await fs.snapshots.get(name)
-                if volumes.volume_id(fs, found.path_text) != request.source_volume_id:
+                if volume_ids.volume_id(fs, found.path_text) != request.source_volume_id:
                     message = f"snapshot {name} exists, and shows {found.path_text}"
                     raise Refusal(Code.ALREADY_EXISTS, message)
                 return csi.CreateSnapshotResponse(snapshot=await _describe(fs, found))
@@ -158,7 +158,7 @@ class Controller:
         """Delete a snapshot, if the driver created it. Its clones remain."""
         require(request, "snapshot_id")
         async with self._connect() as fs:
-            name = volumes.snapshot_name(fs, request.snapshot_id)
+            name = volume_ids.snapshot_name(fs, request.snapshot_id)
             if name != request.snapshot_id and name.startswith(SNAPSHOT_PREFIX):
                 with self._busy(name), suppress(NotFound, InvalidArgument):
                     await fs.snapshots.delete(name)
@@ -176,14 +176,16 @@ class Controller:
             rows: list[SnapshotReply] = []
             if request.snapshot_id:
                 with suppress(NotFound, InvalidArgument):
-                    rows = [await fs.snapshots.get(volumes.snapshot_name(fs, request.snapshot_id))]
+                    rows = [
+                        await fs.snapshots.get(volume_ids.snapshot_name(fs, request.snapshot_id))
+                    ]
             else:
                 rows = [x for x in await fs.snapshots.list() if x.name.startswith(SNAPSHOT_PREFIX)]
             rows = [
                 row
                 for row in rows
                 if row.name > after
-                and request.source_volume_id in {"", volumes.volume_id(fs, row.path_text)}
+                and request.source_volume_id in {"", volume_ids.volume_id(fs, row.path_text)}
             ]
             reply = csi.ListSnapshotsResponse()
             if 0 < limit < len(rows):
@@ -227,10 +229,10 @@ async def _create(
     await fs.mkdir(root or "/", parents=True, exist_ok=True)
     await fs.remove_tree(hidden, missing_ok=True)  # of an interrupted call
     if content.HasField("snapshot"):
-        snapshot = await fs.snapshots.get(volumes.snapshot_name(fs, origin.source))
+        snapshot = await fs.snapshots.get(volume_ids.snapshot_name(fs, origin.source))
         made = await fs.clone(snapshot.path, hidden, at=snapshot.name)
     elif content.HasField("volume"):
-        made = await fs.clone((await volumes.need(fs, origin.source)).path, hidden)
+        made = await fs.clone((await volume_ids.need(fs, origin.source)).path, hidden)
     else:
         made = await fs.workspaces.create(hidden)
     used = await fs.usage(hidden)
@@ -244,7 +246,7 @@ async def _create(
         )
         raise Refusal(Code.OUT_OF_RANGE, message)
     await fs.set_quota(hidden, entries=entries, size_bytes=size)
-    await fs.setxattr(hidden, volumes.ATTRIBUTE, msgspec.json.encode(origin))
+    await fs.setxattr(hidden, volume_ids.ATTRIBUTE, msgspec.json.encode(origin))
     prepared = await fs.stat(hidden)
     if prepared.view != made.view:
         raise Refusal(Code.ABORTED, f"another controller is creating {origin.path}")
@@ -257,8 +259,8 @@ async def _describe(fs: AsyncClient, snapshot: SnapshotReply) -> csi.Snapshot:
     """Return a snapshot with the size that a volume needs to restore it."""
     seconds, nanos = divmod(snapshot.created_wall_ns, 10**9)
     return csi.Snapshot(
-        snapshot_id=volumes.snapshot_id(fs, snapshot.name),
-        source_volume_id=volumes.volume_id(fs, snapshot.path_text),
+        snapshot_id=volume_ids.snapshot_id(fs, snapshot.name),
+        source_volume_id=volume_ids.volume_id(fs, snapshot.path_text),
         size_bytes=(await fs.at(snapshot.name).usage(snapshot.path)).bytes,
         creation_time={"seconds": seconds, "nanos": nanos},
         ready_to_use=True,

@@ -20,10 +20,10 @@ from nokv.monitoring.exposition import Exposition, escape
 from nokv.monitoring.http import PROMETHEUS, TEXT, Answer, HttpServer
 from nokv.mounts import FILESYSTEM, mount_table
 from nokv.wire.address import is_loopback, parse_address
-from nokv_csi import binds
-from nokv_csi.messages import Examine, Mount, Publish, Reply, Request, Stage, Unstage
-from nokv_csi.refusals import Code, Refusal, invalid, refusing
-from nokv_csi.staged import Record, Settings, Staged
+from nokv_csi import bind_mounts
+from nokv_csi.errors import Code, Refusal, invalid, refusing
+from nokv_csi.mounter_protocol import Examine, Mount, Publish, Reply, Request, Stage, Unstage
+from nokv_csi.staged_volume import Record, Settings, Staged
 
 REAP_S: Final = 1.0
 
@@ -139,7 +139,7 @@ class Mounter:
         staged = self._volumes.get(request.volume)
         if staged is None or staged.record.mount.staging != request.staging:
             if all(one.record.mount.staging != request.staging for one in self._volumes.values()):
-                binds.detach(request.staging)
+                bind_mounts.detach(request.staging)
             return
         if request.volume in self._ending:
             raise Refusal(Code.ABORTED, f"the mount of {request.volume} is still storing data")

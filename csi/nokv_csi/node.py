@@ -13,10 +13,10 @@ import msgspec
 from google.protobuf.message import Message
 
 from nokv.mounts import real_path
-from nokv_csi import binds, options
-from nokv_csi.messages import Examine, Mount, Publish, Reply, Request, Stage, Unstage
-from nokv_csi.refusals import Busy, Code, Refusal, invalid
-from nokv_csi.service import require
+from nokv_csi import bind_mounts, options
+from nokv_csi.errors import Busy, Code, Refusal, invalid
+from nokv_csi.grpc_server import require
+from nokv_csi.mounter_protocol import Examine, Mount, Publish, Reply, Request, Stage, Unstage
 from nokv_csi.spec import csi_pb2 as csi
 from nokv_csi.threads import in_thread
 
@@ -71,12 +71,12 @@ class Node:
         is_read_only = request.readonly or access.is_read_only or bool(mount.source.snapshot)
         with self._busy(target):
             # If the mounter did this, a late bind could follow the pod's removal.
-            binds.make_directory(target)
+            bind_mounts.make_directory(target)
             try:
                 await self._ask(Publish(mount, target, is_read_only, access.is_exclusive))
             except Refusal:
                 with suppress(OSError):  # an earlier call has published it
-                    binds.remove_directory(target)
+                    bind_mounts.remove_directory(target)
                 raise
             if group is not None and not is_read_only:
                 await in_thread(f"chown of {target}", lambda: _share(target, group), ANSWER_S)
@@ -87,8 +87,8 @@ class Node:
         require(request, "volume_id", "target_path")
         target = _local(request.target_path)
         with self._busy(target):
-            binds.detach(target)
-            binds.remove_directory(target)
+            bind_mounts.detach(target)
+            bind_mounts.remove_directory(target)
         return csi.NodeUnpublishVolumeResponse()
 
     async def node_unstage_volume(self, request: csi.NodeUnstageVolumeRequest) -> Message:
@@ -100,7 +100,7 @@ class Node:
             try:
                 await self._ask(unstage)
             except NoMounter:
-                binds.detach(staging)
+                bind_mounts.detach(staging)
                 with suppress(NoMounter):  # one that has just started would mount it again
                     await self._ask(unstage)
         return csi.NodeUnstageVolumeResponse()
@@ -109,7 +109,7 @@ class Node:
         """Return the limits and usage of bytes and entries, as df(1) shows them."""
         require(request, "volume_id", "volume_path")
         path = request.volume_path
-        if not path.startswith("/") or binds.mount_at(path := _local(path)) is None:
+        if not path.startswith("/") or bind_mounts.mount_at(path := _local(path)) is None:
             raise Refusal(Code.NOT_FOUND, f"no volume is mounted at {path}")
         found = await in_thread(f"statvfs of {path}", lambda: os.statvfs(path), ANSWER_S)
         n_bytes = csi.VolumeUsage(

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from nokv_csi.messages import Source
-from nokv_csi.refusals import invalid
+from nokv_csi.errors import invalid
+from nokv_csi.mounter_protocol import Source
 from nokv_csi.spec.csi_pb2 import VolumeCapability
 
 Mode: Final = VolumeCapability.AccessMode

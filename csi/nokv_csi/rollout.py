@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from nokv.errors import ConfigError
-from nokv_csi.api import request
+from nokv_csi.kubernetes_api import request
 
 OBSERVED_S: Final = 60
 """How long Kubernetes gets to notice the last change of the StatefulSet."""

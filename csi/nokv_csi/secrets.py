@@ -22,7 +22,7 @@ import msgspec
 
 from nokv.admin import certs
 from nokv.errors import ConfigError
-from nokv_csi.api import request
+from nokv_csi.kubernetes_api import request
 
 PARTS: Final = ("cluster", "authority", "node", "client")
 RENEW_DAYS: Final = 120

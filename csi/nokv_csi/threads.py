@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from nokv_csi.refusals import Code, Refusal
+from nokv_csi.errors import Code, Refusal
 
 T = TypeVar("T")
 

@@ -23,43 +23,43 @@ from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
-from nokv_model import (
+from nokv_model import reads
+from nokv_model.core.sessions import Results, admit
+from nokv_model.core.state import State
+from nokv_model.core.step import Choices, Step
+from nokv_model.core.tree import Key
+from nokv_model.ops import (
     attributes,
-    bringing,
-    control,
     copying,
-    delegating,
     importing,
     locking,
     logs,
+    merge_steps,
     merging,
-    ops,
-    placing,
+    names,
+    place_on_shard,
     publishing,
     quotas,
-    reads,
+    read_delegations,
+    sessions_maintenance,
     trash,
     views,
     write_back,
 )
-from nokv_model.arguments import check_arguments, check_merge
-from nokv_model.control import check_predicates
-from nokv_model.sessions import Results, admit
-from nokv_model.state import State
-from nokv_model.step import Choices, Step
-from nokv_model.tree import Key
+from nokv_model.ops.arguments import check_arguments, check_merge
+from nokv_model.ops.sessions_maintenance import check_predicates
 
 HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
-    c.Mkdir: ops.mkdir,
-    c.Create: ops.create,
-    c.BulkCreate: ops.bulk_create,
-    c.Mknod: ops.mknod,
-    c.Symlink: ops.symlink,
-    c.Link: ops.link,
-    c.Unlink: ops.unlink,
-    c.Rmdir: ops.rmdir,
-    c.RemoveTree: ops.remove_tree,
-    c.Rename: ops.rename,
+    c.Mkdir: names.mkdir,
+    c.Create: names.create,
+    c.BulkCreate: names.bulk_create,
+    c.Mknod: names.mknod,
+    c.Symlink: names.symlink,
+    c.Link: names.link,
+    c.Unlink: names.unlink,
+    c.Rmdir: names.rmdir,
+    c.RemoveTree: names.remove_tree,
+    c.Rename: names.rename,
     c.SetAttr: attributes.set_attr,
     c.SetXattr: attributes.set_xattr,
     c.RemoveXattr: attributes.remove_xattr,
@@ -69,22 +69,22 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.ClearRange: publishing.clear_range,
     Import: importing.import_files,
     AddSource: importing.add_source,
-    SetKmsKey: control.set_kms_key,
+    SetKmsKey: sessions_maintenance.set_kms_key,
     RemoveSource: importing.remove_source,
     SetQuota: quotas.set_quota,
     Copy: copying.copy,
     CopyRange: copying.copy_range,
-    Bring: bringing.bring,
-    BringStaged: bringing.bring_staged,
-    Refill: bringing.refill,
+    Bring: merge_steps.bring,
+    BringStaged: merge_steps.bring_staged,
+    Refill: merge_steps.refill,
     c.StageBegin: publishing.stage_begin,
     c.StageSwap: publishing.stage_swap,
     c.StageDrop: publishing.stage_drop,
-    c.OpenSession: control.open_session,
-    c.ExpireSession: control.expire_session,
-    c.LeaseUploads: control.lease_uploads,
-    c.PinView: control.pin_view,
-    c.UnpinView: control.unpin_view,
+    c.OpenSession: sessions_maintenance.open_session,
+    c.ExpireSession: sessions_maintenance.expire_session,
+    c.LeaseUploads: sessions_maintenance.lease_uploads,
+    c.PinView: sessions_maintenance.pin_view,
+    c.UnpinView: sessions_maintenance.unpin_view,
     v.SnapshotCreate: views.snapshot_create,
     v.SnapshotRenew: views.snapshot_renew,
     v.SnapshotDelete: views.snapshot_delete,
@@ -104,28 +104,28 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     k.SetLock: locking.set_lock,
     k.Unlock: locking.unlock,
     k.CancelLock: locking.cancel_lock,
-    s.AddShard: placing.add_shard,
-    s.RemoveShard: placing.remove_shard,
-    s.EndShard: placing.end_shard,
-    s.JoinShard: placing.join_shard,
-    s.LeaveShard: placing.leave_shard,
-    s.Place: placing.place,
-    s.Displace: placing.displace,
-    s.MakeTree: placing.make_tree,
-    s.EndTree: placing.end_tree,
-    d.Delegate: delegating.delegate,
-    d.EndRecalls: delegating.end_recalls,
+    s.AddShard: place_on_shard.add_shard,
+    s.RemoveShard: place_on_shard.remove_shard,
+    s.EndShard: place_on_shard.end_shard,
+    s.JoinShard: place_on_shard.join_shard,
+    s.LeaveShard: place_on_shard.leave_shard,
+    s.Place: place_on_shard.place,
+    s.Displace: place_on_shard.displace,
+    s.MakeTree: place_on_shard.make_tree,
+    s.EndTree: place_on_shard.end_tree,
+    d.Delegate: read_delegations.delegate,
+    d.EndRecalls: read_delegations.end_recalls,
     c.DelegateWrites: write_back.delegate_writes,
     c.ReturnWrites: write_back.return_writes,
-    c.InitVolume: control.init_volume,
-    c.SessionMarks: control.session_marks,
-    c.Reap: control.reap,
-    c.Collected: control.reap,
-    c.Swept: control.swept,
-    c.Checkpoint: control.checkpoint,
-    c.TrimEvents: control.trim_events,
-    c.RaiseFormat: control.raise_format,
-    c.ReserveNames: control.reserve_names,
+    c.InitVolume: sessions_maintenance.init_volume,
+    c.SessionMarks: sessions_maintenance.session_marks,
+    c.Reap: sessions_maintenance.reap,
+    c.Collected: sessions_maintenance.reap,
+    c.Swept: sessions_maintenance.swept,
+    c.Checkpoint: sessions_maintenance.checkpoint,
+    c.TrimEvents: sessions_maintenance.trim_events,
+    c.RaiseFormat: sessions_maintenance.raise_format,
+    c.ReserveNames: sessions_maintenance.reserve_names,
 }
 
 UNSTORED = (WindowFull, Delegated)
@@ -196,13 +196,13 @@ class Model:
             value = self._execute(step, command)
             if wanted := write_back.fence(before, step, op):
                 raise Delegated
-            recalled = delegating.changed(before, self.state)
+            recalled = read_delegations.changed(before, self.state)
             if recalled or self.version in self.also_recalled:
                 recalled |= self.also_recalled.get(self.version, set())
                 raise Delegated
         except NokvError as error:
             self.state = before
-            delegating.recall(before, recalled, self.version)
+            read_delegations.recall(before, recalled, self.version)
             write_back.recall(before, wanted)
             result = Result(self.version, error.code)
             stored = not isinstance(error, UNSTORED)

@@ -15,7 +15,6 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
     Stale,
-    VersionNotPinned,
 )
 from nokv.types import locks as k
 from nokv.types import reads as r
@@ -48,17 +47,13 @@ from nokv.types.values import (
     StoredObject,
 )
 from nokv.types.write_back import GetWriteBack
-from nokv_model import access, acls, delegating, locking, logs, placing, trash, write_back
-from nokv_model.access import R, Resolver, X, check_name
-from nokv_model.arguments import check_xattr_name
-from nokv_model.attributes import list_names
-from nokv_model.body import Content, window
-from nokv_model.finding import find_foreign
-from nokv_model.sessions import Session
-from nokv_model.state import Snapshot, State, View
-from nokv_model.tree import RESERVED, ROOT, Forest, Inode, Key, file_type
-from nokv_model.visiting import (
+from nokv_model.core import access, acls
+from nokv_model.core.access import R, Resolver, X, check_name
+from nokv_model.core.body import Content, window
+from nokv_model.core.sessions import Session
+from nokv_model.core.snapshot_access import (
     events_below,
+    forest_at,
     has_name_below,
     is_open,
     may_reach,
@@ -66,6 +61,12 @@ from nokv_model.visiting import (
     shown_events,
     visitor,
 )
+from nokv_model.core.state import Snapshot, State, View
+from nokv_model.core.tree import RESERVED, ROOT, Forest, Inode, Key, file_type
+from nokv_model.find_foreign import find_foreign
+from nokv_model.ops import locking, logs, place_on_shard, read_delegations, trash, write_back
+from nokv_model.ops.arguments import check_xattr_name
+from nokv_model.ops.attributes import list_names
 
 
 def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Read) -> r.ReadValue:
@@ -93,15 +94,15 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
         case t.ListTrash():
             return trash.list_trash(state, cluster_ns, caller, read)
         case s.ListPlaced():
-            return placing.list_placed(state, caller, read)
+            return place_on_shard.list_placed(state, caller, read)
         case s.Route():
-            return placing.route(state, caller, read)
+            return place_on_shard.route(state, caller, read)
         case k.TestLock():
             access.check_at(read.at)
             return locking.test_lock(state, caller, read)
         case GetDelegation():
             access.check_at(read.at)
-            return delegating.get_delegation(state, caller, read)
+            return read_delegations.get_delegation(state, caller, read)
         case GetWriteBack():
             access.check_at(read.at)
             return write_back.get_write_back(state, caller, read)
@@ -128,21 +129,6 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             raise NotSupported(message)
         return reply
     return _of_forest(state, resolver, read)
-
-
-def forest_at(state: State, cluster_ns: int, view: int, at_version: int) -> Forest:
-    """Return the current namespace, or all views that are pinned at a version.
-
-    Raises VersionNotPinned if `view` is not pinned there.
-    """
-    if at_version == r.PRESENT:
-        return state.forest
-    forest = state.forest_at(at_version, cluster_ns)
-    assert forest.pinned is not None
-    if view not in forest.pinned:
-        message = f"no pin of view {view} at version {at_version}"
-        raise VersionNotPinned(message)
-    return forest
 
 
 # ---------------------------------------------------------------- of what there is or was

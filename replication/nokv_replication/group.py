@@ -40,11 +40,13 @@ from nokv_replication.frames import (
 )
 from nokv_replication.identity import MEMBERS_MAX, Identity, Member
 from nokv_replication.images.exchange import Images
+from nokv_replication.log_compaction import LogCompaction
 from nokv_replication.members.configurations import Configurations
 from nokv_replication.members.membership import Membership, check_start
 from nokv_replication.ports import Clock, Disk, Machine, Network
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.raft.apply import Applier
+from nokv_replication.raft.leader_transfer import Transfer
 from nokv_replication.raft.leadership import Leadership
 from nokv_replication.raft.member_changes import Changes
 from nokv_replication.raft.outbox import Outbox
@@ -53,10 +55,9 @@ from nokv_replication.raft.pre_vote import PreVotes
 from nokv_replication.raft.reads import Reads
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.raft.sending import Sending
-from nokv_replication.raft.transfer import Transfer
 from nokv_replication.status import StatusReporter, reason_of
 from nokv_replication.storage.log import Log
-from nokv_replication.storage.skips import Skips
+from nokv_replication.storage.skipped_entries import Skips
 from nokv_replication.types import (
     NEVER_NS,
     Applied,
@@ -166,8 +167,7 @@ class Group:
         # Applied index up to which `_apply` has updated configuration, proposals and changes.
         self._applied_index = -1
         self._more_to_prepare = False
-        self._keeping_log = True
-        self._log_keep_bytes = config.log_keep_bytes
+        self._compaction = LogCompaction(self._log, config)
         self._stopped = self._failed = False
         self._reconfigure()
 
@@ -409,8 +409,7 @@ class Group:
 
     def set_keeping_log(self, keeping: bool) -> None:  # noqa: FBT001
         """Set whether to keep log for slow followers; turned off when disk space runs low."""
-        self._keeping_log = keeping
-        self._log_keep_bytes = self._config.log_keep_bytes if keeping else 0
+        self._compaction.is_keeping = keeping
 
     def cluster_ns(self) -> int:
         """Return cluster time: on the leader as of this step, elsewhere as last applied."""
@@ -640,22 +639,12 @@ class Group:
         self._outbox.sync_and_release()
         if applier.between_entries:
             self._reads.finish(applier.applied.index)
-        # When disk space is low, writes may be refused for a long time. No commit would then
-        # trigger the removal of old log.
-        if applier.commit_if_due() or not self._log_keep_bytes:
-            keep_index = self._images.sender.keep_index()
-            drop_index = applier.durable_index
-            if keep_index is not None:
-                drop_index = min(drop_index, keep_index)
-            dropped = log.drop_to(drop_index, self._log_keep_bytes)
-            self.counters.segments_dropped += dropped
+        self.counters.segments_dropped += self._compaction.step(
+            applier, self._images.sender, committed=applier.commit_if_due()
+        )
         self._more_to_prepare = log.prepare()
-        log_bytes_max = 0
-        if self._keeping_log:
-            # Image receivers may use the log that is kept for slow followers anyway.
-            log_bytes_max = max(self._config.image_log_bytes, self._log_keep_bytes)
         # Send images even before an entry of this term is committed: a quorum may need one first.
-        self._images.step(now_ns, leads=leads, log_bytes_max=log_bytes_max)
+        self._images.step(now_ns, leads=leads, log_bytes_max=self._compaction.image_log_bytes_max)
 
     def _send_appends(self, commit_index: int, *, appended: bool) -> None:
         """Send a new entry to just a quorum if that suffices, or else what is due to all peers."""

@@ -10,11 +10,11 @@ from nokv_replication.members.membership import Membership
 from nokv_replication.ports import Clock
 from nokv_replication.raft._pysyncobj import Core
 from nokv_replication.raft.apply import Applier
+from nokv_replication.raft.leader_transfer import Transfer
 from nokv_replication.raft.leadership import Leadership
 from nokv_replication.raft.outbox import Outbox
 from nokv_replication.raft.peers import Peers, set_back
 from nokv_replication.raft.receiver import Receiver
-from nokv_replication.raft.transfer import Transfer
 from nokv_replication.storage.log import Log
 from nokv_replication.types import Counters, GroupConfig, PeerStatus, Role, Status
 

@@ -31,7 +31,7 @@ import msgspec
 
 from nokv.client.admin import Admin
 from nokv.client.cluster.core import ClientConfig
-from nokv.client.cluster.routing import parse_cluster
+from nokv.client.cluster.node_routing import parse_cluster
 from nokv.errors import GenerationMismatch, NokvError
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import HOST, NodePorts, create
@@ -43,8 +43,8 @@ from nokv.testing.writers import PATIENT, Verdict, check_writers, writing
 from nokv.types.limits import INLINE_BYTES_MAX
 from nokv.wire.tls import connect_context
 from nokv_campaign.proxy import Proxies
-from nokv_model import checkers
-from nokv_model.history import Recorder, operations
+from nokv_model.linearizability import checkers
+from nokv_model.linearizability.history import Recorder, operations
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # as a program, too
 

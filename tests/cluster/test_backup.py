@@ -25,7 +25,7 @@ from nokv.backup import create
 from nokv.backup.create import create_backup
 from nokv.backup.format import Manifest
 from nokv.backup.manage import manifests
-from nokv.cli import local
+from nokv.cli.admin import up_down
 from nokv.client.cluster.core import ClientConfig, Core
 from nokv.client.connect import Connecting
 from nokv.client.fs import AsyncClient
@@ -254,7 +254,7 @@ class Beside:
 
         await wait_for(told, "the original's notice that it was adopted")
         with pytest.raises(NotReady):
-            await asyncio.to_thread(local._wait_ready, self.cluster.folder, lambda: None)
+            await asyncio.to_thread(up_down._wait_ready, self.cluster.folder, lambda: None)
         async with nokv.connect(self.cluster.addresses, config=SHORT) as fs:
             with pytest.raises(ForeignVolume, match="has the volume: it was told"):
                 await fs.write_bytes("/late", b"x")

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from tests.cluster import chaos
 
-from nokv_model import checkers
-from nokv_model.history import Recorder
+from nokv_model.linearizability import checkers
+from nokv_model.linearizability.history import Recorder
 
 ROUNDS = 2
 SEED = 20261121

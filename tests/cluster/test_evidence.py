@@ -13,7 +13,7 @@ from rich.console import Console
 
 from nokv.client import ClientConfig
 from nokv.local.cluster import LocalCluster
-from nokv.objects.open import open_store
+from nokv.objects.stores.open import open_store
 from nokv.testing.demo.report import Report
 from nokv.testing.evidence import check_once, compare_bucket, compare_tree
 from nokv.testing.harness import Harness, Sent, harness

@@ -15,13 +15,13 @@ import pytest
 from tests.cluster.conftest import Done
 
 import nokv
-from nokv.cli.admin.gc import EXIT_DAMAGED, EXIT_REPAIRED
+from nokv.cli.admin.fsck import EXIT_DAMAGED, EXIT_REPAIRED
 from nokv.cli.main import main
 from nokv.client.fs import AsyncClient
 from nokv.errors import Forbidden
 from nokv.local.cluster import LocalCluster
 from nokv.objects.layout import ObjectName, format_name
-from nokv.objects.local import LocalStore
+from nokv.objects.stores.local import LocalStore
 from nokv.wire.rpc import RunGc
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("quiet")]

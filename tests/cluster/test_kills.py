@@ -19,7 +19,7 @@ from nokv.admin.init import join
 from nokv.client import connect
 from nokv.errors import DeadlineExceeded, Unavailable
 from nokv.local.cluster import LocalCluster
-from nokv.objects.open import open_store
+from nokv.objects.stores.open import open_store
 from nokv.server.config import load
 from nokv.server.datadir import read_identity
 from nokv.testing.evidence import compare_bucket, compare_digests

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 from tests.merging.trees import look
 from tests.merging.watching import step_limit
-from tests.unit.client.merging.scene import do
+from tests.unit.client.versions.merging.scene import do
 
 from nokv.client import connect
 from nokv.local.cluster import LocalCluster

@@ -19,12 +19,12 @@ from tests.cluster.conftest import WITHOUT_WORKER
 from nokv import connect_sync
 from nokv.agent import Verbs
 from nokv.cli.main import main
-from nokv.client import AsyncClient, connect, placing
-from nokv.client.cluster import calls, options, shards
+from nokv.client import AsyncClient, connect, shard_placement
+from nokv.client.cluster import calls, options, shard_routing
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import LockWaits
-from nokv.client.cluster.routing import Router
-from nokv.client.moving import move_data, tidy_move
+from nokv.client.cluster.node_routing import Router
+from nokv.client.shell.move_between_shards import move_data, tidy_move
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -373,8 +373,8 @@ def test_a_predicate_on_another_shard_is_refused_alike_by_new_clients(run: Run, 
 def test_warm_reaches_a_placed_directory(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.objects.disk.SLOW_S", 30)  # a busy machine is no slow disk
-    monkeypatch.setattr("nokv.objects.disk_folder.FREE_SHARE", 10_000)
+    monkeypatch.setattr("nokv.objects.cache.disk.SLOW_S", 30)  # a busy machine is no slow disk
+    monkeypatch.setattr("nokv.objects.cache.disk_files.FREE_SHARE", 10_000)
 
     async def work() -> None:
         async with connect(cluster.addresses, cache_dir=tmp_path) as fs:
@@ -709,7 +709,7 @@ def test_an_interrupted_command_is_repeated(unattended, monkeypatch, step: str) 
 
     async def work(fs: AsyncClient) -> None:
         with monkeypatch.context() as interrupted:
-            interrupted.setattr(placing, step, lambda *_: 1 / 0)
+            interrupted.setattr(shard_placement, step, lambda *_: 1 / 0)
             with suppress(ZeroDivisionError):
                 await fs.shards.mkdir("/half", 1)
                 await fs.shards.rmdir("/half")
@@ -994,7 +994,7 @@ def test_a_killed_add_is_repeated(run: Run) -> None:
     async def work(fs: AsyncClient) -> None:
         for step in ("Create", "AddShard", "Place", "MakeTree", "Unlink"):
             with pytest.MonkeyPatch.context() as interrupted:
-                interrupted.setattr(placing, step, lambda *_: 1 / 0)
+                interrupted.setattr(shard_placement, step, lambda *_: 1 / 0)
                 with pytest.raises(ZeroDivisionError):
                     await fs.shards.add()
         assert [one.adding for one in await fs.shards.list()] == [False, False, True]
@@ -1075,7 +1075,7 @@ def test_a_mount_reads_an_inode_without_shard_0(run: Run, monkeypatch) -> None:
         attr = await fs.mkdir("/data/v/open")
         await fs.workspaces.create("/data/v/open/space")
         requests, at = Requests(fs.core, options.Options(60.0)), At(attr.view, attr.inode)
-        monkeypatch.setattr(shards, "REMEMBER_S", 0)
+        monkeypatch.setattr(shard_routing, "REMEMBER_S", 0)
         silence(monkeypatch, 0)
         await requests.read(GetAttr(at), object)
         await requests.read(ReadDir(at), object)

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from tests.cluster.conftest import NO_HELLO, Done, client
 
+from nokv.backup.compare_replicas import compare as compare_replicas
 from nokv.backup.create import create_backup
-from nokv.backup.replicas import compare as compare_replicas
 from nokv.cli.main import main
 from nokv.client import AsyncClient, connect
 from nokv.client.cluster.core import ClientConfig

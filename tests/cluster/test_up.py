@@ -19,7 +19,7 @@ import pytest
 from tests.cluster.conftest import Nokv
 
 import nokv as sdk
-from nokv.cli import cluster_checks, local
+from nokv.cli.admin import doctor_cluster, up_down
 from nokv.errors import ConfigError, Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder, NodePorts, create
@@ -33,9 +33,9 @@ def default(nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     """The default folder of a user who has started nothing yet, on ports of the test's own."""
     monkeypatch.delenv("NOKV_CLUSTER")
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setattr(local, "NODES", 1)
+    monkeypatch.setattr(up_down, "NODES", 1)
     for name, port in zip(("RPC_PORT", "PEER_PORT", "HTTP_PORT"), free_ports(3), strict=True):
-        monkeypatch.setattr(local, name, port)
+        monkeypatch.setattr(up_down, name, port)
     folder = tmp_path / "nokv" / "local"
     yield folder
     if folder.exists():
@@ -64,7 +64,7 @@ def test_the_default_cluster_is_found_until_it_is_stopped(
 
 @pytest.mark.long
 def test_a_taken_port_leaves_nothing_and_free_ports_help(nokv: Nokv, default: Path) -> None:
-    with socket.create_server(("127.0.0.1", local.HTTP_PORT)):
+    with socket.create_server(("127.0.0.1", up_down.HTTP_PORT)):
         done = nokv("up")
         assert (done.code, "--free-ports" in done.err) == (2, True)
         assert not default.exists()
@@ -74,7 +74,7 @@ def test_a_taken_port_leaves_nothing_and_free_ports_help(nokv: Nokv, default: Pa
     assert nokv("up").code == 0
     assert nokv("mkdir", "/kept").code == 0
     assert nokv("down").code == 0
-    with socket.create_server(("127.0.0.1", local.RPC_PORT)):
+    with socket.create_server(("127.0.0.1", up_down.RPC_PORT)):
         assert nokv("up").code == 2
         assert ClusterFolder(default).pid(1) == 0
         assert nokv("up", "--free-ports").code == 0
@@ -234,6 +234,6 @@ def test_doctor_warns_of_a_full_local_store(
 ) -> None:
     assert nokv("up", "--free-ports", "--nodes", "1").code == 0
     address = ClusterFolder(default).addresses
-    assert asyncio.run(cluster_checks.check_store(address)).level == "ok"
-    monkeypatch.setattr(cluster_checks, "FREE_BYTES_MIN", 2**62)
-    assert asyncio.run(cluster_checks.check_store(address)).level == "warning"
+    assert asyncio.run(doctor_cluster.check_store(address)).level == "ok"
+    monkeypatch.setattr(doctor_cluster, "FREE_BYTES_MIN", 2**62)
+    assert asyncio.run(doctor_cluster.check_store(address)).level == "warning"

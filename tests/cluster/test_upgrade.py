@@ -23,7 +23,7 @@ from nokv.errors import Immutable, LockHeld
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, adopt
 from nokv.local.ports import free_ports
-from nokv.objects.local import LocalStore
+from nokv.objects.stores.local import LocalStore
 from nokv.server.config import load
 from nokv.testing.evidence import compare_digests
 from nokv.testing.s3server import S3Server

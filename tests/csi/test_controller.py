@@ -13,7 +13,7 @@ from nokv.client import AsyncClient
 from nokv.errors import ResultTooLarge
 from nokv.types.limits import SNAPSHOTS_MAX
 from nokv_csi.controller import BYTES_PER_ENTRY, ENTRIES_MIN, Controller
-from nokv_csi.refusals import Code, Refusal, refusing
+from nokv_csi.errors import Code, Refusal, refusing
 from nokv_csi.spec import csi_pb2 as csi
 
 pytestmark = [pytest.mark.cluster, pytest.mark.fuse]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from tests.csi.machine import Machine, Volume, children, creation, until
 
-from nokv_csi.staged import INCOMPLETE
+from nokv_csi.staged_volume import INCOMPLETE
 
 pytestmark = [
     pytest.mark.cluster,

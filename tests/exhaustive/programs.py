@@ -42,7 +42,7 @@ from nokv.types.views import (
     SnapshotCreate,
     SnapshotDelete,
 )
-from nokv_model.placing import placed_in
+from nokv_model.ops.place_on_shard import placed_in
 
 TTL_NS = 1_000_000_000
 UPLOADS = 64

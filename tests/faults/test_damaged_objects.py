@@ -26,9 +26,9 @@ from nokv.errors import (
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.objects.layout import VOLUME_OBJECT
-from nokv.objects.local import LocalStore
-from nokv.objects.open import open_store
-from nokv.objects.volume import await_volume, claim_volume
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.stores.open import open_store
+from nokv.objects.volume_marker import await_volume, claim_volume
 from nokv.testing.s3server import S3Server, s3_server
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 

@@ -8,8 +8,8 @@ import pytest
 
 import nokv
 import nokv.errors
-from nokv.backup.replicas import outvoted
-from nokv.cli.admin.gc import EXIT_DAMAGED
+from nokv.backup.compare_replicas import outvoted
+from nokv.cli.admin.fsck import EXIT_DAMAGED
 from nokv.cli.main import main
 from nokv.local.cluster import LocalCluster
 

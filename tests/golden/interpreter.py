@@ -45,7 +45,7 @@ from nokv_replication import (
 )
 from nokv_replication.frames import decode_frame
 from nokv_replication.images.messages import decode_image_frame
-from nokv_replication.storage import skips
+from nokv_replication.storage import skipped_entries
 from nokv_replication.storage.log import Log
 from nokv_replication.types import Skip
 
@@ -259,7 +259,7 @@ class Interpreter:
         log = Log.open(disk, script.config, identity, Random(0))
         skip = Skip(at, log.term_at(at), crc32c.crc32c(log.entry(at)))
         log.close()
-        skips.store(disk, identity.cluster, (skip,))
+        skipped_entries.store(disk, identity.cluster, (skip,))
 
     def do_wipe(self, node: str) -> None:
         """Give a stopped node an empty disk under the same name."""

@@ -14,10 +14,10 @@ from tests.linearizability.test_registers import corrupt, plain, simulate
 
 from nokv_campaign import check, histories
 from nokv_campaign.judging import Limits, judge
-from nokv_model import checkers
-from nokv_model.checkers import Verdict
-from nokv_model.history import FOREVER, Operation
-from nokv_model.violations import minimal
+from nokv_model.linearizability import checkers
+from nokv_model.linearizability.checkers import Verdict
+from nokv_model.linearizability.history import FOREVER, Operation
+from nokv_model.linearizability.violations import minimal
 
 NOT = Verdict.NOT_LINEARIZABLE
 

@@ -14,7 +14,7 @@ import pytest
 
 from nokv_campaign import histories
 from nokv_campaign.judging import judge
-from nokv_model.checkers import Verdict
+from nokv_model.linearizability.checkers import Verdict
 
 FOLDER = Path(os.environ.get("NOKV_HISTORIES", "/nonexistent"))
 pytestmark = pytest.mark.skipif(

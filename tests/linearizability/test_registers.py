@@ -8,8 +8,8 @@ from collections import Counter
 import msgspec
 import pytest
 
-from nokv_model.checkers import Verdict, check, register
-from nokv_model.history import FOREVER, Operation
+from nokv_model.linearizability.checkers import Verdict, check, register
+from nokv_model.linearizability.history import FOREVER, Operation
 
 SMALL = 6_000
 HARD_STEPS = 200_000

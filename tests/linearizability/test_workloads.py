@@ -252,7 +252,7 @@ def test_clients_and_mounts_end_with_a_killed_campaign(address: str, tmp_path: P
 
 
 SWEEP_TOO_MUCH = """
-import nokv.server.worker.collector as collector
+import nokv.server.worker.garbage_collector as collector
 
 collector.gaps = lambda ranges, first, end: iter([(first, end - 1)] if first < end else [])
 """

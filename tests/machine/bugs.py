@@ -13,28 +13,18 @@ from typing import Any
 import msgspec
 
 from nokv.errors import NokvError, SessionExpired
-from nokv.server.worker.collector import UPLOAD_MAX, Collector
-from nokv.state import context, dispatch, machine, replay, series
-from nokv.state.bodies import drops, extents, packs
+from nokv.server.worker.garbage_collector import UPLOAD_MAX, Collector
+from nokv.state import context, dispatch, machine, series, write_back_replay
+from nokv.state.bodies import deletion_queue, extents, packs
 from nokv.state.context import Context
-from nokv.state.ops import (
-    collect,
-    copy,
-    merge,
-    move_to_trash,
-    publish,
-    reap,
-    reap_views,
-    remove,
-    rename,
-    replacing,
-    rollback,
-    set_attr,
-    snapshot_clone,
-    stage,
-    write_back,
-)
 from nokv.state.ops import session as ops_session
+from nokv.state.ops.attributes import set_attr
+from nokv.state.ops.contents import copy, publish, stage
+from nokv.state.ops.delegations import write_back
+from nokv.state.ops.gc import collect_objects, reap, reap_views
+from nokv.state.ops.merging import merge
+from nokv.state.ops.names import move_to_trash, remove, rename, replace_directory
+from nokv.state.ops.views import rollback, snapshot_clone
 from nokv.state.reads import find_foreign, query
 from nokv.state.store import keys, txn
 from nokv.state.store.families import Family
@@ -47,8 +37,8 @@ from nokv.state.store.records import (
     decode_chunk,
     is_whiteout,
 )
-from nokv.state.tree import access, acl, resolve, trash
-from nokv.state.views import bases, flatten, flatten_copy, lifecycle, numbers
+from nokv.state.tree import acl, permissions, resolve, trash
+from nokv.state.views import flatten, flatten_copy, inode_numbers, lifecycle, merge_bases
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import BodyMap
@@ -284,17 +274,17 @@ def reclaims_too_much(original: Any, ctx: Any, start: bytes, bucket: bytes, *res
     return original(ctx, start[:16] + bytes(8), bucket, *rest)
 
 
-@plant("history", "the collector does not look at pins", (collect, "is_safe"))
+@plant("history", "the collector does not look at pins", (collect_objects, "is_safe"))
 def pins_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
     return original(drop, msgspec.structs.replace(guards, pins={}), grace_ns)
 
 
-@plant("history", "the collector does not look at floors", (collect, "is_safe"))
+@plant("history", "the collector does not look at floors", (collect_objects, "is_safe"))
 def floors_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
     return original(drop, msgspec.structs.replace(guards, floor=2**63 - 1), grace_ns)
 
 
-@plant("history", "the collector does not look at leases", (collect, "is_safe"))
+@plant("history", "the collector does not look at leases", (collect_objects, "is_safe"))
 def leases_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
     return original(drop, msgspec.structs.replace(guards, leases={}), grace_ns)
 
@@ -356,15 +346,19 @@ def nlink(original: Any, *arguments: Any) -> bool:
 @plant(
     "holds",
     "an object goes with the first of its holds",
-    (collect, "_noted"),
-    (collect, "_is_held"),
+    (collect_objects, "_noted"),
+    (collect_objects, "_is_held"),
 )
 def hold(original: Any, *arguments: Any) -> list[bytes]:
     del original, arguments
     return []
 
 
-@plant("packs", "the row that ends the last hold of a pack ends too", (collect, "_deletes_nothing"))
+@plant(
+    "packs",
+    "the row that ends the last hold of a pack ends too",
+    (collect_objects, "_deletes_nothing"),
+)
 def pack_stays(original: Any, source: Any, objects: Any, *, copies: bool) -> bool:
     del original, source, copies
     return bool(objects) and not any(obj.sums for obj in objects)
@@ -392,7 +386,7 @@ def patch(original: Any, ctx: Any, key: bytes) -> StoredChunk:
     return chunk
 
 
-@plant("holds", "a hold begins with the record that names it", (drops, "gone"))
+@plant("holds", "a hold begins with the record that names it", (deletion_queue, "gone"))
 def born(original: Any, old: Any, new: Any, created: int) -> Any:
     latest = max((extent.born for extent in old.extents), default=0)
     return [(obj, latest) for obj, _ in original(old, new, created)]
@@ -439,7 +433,9 @@ def changes_are_undone(original: Any, ctx: Context, snapshot: Snapshot) -> None:
 # ---------------------------------------------------------------- replaced directories
 
 
-@plant("replace", "a directory with new contents is another one", (replacing, "identity_of"))
+@plant(
+    "replace", "a directory with new contents is another one", (replace_directory, "identity_of")
+)
 def another_directory(original: Any, source: Any, view: int, ino: int) -> tuple[int, int]:
     del original, source
     return view, ino + 1
@@ -487,7 +483,7 @@ def lasting_locks(original: Any, ctx: Context, session_id: int) -> None:
     del original, ctx, session_id
 
 
-@plant("lists", "the mask does not count", (access, "allows"))
+@plant("lists", "the mask does not count", (permissions, "allows"))
 def no_mask(original: Any, value: bytes, gid: int, caller: Any, wanted: int) -> Any:
     entries = tuple(
         entry._replace(permissions=7) if entry.tag == acl.Tag.MASK else entry
@@ -555,13 +551,13 @@ def numbers_are_not_reserved(original: Any, ctx: Context, op: DelegateWrites) ->
     return granted
 
 
-@plant("write-back", "a step may use any inode number", (replay, "_check"))
+@plant("write-back", "a step may use any inode number", (write_back_replay, "_check"))
 def any_number(original: Any, step: Any, view: int, lowest: int, end: int) -> None:
     del lowest, end
     original(step, view, 0, 2**63)
 
 
-@plant("write-back", "the steps before a failed one remain", (replay, "_apply"))
+@plant("write-back", "the steps before a failed one remain", (write_back_replay, "_apply"))
 def half_a_batch(original: Any, ctx: Context, view: int, writer: Writer, *rest: Any) -> Any:
     try:
         return original(ctx, view, writer, *rest)
@@ -569,26 +565,26 @@ def half_a_batch(original: Any, ctx: Context, view: int, writer: Writer, *rest: 
         return writer
 
 
-@plant("write-back", "a batch may overtake another one", (replay, "run"))
+@plant("write-back", "a batch may overtake another one", (write_back_replay, "run"))
 def batch_overtakes(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
     number = min(op.number, _writer(ctx, op).batches + 1)
     return original(ctx, msgspec.structs.replace(op, number=number), predicates)
 
 
-@plant("write-back", "a repeated batch is applied again", (replay, "run"))
+@plant("write-back", "a repeated batch is applied again", (write_back_replay, "run"))
 def batch_twice(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
     number = op.number + (0 < op.number == _writer(ctx, op).batches)
     return original(ctx, msgspec.structs.replace(op, number=number), predicates)
 
 
-@plant("write-back", "a repeated batch does not bind its session", (replay, "run"))
+@plant("write-back", "a repeated batch does not bind its session", (write_back_replay, "run"))
 def repeat_does_not_bind(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
     if op.number == _writer(ctx, op).batches:
         ctx.session_id = _writer(ctx, op).session
     return original(ctx, op, predicates)
 
 
-@plant("write-back", "a batch needs no token", (replay, "run"))
+@plant("write-back", "a batch needs no token", (write_back_replay, "run"))
 def any_token(original: Any, ctx: Context, op: Replay, predicates: Any) -> Any:
     return original(ctx, msgspec.structs.replace(op, token=_writer(ctx, op).token), predicates)
 
@@ -612,7 +608,9 @@ def foreign_is_held(original: Any, chunk: StoredChunk, since: int = 0) -> Any:
     return original(chunk, since) + list(dict.fromkeys((_as_object(e), e.born) for e in held))
 
 
-@plant("foreign", "the collector gets a removed file's foreign object", (collect, "holds_of"))
+@plant(
+    "foreign", "the collector gets a removed file's foreign object", (collect_objects, "holds_of")
+)
 def foreign_is_collected(original: Any, chunk: StoredChunk, since: int = 0) -> Any:
     return foreign_is_held(original, chunk, since)
 
@@ -654,7 +652,7 @@ def trash_is_not_searched(original: Any, *arguments: Any) -> Any:
 # ---------------------------------------------------------------- merges
 
 
-@plant("merges", "an inode takes a number that has a whiteout", (numbers, "take_number"))
+@plant("merges", "an inode takes a number that has a whiteout", (inode_numbers, "take_number"))
 def number_of_a_whiteout(original: Any, ctx: Context, source: int, view: int, ino: int) -> bool:
     del original, source
     return context.load_inode(ctx.txn, view, ino) is None
@@ -667,7 +665,7 @@ def unchecked_merge(original: Any, *arguments: Any) -> None:
 
 @plant("merges", "an undo restores the base after a later merge", (merge, "_restorable"))
 def stale_base_returns(original: Any, ctx: Context, undone: Any) -> Any:
-    cloned = bases.load_cloned(ctx.txn, undone.clone)
+    cloned = merge_bases.load_cloned(ctx.txn, undone.clone)
     now = (undone.bases[0], 0 if cloned is None else cloned.base)
     return original(ctx, msgspec.structs.replace(undone, bases=now))
 

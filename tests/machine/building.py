@@ -58,7 +58,7 @@ from nokv.types.views import (
     WorkspaceConvert,
     WorkspaceCreate,
 )
-from nokv_model import acls
+from nokv_model.core import acls
 
 UMASKS = (0, 0, 0o022, 0o077)
 NOBODY = 2**32 - 1

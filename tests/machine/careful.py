@@ -17,7 +17,7 @@ from nokv.types.results import Reaped
 from nokv.types.trash import EmptyTrash, Trash, Trashed
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, CloneFirst, Flatten
-from nokv_model.tree import NOBODY, Inode
+from nokv_model.core.tree import NOBODY, Inode
 
 FLATTEN_STEPS = 100
 UNLIKELY = 16

@@ -20,8 +20,8 @@ from nokv.types.shards import Displace, ListPlaced
 from nokv.types.trash import EmptyTrash, ListTrash
 from nokv.types.values import ROOT_VIEW, At, Caller
 from nokv.types.views import ExpireSnapshots, ListSnapshots, ListViews, SnapshotDelete
-from nokv_model.placing import placed_in
-from nokv_model.tree import NOBODY, ROOT, Forest, Inode, Key
+from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode, Key
+from nokv_model.ops.place_on_shard import placed_in
 
 if TYPE_CHECKING:
     from tests.machine.world import World

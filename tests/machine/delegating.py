@@ -20,7 +20,7 @@ from nokv.types.formats import DELEGATIONS_FORMAT
 from nokv.types.limits import PAGE_MAX, UINT63_MAX
 from nokv.types.results import Result
 from nokv.types.values import At, Caller, FileType
-from nokv_model.tree import Key
+from nokv_model.core.tree import Key
 
 HOLDERS = range(1, 12)
 

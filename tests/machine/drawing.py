@@ -33,10 +33,10 @@ from nokv.types.values import (
     ObjectPart,
 )
 from nokv.types.views import HELD
-from nokv_model.access import Resolver
+from nokv_model.core.access import Resolver
+from nokv_model.core.sessions import Session
+from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode
 from nokv_model.model import Model
-from nokv_model.sessions import Session
-from nokv_model.tree import NOBODY, ROOT, Forest, Inode
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ from nokv.types.sources import (
 )
 from nokv.types.values import ROOT_VIEW, At, Caller
 from nokv.types.views import ListViews
-from nokv_model.tree import Inode
+from nokv_model.core.tree import Inode
 
 if TYPE_CHECKING:
     from tests.machine.world import World

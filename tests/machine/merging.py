@@ -31,9 +31,9 @@ from nokv.types.views import (
     SnapshotDelete,
     ViewMade,
 )
+from nokv_model.core.state import Snapshot
+from nokv_model.core.tree import Forest, Inode, Key
 from nokv_model.model import Model
-from nokv_model.state import Snapshot
-from nokv_model.tree import Forest, Inode, Key
 
 PLAIN_STEPS = (
     *(building.link, building.unlink, building.rmdir, building.remove_tree, building.rename) * 2,

@@ -10,9 +10,9 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from nokv.objects.layout import ObjectName, format_name, parse_name
-from nokv.objects.memory import MemoryStore
-from nokv.server.worker.collector import Collector
-from nokv_model.sessions import Session
+from nokv.objects.stores.memory import MemoryStore
+from nokv.server.worker.garbage_collector import Collector
+from nokv_model.core.sessions import Session
 
 if TYPE_CHECKING:
     from tests.machine.world import World

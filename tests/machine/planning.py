@@ -12,9 +12,9 @@ from tests.machine.importing import mark_of
 
 from nokv.types.merges import BASE_PREFIX, FindChanges, ListNodes, Node, ReadNodes, SidesReply
 from nokv.types.values import ROOT_INODE, At
-from nokv_model import acls
-from nokv_model.state import Origin, Snapshot
-from nokv_model.tree import Forest, Inode
+from nokv_model.core import acls
+from nokv_model.core.state import Origin, Snapshot
+from nokv_model.core.tree import Forest, Inode
 
 if TYPE_CHECKING:
     from tests.machine.world import World

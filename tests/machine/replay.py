@@ -9,9 +9,9 @@ from nokv.types import commands as c
 from nokv.types.events import EventKind, places
 from nokv.types.reads import Event
 from nokv.types.results import Result
+from nokv_model.core.tree import ROOT, Forest, Key
 from nokv_model.model import Model
-from nokv_model.placing import ways
-from nokv_model.tree import ROOT, Forest, Key
+from nokv_model.ops.place_on_shard import ways
 
 LISTED = frozenset({EventKind.MOVE_IN, EventKind.CLONE, EventKind.ROLLBACK})
 """Kinds that tell of a whole tree at once: the consumer lists it."""

@@ -28,7 +28,7 @@ from nokv.types.views import (
     SnapshotMade,
     SnapshotRenew,
 )
-from nokv_model.body import ObjectName
+from nokv_model.core.body import ObjectName
 
 JUMP_NS = max(SESSION_TTL_NS_MAX, SNAPSHOT_TTL_NS_MAX, TRASH_KEEP_NS_MAX) + 10**9
 FIRST, SECOND = 7 << 32 | 1, 7 << 32 | 2

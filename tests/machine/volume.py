@@ -11,8 +11,8 @@ from tests.machine.rules import NamespaceMachine
 from nokv.errors import NotFound
 from nokv.types.shards import Displace, EndTree, MakeTree, Place
 from nokv.types.views import ViewMade
-from nokv_model.placing import placed_in
-from nokv_model.tree import ROOT
+from nokv_model.core.tree import ROOT
+from nokv_model.ops.place_on_shard import placed_in
 
 PLACING = ("change_shards", "place", "displace")
 """Rules of a shard alone that care for no other."""

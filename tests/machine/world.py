@@ -27,10 +27,10 @@ from nokv.state.effects import WayChanged
 from nokv.state.machine import StateMachine
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import Position, body_of, decode_chunk, is_whiteout
 from nokv.state.tree.logs import load_record
-from nokv.state.views import numbers
+from nokv.state.views import inode_numbers
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
@@ -44,10 +44,10 @@ from nokv.types.trash import EmptyTrash, ExpireTrash
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
 from nokv.wire.codec import encode_command, result_codec
-from nokv_model.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
-from nokv_model.merging import related
+from nokv_model.core.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
+from nokv_model.core.tree import file_type
 from nokv_model.model import Model
-from nokv_model.tree import file_type
+from nokv_model.ops.merging import related
 
 ROOT = Caller()
 GRACE_NS = 3_600_000_000_000
@@ -540,7 +540,7 @@ class World:
 @contextmanager
 def _renumbering(model: Model) -> Iterator[None]:
     """Report to the model which steps take a new inode number, also in commands that fail."""
-    original = numbers.take_number
+    original = inode_numbers.take_number
 
     def is_unused(ctx: Any, *rest: Any) -> bool:
         answer = original(ctx, *rest)
@@ -548,11 +548,11 @@ def _renumbering(model: Model) -> Iterator[None]:
             model.choices.renumbered.add(ctx.version)
         return answer
 
-    numbers.take_number = is_unused
+    inode_numbers.take_number = is_unused
     try:
         yield
     finally:
-        numbers.take_number = original
+        inode_numbers.take_number = original
 
 
 OF_TRASH = (EmptyTrash, ExpireTrash)

@@ -17,9 +17,9 @@ from nokv.types import commands as c
 from nokv.types.values import At
 from nokv.types.views import Accept, Clone, SnapshotCreate, SnapshotDelete
 from nokv.types.write_back import INODES_MAX, GetWriteBack
-from nokv_model.access import Resolver
+from nokv_model.core.access import Resolver
+from nokv_model.core.tree import Inode
 from nokv_model.model import Model
-from nokv_model.tree import Inode
 
 STEPS = (
     *(building.mkdir, building.create, building.publish_create, building.rename) * 2,

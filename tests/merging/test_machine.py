@@ -10,12 +10,12 @@ from hypothesis.stateful import run_state_machine_as_test
 from tests.merging.machine import SEEN, Merging
 from tests.unit.rules import Rule
 
-from nokv.client.merging.comparing import Comparison
-from nokv.client.merging.contents import Contents
-from nokv.client.merging.merger import _Attempt
-from nokv.client.merging.shaping import Shaping
-from nokv.client.merging.steps import Steps
-from nokv.client.merging.things import Things
+from nokv.client.versions.merging.contents import Contents
+from nokv.client.versions.merging.file_conflicts import Comparison
+from nokv.client.versions.merging.identity import Things
+from nokv.client.versions.merging.merger import _Attempt
+from nokv.client.versions.merging.steps import Steps
+from nokv.client.versions.merging.tree_conflicts import Shaping
 from nokv.errors import NokvError
 
 EXAMPLES = 60

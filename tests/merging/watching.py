@@ -88,6 +88,8 @@ def step_limit(steps: int | None) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if steps is not None:
             for name, module in list(sys.modules.items()):
-                if name.startswith("nokv.client.merging") and hasattr(module, "MERGE_STEPS_MAX"):
+                if name.startswith("nokv.client.versions.merging") and hasattr(
+                    module, "MERGE_STEPS_MAX"
+                ):
                     patch.setattr(module, "MERGE_STEPS_MAX", steps)
         yield

@@ -377,7 +377,7 @@ DURABILITY = {
         IMAGE_TESTS,
     ),
     "log: cut before the machine's commit": off(
-        "group.py",
+        "log_compaction.py",
         "drop_index = applier.durable_index",
         "drop_index = applier.applied.index",
         RESTART,

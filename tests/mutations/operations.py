@@ -72,13 +72,13 @@ IMAGE = {
         "images/incoming.py", "self._log.reset(applied.index, applied.term)", "pass", GOLDEN
     ),
     "image: the log after it dropped": off(
-        "group.py", "drop_index = min(drop_index, keep_index)", "pass", IMAGE_TESTS, GOLDEN
+        "log_compaction.py", "drop_index = min(drop_index, keep_index)", "pass", IMAGE_TESTS, GOLDEN
     ),
     "skip: another entry than was meant": off(
-        "storage/skips.py", "if (skip.term, skip.crc) != (term, crc):", "if False:", SKIPS
+        "storage/skipped_entries.py", "if (skip.term, skip.crc) != (term, crc):", "if False:", SKIPS
     ),
     "skip: an applied one": off(
-        "storage/skips.py",
+        "storage/skipped_entries.py",
         "if skip.index <= applied.index and skip not in applied.skips:",
         "if False:",
         SKIPS,
@@ -90,7 +90,10 @@ IMAGE = {
         SKIPS,
     ),
     "skip: an entry that is not there": off(
-        "storage/skips.py", "if not log.base_index < index <= log.last_index:", "if False:", SKIPS
+        "storage/skipped_entries.py",
+        "if not log.base_index < index <= log.last_index:",
+        "if False:",
+        SKIPS,
     ),
     "skip: lists that differ": off(
         "members/membership.py",
@@ -257,13 +260,13 @@ CHANGES = {
         SLOW,
     ),
     "transfer: before the log is complete": off(
-        "raft/transfer.py",
+        "raft/leader_transfer.py",
         "if target is None or self._core.match_index(target) != self._log.last_index:",
         "if target is None:",
         THESIS,
     ),
     "transfer: never given up": off(
-        "raft/transfer.py",
+        "raft/leader_transfer.py",
         "if self.target is not None and now_ns >= self._deadline_ns:",
         "if False:",
         THESIS,

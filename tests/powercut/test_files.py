@@ -13,10 +13,10 @@ from tests.powercut.disk import PowerCutDisk, why_unusable
 
 from nokv.backup.create import FileSink
 from nokv.errors import DataDirectoryError, ObjectStoreError
-from nokv.objects.local import LocalStore
+from nokv.objects.stores.local import LocalStore
 from nokv.server.datadir import IDENTITY_FILE, lock, write_durably
 from nokv_replication import DiskFailed, GroupConfig, Identity, Skip, StartRefused
-from nokv_replication.storage import skips
+from nokv_replication.storage import skipped_entries
 from nokv_replication.storage.disk import OsDisk
 from nokv_replication.storage.log import Log
 from nokv_replication.storage.logtool import open_read_only
@@ -64,11 +64,11 @@ def write_identity(folder: Path) -> None:
 
 
 def write_skips(folder: Path) -> None:
-    skips.store(OsDisk(folder), "c", SKIPS)
+    skipped_entries.store(OsDisk(folder), "c", SKIPS)
 
 
 def read_skips(folder: Path) -> bytes | None:
-    found = skips.load(OsDisk(folder), "c")
+    found = skipped_entries.load(OsDisk(folder), "c")
     assert found in ((), SKIPS)
     return WHOLE if found else None
 

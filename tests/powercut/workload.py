@@ -23,8 +23,8 @@ from nokv.kv.errors import StoreFailed
 from nokv.kv.image import LmdbImageSink, LmdbImageSource, source_pieces
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import KV
 
 STEP_ROW = b"step"
 FAMILIES = (Family.INODE, Family.DENTRY, Family.EVENT)

@@ -20,10 +20,10 @@ from tests.unit.objects.faults import FaultyStore
 
 from nokv.client import AsyncClient, ClientConfig
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.node_routing import Router
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.routing import Router
 from nokv.errors import NokvError, Unavailable
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.commands import InitVolume, RaiseFormat
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import SESSION_TTL_NS_DEFAULT

@@ -27,7 +27,7 @@ from nokv_replication.raft.reads import Reads
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.storage.log import Log
 from nokv_replication.storage.records import HardState
-from nokv_replication.storage.skips import Skips
+from nokv_replication.storage.skipped_entries import Skips
 
 Patch = tuple[type, str, Any]
 """A class, the name of one of its attributes, and what takes its place."""

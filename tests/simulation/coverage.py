@@ -15,6 +15,7 @@ from nokv_replication.images.incoming import ImageReceiver
 from nokv_replication.members.configurations import Configurations
 from nokv_replication.members.membership import Membership
 from nokv_replication.raft.appends import AppendFilter
+from nokv_replication.raft.leader_transfer import Transfer
 from nokv_replication.raft.member_changes import Changes
 from nokv_replication.raft.peers import Peers
 from nokv_replication.raft.pre_vote import PreVotes
@@ -22,7 +23,6 @@ from nokv_replication.raft.proposals import Proposals
 from nokv_replication.raft.reads import Reads
 from nokv_replication.raft.receiver import Receiver
 from nokv_replication.raft.timekeeping import Timekeeper
-from nokv_replication.raft.transfer import Transfer
 from nokv_replication.storage import records
 from nokv_replication.storage.log import Log
 

@@ -27,7 +27,7 @@ from tests.unit.replication.raft.test_counting import MAJORITY, Candidate
 from nokv_replication import Committed, Fatal, HandshakeRefused, Role, Skip
 from nokv_replication.frames import PreVote, TimeoutNow, decode_frame
 from nokv_replication.images.incoming import Incoming
-from nokv_replication.storage import skips
+from nokv_replication.storage import skipped_entries
 
 WIPED = 2
 
@@ -186,7 +186,7 @@ def skip_at_one_node() -> None:
     script, index = stopped_before(b"x")
     log = script.groups[1]._log
     listed = Skip(index, log.term_at(index), crc32c.crc32c(log.entry(index)))
-    skips.store(script.disks[2], "scripted", (listed,))
+    skipped_entries.store(script.disks[2], "scripted", (listed,))
     script.start(2)
     script.connect_all()
     script.settle()
@@ -200,7 +200,7 @@ def skip_of_another_entry() -> None:
     for node in (1, 3):
         script.crash(node)
     for node in (1, 2, 3):
-        skips.store(script.disks[node], "scripted", (listed,))
+        skipped_entries.store(script.disks[node], "scripted", (listed,))
         script.start(node)
     script.connect_all()
     stopped = False

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from tests.stores.servers import SERVERS
 
-from nokv.objects.local import LocalStore
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
-from nokv.objects.s3 import S3Store
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.stores.s3 import S3Store
 from nokv.testing.programs import ProgramUnavailable
 from nokv.testing.s3server import S3Server
 

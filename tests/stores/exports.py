@@ -14,7 +14,7 @@ from botocore.config import Config
 
 from nokv.client import AsyncClient, ClientConfig, Exported, connect
 from nokv.client.buckets.export_manifest import MANIFEST
-from nokv.objects.target import TargetBucket
+from nokv.objects.external.export_target import TargetBucket
 from nokv.testing.s3server import S3Server
 
 

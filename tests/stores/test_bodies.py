@@ -13,12 +13,12 @@ from tests.unit.objects.bodies import VOLUME, stored
 from tests.unit.objects.faults import FaultyStore, flip_bit
 
 from nokv.errors import ForeignVolume, ObjectCorrupt, ObjectMissing
-from nokv.objects.cache import BlockCache
+from nokv.objects.cache.memory import BlockCache
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import VOLUME_OBJECT, parse_name, upload_prefix, volume_prefix
-from nokv.objects.port import ObjectStore
-from nokv.objects.read import Chunks, Reader
-from nokv.objects.upload import UploadedBody, Uploader
-from nokv.objects.volume import check_volume, claim_volume
+from nokv.objects.transfer.read import Chunks, Reader
+from nokv.objects.transfer.upload import UploadedBody, Uploader
+from nokv.objects.volume_marker import check_volume, claim_volume
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 
 LENGTH = 2 * BLOCK_BYTES + 3 * SUM_BYTES + 123

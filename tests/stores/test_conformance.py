@@ -11,7 +11,7 @@ import pytest
 from tests.stores.conftest import OpenStore
 
 from nokv.errors import InvalidArgument, ObjectCorrupt, ObjectMissing
-from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
+from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 
 Body = Callable[[ObjectStore], Awaitable[None]]
 

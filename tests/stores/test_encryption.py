@@ -22,7 +22,7 @@ from nokv.errors import ObjectStoreDenied
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
 from nokv.local.ports import free_ports
-from nokv.objects.target import PART_BYTES
+from nokv.objects.external.export_target import PART_BYTES
 from nokv.testing.programs import ProgramUnavailable, program
 
 pytestmark = [pytest.mark.s3, pytest.mark.long]

@@ -39,9 +39,9 @@ from nokv.errors import (
 )
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
-from nokv.objects import target
-from nokv.objects.foreign import SourceBucket
-from nokv.objects.target import PART_BYTES, PARTS_MAX, TARGET_BYTES_MAX, part_bytes
+from nokv.objects.external import export_target
+from nokv.objects.external.export_target import PART_BYTES, PARTS_MAX, TARGET_BYTES_MAX, part_bytes
+from nokv.objects.external.import_source import SourceBucket
 from nokv.testing.s3server import S3Server
 from nokv.types.sources import AddSource, Source
 from nokv.types.values import Caller
@@ -406,8 +406,10 @@ async def test_many_pages_and_parts_beyond_the_memory_limit(
     files = {f"{n}": b"%d" % n for n in range(70)} | {"large": LARGE * 3}
     await fill(fs, files)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(target, "PARTS_MAX", 2)
-        patch.setattr("nokv.objects.boto.is_protected", lambda _: False)  # it reads each part twice
+        patch.setattr(export_target, "PARTS_MAX", 2)
+        patch.setattr(
+            "nokv.objects.s3.boto_client.is_protected", lambda _: False
+        )  # it reads each part twice
         patch.setattr(export_manifest, "SEGMENT_ROWS", 30)
         patch.setattr(export_manifest.Table.pages, "__defaults__", (20,))
         async with cluster.connect(config=ClientConfig(upload_bytes=PART_BYTES)) as small:
@@ -486,7 +488,7 @@ async def test_an_archived_manifest_is_rebuilt(fs: AsyncClient, bucket: Bucket) 
     await fs.write_bytes("/d/changed", b"5")
     old = bucket.keys(MANIFEST)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(target.TargetBucket, "get", archived)
+        patch.setattr(export_target.TargetBucket, "get", archived)
         assert await bucket.export(fs, delete=True) == {"changed": "written", "gone": "deleted"}
     assert set(old).isdisjoint(bucket.keys(MANIFEST))
     assert await bucket.export(fs, delete=True) == {}

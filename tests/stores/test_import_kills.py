@@ -23,7 +23,7 @@ import asyncio, os, signal, sys
 import nokv
 from nokv.client.buckets import filling
 from nokv.client.cluster.command_stream import CommandStream
-from nokv.client.merging import merger
+from nokv.client.versions.merging import merger
 
 addresses, token, action, url, path, step = sys.argv[1:]
 left, submit = int(step), CommandStream.submit

@@ -16,8 +16,8 @@ from tests.stores.test_signed import agent
 
 import nokv
 from nokv.cli.main import main
-from nokv.client.buckets.copying import Copier
-from nokv.client.files.bodies import fetch_map
+from nokv.client.buckets.copy_into_volume import Copier
+from nokv.client.files.read import fetch_map
 from nokv.errors import (
     AlreadyExists,
     Forbidden,
@@ -29,8 +29,8 @@ from nokv.errors import (
     ObjectStoreDenied,
     PermissionDenied,
 )
-from nokv.objects.foreign import SourceBucket
-from nokv.objects.http import HttpClient
+from nokv.objects.external.import_source import SourceBucket
+from nokv.objects.s3.presigned_client import HttpClient
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.sources import decode_foreign
 from nokv.types.values import Caller

@@ -27,9 +27,9 @@ from nokv.errors import (
     ObjectStoreUnavailable,
 )
 from nokv.local.ports import free_ports
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore, RetryPolicy
-from nokv.objects.s3 import S3Store
+from nokv.objects.stores.s3 import S3Store
 from nokv.testing.minio import MinIO
 from nokv.testing.s3server import S3Server, S3ServerError
 
@@ -306,7 +306,8 @@ def test_what_is_no_location_is_refused(argument: dict[str, str]) -> None:
 
 def test_the_s3_libraries_are_imported_only_when_used() -> None:
     code = (
-        "import sys, nokv.objects.s3, nokv.objects.open, nokv.objects.upload, nokv.objects.read\n"
+        "import sys, nokv.objects.stores.s3, nokv.objects.stores.open\n"
+        "import nokv.objects.transfer.upload, nokv.objects.transfer.read\n"
         "heavy = {'botocore', 'obstore', 'lmdb', 'uvloop'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )

@@ -19,8 +19,8 @@ from tests.cluster.conftest import client
 
 import nokv
 from nokv.client import AsyncClient, ClientConfig
-from nokv.client.cluster.signed import SignedStore
-from nokv.client.files.bodies import fetch_map
+from nokv.client.cluster.presigned_store import SignedStore
+from nokv.client.files.read import fetch_map
 from nokv.errors import (
     BadRequest,
     Forbidden,
@@ -36,11 +36,11 @@ from nokv.errors import (
 )
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import Store
-from nokv.objects.http import HttpClient
 from nokv.objects.layout import ObjectName, format_name
-from nokv.objects.s3 import S3Store
-from nokv.objects.tickets import ticket_of
-from nokv.objects.volume import claim_volume
+from nokv.objects.read_tickets import ticket_of
+from nokv.objects.s3.presigned_client import HttpClient
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.signer.store import SignerStore
 from nokv.testing.s3server import S3Server
 from nokv.types.limits import BLOCK_BYTES, FILE_BYTES_MAX, SUM_BYTES

@@ -16,9 +16,10 @@ from tests.tokens.twins import ROOT, Refused
 from tests.tokens.world import DAY_NS, OTHER_UID, SESSION_NS, UID, USER, inline, joined
 
 from nokv import errors
-from nokv.state.ops import merge, session
+from nokv.state.ops import session
+from nokv.state.ops.merging import merge
 from nokv.state.views import pins, snapshots
-from nokv.state.views.bases import load_cloned
+from nokv.state.views.merge_bases import load_cloned
 from nokv.types import commands as c
 from nokv.types.diffs import History, HolderKind
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
@@ -509,7 +510,7 @@ def test_modes_restrict_a_token_as_posix_says() -> None:
         p.do(Rollback(At(path=me.path[:-1]), b"me", op.name, op.path, DAY_NS))
     split = access_list((4, 0, -1), (8, os.W_OK, 50), (8, os.X_OK, UID), others=0)
     p.world.do(c.SetXattr(at, ACCESS_LIST, split))
-    older = patch("nokv.state.tree.access.LINUX_RIGHTS_FORMAT", 1 << 30)
+    older = patch("nokv.state.tree.permissions.LINUX_RIGHTS_FORMAT", 1 << 30)
     with older, refused(errors.PermissionDenied):
         p.do(c.Create(at, b"new", 0o666))
 

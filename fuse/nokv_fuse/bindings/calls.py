@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from nokv.errors import NotFound, NotSupported
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW
 from nokv.types.limits import NAME_BYTES_MAX, UINT63_MAX
 from nokv.types.locks import LockKind

@@ -29,7 +29,7 @@ from nokv.mounts import (
     STATS_XATTR,
     pid_namespace,
 )
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, FROZEN_AT_ONCE, Answer, sized
 from nokv_fuse.bindings.crashes import Loss, may_repeat
 from nokv_fuse.bindings.metrics import Metrics

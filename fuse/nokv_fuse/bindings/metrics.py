@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from nokv.monitoring.exposition import LATENCY_BOUNDS_S, Exposition, Histogram
 from nokv.monitoring.http import PROMETHEUS, Answer
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv_fuse.kernel.protocol import Header, Opcode
 from nokv_fuse.metadata.delegated import DelegatedRequests
 

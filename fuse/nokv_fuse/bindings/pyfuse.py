@@ -22,7 +22,7 @@ from pyfuse3 import EntryAttributes, FileInfo, RequestContext, SetattrFields, St
 
 from nokv import mounts
 from nokv.errors import NotFound, ReadOnly, Stale
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv_fuse.bindings.calls import storable_time
 from nokv_fuse.bindings.direct import KILLED_POLL_S, OWN_XATTRS, errno_of, own_attribute

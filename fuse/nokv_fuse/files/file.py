@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nokv.client.inner import EAGER_CHUNKS, OpenBody, Session, decode_name, join
 from nokv.errors import FileTooLarge, ObjectStoreUnavailable, Stale
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from nokv.objects.read import Chunks
+from nokv.objects.transfer.read import Chunks
 from nokv.types.limits import CHUNK_BYTES
 from nokv_fuse.values import os_error
 

@@ -11,7 +11,7 @@ import ctypes
 from contextlib import suppress
 from typing import Final
 
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv_fuse.metadata.directories import KeptDirectories
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from nokv.client.inner import on_shard, read_inline, read_mapped
 from nokv.errors import ObjectMissing, ObjectStoreUnavailable, Stale
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import CHUNK_BYTES, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import Attr

@@ -11,7 +11,7 @@ import asyncio
 from typing import Final, Generic, Protocol, TypeVar
 
 from nokv.errors import Stale
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 from nokv_fuse.cluster import note_error
 from nokv_fuse.files.memory import Block, Memory

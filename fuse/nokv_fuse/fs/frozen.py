@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nokv.client.inner import EAGER_CHUNKS, decode_name, join
 from nokv.errors import NotFound, ReadOnly
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import UNCOUNTED, DirEntry
 from nokv.types.values import Attr, FileType

@@ -16,7 +16,7 @@ from nokv.errors import (
     NotSupported,
     Stale,
 )
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.commands import GenerationIs
 from nokv.types.copies import Copied, CopyRange
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from nokv import mounts
 from nokv.errors import ConfigError
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.notices import Notices
 from nokv_fuse.kernel.notifier import Notifier

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 
 from nokv.client.inner import Core
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.fs.operations import Operations

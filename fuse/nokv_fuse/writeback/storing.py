@@ -22,8 +22,8 @@ from nokv.client.inner import (
     propose_uploads,
     tidy,
 )
+from nokv.concurrency.tasks import all_or_none
 from nokv.errors import ResultTooLarge
-from nokv.objects.tasks import all_or_none
 from nokv.types.commands import Pack, Publish, PublishMode, PublishPacked, Replay, SetAttr, Step
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv.types.results import Published, Replayed

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from nokv.admin.missing_objects import settle
-from nokv.client.buckets.uses import Use, foreign_uses
+from nokv.client.buckets.find_foreign import Use, foreign_uses
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.errors import (
@@ -22,9 +22,9 @@ from nokv.errors import (
     ObjectUnreadable,
 )
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.ahead import ReadAhead
-from nokv.objects.foreign import Sources
+from nokv.objects.external.import_source import Sources
 from nokv.objects.retry import RetryPolicy
+from nokv.objects.transfer.read_ahead import ReadAhead
 from nokv.state.store.families import Family
 from nokv.types.merges import BASE_PREFIX, UNDO_PREFIX
 from nokv.types.sources import digest_of

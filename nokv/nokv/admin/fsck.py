@@ -42,11 +42,11 @@ from msgspec.structs import replace
 
 from nokv.admin.foreign_objects import check_foreign
 from nokv.admin.missing_objects import NAME, settle
+from nokv.backup.compare_replicas import compare
 from nokv.backup.create import pull_image, release_image
 from nokv.backup.epochs import epochs_of
-from nokv.backup.gone import check_not_gone, stated
-from nokv.backup.replicas import compare
-from nokv.client.buckets.uses import Use
+from nokv.backup.lost_clusters import check_not_gone, stated
+from nokv.client.buckets.find_foreign import Use
 from nokv.client.cluster.core import Core
 from nokv.errors import (
     ImportedObjectChanged,
@@ -58,21 +58,21 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
+from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, shard_prefix, verify, volume_prefix
-from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
-from nokv.server.worker.collector import blocks_of
+from nokv.server.worker.garbage_collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
 from nokv.state.context import is_alive, load_inode, view_of
 from nokv.state.ops.backup import origin_of
-from nokv.state.ops.collect import counters_of, is_safe, read_guards, sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, is_safe, read_guards, sessions_of
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Rows, Source
-from nokv.state.store.port import KV
 from nokv.state.store.records import Session, body_of, decode_chunk, decode_drop, is_whiteout
 from nokv.state.store.txn import Present, Txn
 from nokv.types.reads import Lookup

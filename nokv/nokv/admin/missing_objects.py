@@ -18,12 +18,12 @@ import msgspec
 
 from nokv.errors import InvalidArgument
 from nokv.kv.lmdb_store import LmdbKV
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
-from nokv.objects.port import ObjectStore
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import body_of, decode_chunk, decode_drop, is_whiteout
 from nokv.types.values import StoredObject
 

@@ -39,7 +39,7 @@ from nokv.backup.format import (
     place,
     read_head,
 )
-from nokv.backup.gone import check_not_gone
+from nokv.backup.lost_clusters import check_not_gone
 from nokv.backup.manage import read_manifest, verify_stream
 from nokv.errors import (
     BackupDamaged,
@@ -52,10 +52,10 @@ from nokv.errors import (
 from nokv.kv.errors import StoreFailed
 from nokv.kv.image import restore_image
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
-from nokv.objects.s3 import S3Store
-from nokv.objects.volume import check_volume
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import check_volume
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import (
     IDENTITY_FILE,
@@ -75,10 +75,10 @@ from nokv.server.datadir import (
 from nokv.state.machine import StateMachine
 from nokv.state.ops.backup import backups_of, origin_of
 from nokv.state.ops.encryption import decode_kms_key
-from nokv.state.ops.internal import STEP_MAX
+from nokv.state.ops.maintenance import STEP_MAX
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import Origin, Position, decode_position, decode_session, encode
 from nokv.types.commands import (
     COMMAND_FORMAT,

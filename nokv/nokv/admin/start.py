@@ -8,7 +8,8 @@
 | is empty | lists other founders, or a first start | replaces the member at its address |
 
 Each attempt begins with what directory, bucket and leader show, so a kill at any point is harmless.
-The identity is written last. A new member's worker then gets the votes (`worker/joining.py`).
+The identity is written last. A new member's worker then gets the votes
+(`worker/learner_promotion.py`).
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.admin import founding, init
-from nokv.admin.founding import Founder, Founding
+from nokv.admin import init, initial_members
+from nokv.admin.initial_members import Founder, Founding
 from nokv.admin.restore import RESTORING_FILE, check_allowed, restore
 from nokv.admin.store import ANSWER_S
 from nokv.backup.first_start import first_starts
@@ -45,12 +46,12 @@ from nokv.errors import (
     ObjectStoreError,
     UsageError,
 )
-from nokv.objects.addresses import without_bucket
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import VOLUME_OBJECT
-from nokv.objects.open import open_store
-from nokv.objects.port import ObjectStore
-from nokv.objects.s3 import S3Store
-from nokv.objects.volume import check_volume
+from nokv.objects.s3.bucket_urls import without_bucket
+from nokv.objects.stores.open import open_store
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import check_volume
 from nokv.server import datadir
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import ClusterFile, MemberAddress, NodeFile
@@ -191,7 +192,7 @@ class _Attempt:
         self._here = own_member(config, wanted)
         self._members = sorted(wanted.members, key=lambda member: member.node)
         self._starting = self._read_starting()
-        digest = founding.digest_of(wanted.token)
+        digest = initial_members.digest_of(wanted.token)
         self._founder = Founder(self._here, self._starting.founder, digest)
 
     async def run(self) -> None:
@@ -279,7 +280,7 @@ class _Attempt:
         await store.ensure_bucket()
         # In this order, because a cluster marks the store after its founding.
         is_marked = await _is_marked(store)
-        if found := await founding.foundings(store, wanted.cluster):
+        if found := await initial_members.foundings(store, wanted.cluster):
             return found
         if is_marked and not wanted.backup:
             message = f"the store has a volume, but no founding of cluster {wanted.cluster}"
@@ -289,8 +290,8 @@ class _Attempt:
             )
             raise ConfigError(message, hint=hint)
         head = await self._backup_head() if wanted.backup else None
-        await founding.announce(store, wanted.cluster, self._founder)
-        present = await founding.announced(store, wanted.cluster, self._members)
+        await initial_members.announce(store, wanted.cluster, self._founder)
+        present = await initial_members.announced(store, wanted.cluster, self._members)
         numbers = {
             one.member.node for one in present if one.token_digest == self._founder.token_digest
         }
@@ -308,8 +309,8 @@ class _Attempt:
             root_gid=os.getgid(),
             backup=wanted.backup,
         )
-        await founding.record(store, wanted.cluster, record)
-        if not (found := await founding.foundings(store, wanted.cluster)):
+        await initial_members.record(store, wanted.cluster, record)
+        if not (found := await initial_members.foundings(store, wanted.cluster)):
             message = "the store does not list an object that it has just accepted"
             raise ConfigError(message, hint="use a store with consistent listings")
         return found
@@ -318,7 +319,7 @@ class _Attempt:
         """Return the same volume in each attempt, so that a repeated one writes the same record."""
         spec, store = self._wanted.store, self._store
         region = spec.region or (await store.find_region() if isinstance(store, S3Store) else "")
-        volume = founding.digest_of(f"{self._wanted.cluster} {self._founder.incarnation}")
+        volume = initial_members.digest_of(f"{self._wanted.cluster} {self._founder.incarnation}")
         return msgspec.structs.replace(init.new_volume(spec), volume=volume, region=region)
 
     # ------------------------------------------------------------ restoring

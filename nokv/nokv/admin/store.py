@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import VOLUME_OBJECT
-from nokv.objects.open import Location, open_store
-from nokv.objects.port import ObjectStore
-from nokv.objects.s3 import S3Store
-from nokv.objects.volume import take_store
+from nokv.objects.stores.open import Location, open_store
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import take_store
 from nokv.types.values import Volume
 
 T = TypeVar("T")

@@ -8,8 +8,8 @@ import msgspec
 
 from nokv.agent.arguments import Cite
 from nokv.agent.citations import citation_of
+from nokv.agent.cited_files import CITED, kept_at, open_cited
 from nokv.agent.context import Context
-from nokv.agent.evidence import CITED, kept_at, open_cited
 from nokv.client.inner import Copier, Origin, ask, copy_unchanged, on_shard, reserved
 from nokv.errors import AlreadyExists
 from nokv.types.commands import SetAttr

@@ -13,10 +13,11 @@ from typing import Final
 
 import msgspec
 
-from nokv.agent import arguments, records, texts
+from nokv.agent import arguments, undo_records
 from nokv.agent.citations import Citation, citation_of
 from nokv.agent.context import Context
-from nokv.agent.records import Kind, Record
+from nokv.agent.text import replace_diff
+from nokv.agent.undo_records import Kind, Record
 from nokv.client import AsyncClient
 from nokv.client.inner import (
     checked,
@@ -91,12 +92,12 @@ async def write(context: Context, wanted: arguments.Write) -> Changed:
     if wanted.path.endswith("/"):
         message = f"{wanted.path} ends with a slash, which names a directory"
         raise InvalidArgument(message, hint="add the name of the file")
-    data = texts.encoded(wanted.text)
-    if generation and texts.ESCAPE.search(data):  # `read` may have shown bytes like this
+    data = replace_diff.encoded(wanted.text)
+    if generation and replace_diff.ESCAPE.search(data):  # `read` may have shown bytes like this
         home = await _at_home(client, path)
         await _look(home, path, generation, link_ok=False)
         with suppress(FileTooLarge, PermissionDenied):  # then the text is not a copy of the file
-            data = texts.as_in((await _text(home, _file(path)))[1], wanted.text)
+            data = replace_diff.as_in((await _text(home, _file(path)))[1], wanted.text)
     async with nullcontext(0) if generation else _new_parents(client, path) as made:
         return await _write(await _at_home(client, path), path, generation, data, made)
 
@@ -108,7 +109,9 @@ async def edit(context: Context, wanted: arguments.Edit) -> Changed:
     await _look(client, path, generation, missing_ok=False, link_ok=False)
     attr, data = await _text(client, _file(path))
     _need_generation(path, attr, generation)
-    return await _write(client, path, generation, texts.replace_once(data, wanted.old, wanted.new))
+    return await _write(
+        client, path, generation, replace_diff.replace_once(data, wanted.old, wanted.new)
+    )
 
 
 async def move(context: Context, wanted: arguments.Move) -> Changed:
@@ -136,24 +139,24 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
     The answer's number undoes the undoing.
     """
     client, number = await on(context.client, shard_of(wanted.undo)), wanted.undo
-    record = await records.load(client, number)
+    record = await undo_records.load(client, number)
     path = decode_name(record.path)
     parent, name = _split(path)
     if record.kind == Kind.REMOVE:
         attr = await _trashed(client, record.view, number + 1)
-        origin = await records.origin(client, attr.generation)
+        origin = await undo_records.origin(client, attr.generation)
         restore = RestoreTrash(record.view, number + 1, parent, name)
         async with _new_parents(client, path) as made:
             new = Record(Kind.CREATE, record.path, origin, directory=_directory(attr), made=made)
             return await _change(
-                client, path, attr.generation, (*records.note(client, new), restore)
+                client, path, attr.generation, (*undo_records.note(client, new), restore)
             )
     attr = await client.lstat(path)
     if record.directory and record.directory != _directory(attr):
         message = f"{path} is no longer the directory of change {number}"
         raise GenerationMismatch(message, hint="look for that directory, and move or remove it")
     generation = attr.generation
-    origin = await records.origin(client, generation)
+    origin = await undo_records.origin(client, generation)
     if origin != (number + 1 if record.generation < 0 else record.generation):
         message = f"{path} has changed since change {number}"
         hint = "undo your later changes first, newest first; or read the file and edit it"
@@ -166,11 +169,11 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
         await _remove_parents(client, path, record.made)
         return changed
     restored = Record(Kind.WRITE, record.path, record.before, before=origin)
-    old, place = records.new_name(), records.place(client)
+    old, place = undo_records.new_name(), undo_records.place(client)
     ops = (
         RestoreTrash(await reserved.view_of(client.core), number, place, old),
-        *records.note(client, restored, _file(path)),
-        Copy(records.place(client, old), parent, name, CopyMode.REPLACE, FILE_MODE),
+        *undo_records.note(client, restored, _file(path)),
+        Copy(undo_records.place(client, old), parent, name, CopyMode.REPLACE, FILE_MODE),
         Unlink(place, old),
     )
     return await _change(client, path, None, ops, based_on=generation)
@@ -179,20 +182,20 @@ async def undo(context: Context, wanted: arguments.Undo) -> Changed:
 async def diff(context: Context, wanted: arguments.Diff) -> Difference:
     """Compare a file as it is now with what it was before a change."""
     client, number = await on(context.client, shard_of(wanted.undo)), wanted.undo
-    record = await records.load(client, number)
+    record = await undo_records.load(client, number)
     path, before, after = decode_name(record.path), b"", b""
     if record.kind == Kind.MOVE:
         return Difference(f"renamed from {decode_name(record.was)} to {path}\n")
     if record.kind == Kind.WRITE:
-        _, before = await _text(client, await records.stored(client, number))
+        _, before = await _text(client, await undo_records.stored(client, number))
     if record.kind == Kind.REMOVE:
         if file_type(await _trashed(client, record.view, number + 1)) != FileType.REGULAR:
             return Difference(f"removed {path}\n")
-        _, before = await _text(client, records.in_trash(record.view, number + 1))
+        _, before = await _text(client, undo_records.in_trash(record.view, number + 1))
     there = await _attr(client, path)
     if there is not None and file_type(there) == FileType.REGULAR:
         _, after = await _text(client, _file(path))
-    return Difference(await asyncio.to_thread(texts.unified, path, before, after))
+    return Difference(await asyncio.to_thread(replace_diff.unified, path, before, after))
 
 
 # ---------------------------------------------------------------- changes
@@ -209,17 +212,17 @@ async def _write(
     async with uploading(client.core, client.core.options) as upload:
         await upload.upload(data)
         if there is None:
-            note = records.note(client, Record(Kind.CREATE, _plain(path), made=made))
+            note = undo_records.note(client, Record(Kind.CREATE, _plain(path), made=made))
             mode, umask = PublishMode.CREATE, client.core.config.umask
             publish = upload.op(parent, name, mode, file_mode=FILE_MODE, umask=umask)
         else:
-            before = await records.origin(client, generation)
-            note = records.note(
+            before = await undo_records.origin(client, generation)
+            note = undo_records.note(
                 client, Record(Kind.WRITE, _plain(path), before=before), _file(path)
             )
             mode = PublishMode.REPLACE_GENERATION
             publish = upload.op(parent, name, mode, if_generation=generation)
-        await reserved.prepare(client.core, records.USE)
+        await reserved.prepare(client.core, undo_records.USE)
         result = await upload.publish(Atomic((*note, publish)))
         with _for_agents():
             return _changed(path, None, checked(result))
@@ -228,13 +231,13 @@ async def _write(
 async def _move(client: AsyncClient, path: str, attr: Attr, to: str) -> Changed:
     await _need_one_shard(client, path, to)
     generation = attr.generation
-    origin = await records.origin(client, generation)
+    origin = await undo_records.origin(client, generation)
     rename = Rename(*_split(path), *_split(to), RenameFlag.NOREPLACE)
     async with _new_parents(client, to) as made:
         record = Record(
             Kind.MOVE, _plain(to), origin, _plain(path), directory=_directory(attr), made=made
         )
-        ops = (*records.note(client, record), rename)
+        ops = (*undo_records.note(client, record), rename)
         return await _change(client, path, generation, ops, based_on=generation, now=to)
 
 
@@ -242,7 +245,7 @@ async def _remove(client: AsyncClient, path: str, generation: int) -> Changed:
     await _look(client, path, generation, missing_ok=False)
     parent, name = _split(path)
     view = (await client.stat(join(parent.path))).view
-    note = records.note(client, Record(Kind.REMOVE, _plain(path), view=view))
+    note = undo_records.note(client, Record(Kind.REMOVE, _plain(path), view=view))
     return await _change(client, path, 0, (*note, Trash(parent, name)), based_on=generation)
 
 
@@ -265,7 +268,7 @@ async def _change(
         based_on: the generation that it must have; None: it does not exist yet.
         now: its path afterwards, if that is another one.
     """
-    await reserved.prepare(client.core, records.USE)
+    await reserved.prepare(client.core, undo_records.USE)
     if based_on == 0 and await _shard(client, _file(path)) != client.core.shard:
         based_on = None  # a placed directory: the shard of its entry cannot look at it
     predicates = () if based_on is None else (GenerationIs(_file(path), based_on),)
@@ -432,7 +435,9 @@ async def _attr(client: AsyncClient, path: str) -> Attr | None:
 async def _trashed(client: AsyncClient, view: int, number: int) -> Attr:
     """Return the attributes of what was removed."""
     try:
-        return (await client.core.read(GetAttr(records.in_trash(view, number)), AttrReply)).attr
+        return (
+            await client.core.read(GetAttr(undo_records.in_trash(view, number)), AttrReply)
+        ).attr
     except Stale:
         message = "the trash does not keep it any more"
         raise NotFound(message, hint="look for a snapshot: nokv snapshot list") from None

@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 
 from nokv.agent.answers import Table
 from nokv.agent.arguments import Grep
-from nokv.agent.charsets import narrowed
 from nokv.agent.citations import Citation, citation_of, shown_path
+from nokv.agent.cited_files import open_cited
 from nokv.agent.context import Context
-from nokv.agent.evidence import open_cited
-from nokv.agent.globs import matching as names_of
 from nokv.agent.index import queries
 from nokv.agent.index.verbs import ask
-from nokv.agent.lines import is_binary
-from nokv.agent.matching import Pattern, Search, compile_pattern
+from nokv.agent.text.charsets import narrowed
+from nokv.agent.text.globs import matching as names_of
+from nokv.agent.text.lines import is_binary
+from nokv.agent.text.regex_search import Pattern, Search, compile_pattern
 from nokv.agent.walking import files_below
 from nokv.client import Entry
 from nokv.client.inner import (

@@ -14,9 +14,9 @@ import msgspec
 from nokv.agent.answers import Table
 from nokv.agent.arguments import Ls, Read, Resolve, Stat
 from nokv.agent.citations import SCHEME, Citation, citation_of, parse, path_of, shown_path
+from nokv.agent.cited_files import MISSING, Opened, open_cited
 from nokv.agent.context import Context
-from nokv.agent.evidence import MISSING, Opened, open_cited
-from nokv.agent.lines import SHOWN_BYTES, LineWindow, Span, fitting, is_binary, parse_span
+from nokv.agent.text.lines import SHOWN_BYTES, LineWindow, Span, fitting, is_binary, parse_span
 from nokv.client.inner import decode_name, encode_name, file_type
 from nokv.errors import InvalidArgument, NotSupported
 from nokv.types.values import Attr, FileType

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar, overload
 
-from nokv.agent import arguments, cite, copies, edits, grep, history, reading
+from nokv.agent import arguments, cite, edits, grep, log_lineage, private_copies, reading
 from nokv.agent.arguments import Arguments
 from nokv.agent.context import Context
 from nokv.agent.index import verbs as index
@@ -79,20 +79,20 @@ class Verbs(Generic[C]):
     find = Verb(arguments.Find, index.find)
     aggregate = Verb(arguments.Aggregate, index.aggregate)
     catalog = Verb(arguments.Catalog, index.catalog)
-    log = Verb(arguments.Log, history.log)
-    lineage = Verb(arguments.Lineage, history.lineage)
+    log = Verb(arguments.Log, log_lineage.log)
+    lineage = Verb(arguments.Lineage, log_lineage.lineage)
     resolve = Verb(arguments.Resolve, reading.resolve, is_tool=False)
     write = Verb(arguments.Write, edits.write, writes=True)
     edit = Verb(arguments.Edit, edits.edit, writes=True)
     move = Verb(arguments.Move, edits.move, writes=True)
     remove = Verb(arguments.Remove, edits.remove, writes=True)
     diff = Verb(arguments.Diff, edits.diff, needs_write=True)
-    undo = Verb(arguments.Undo, copies.undo, writes=True)
+    undo = Verb(arguments.Undo, private_copies.undo, writes=True)
     cite = Verb(arguments.Cite, cite.cite, writes=True)
-    start = Verb(arguments.Start, copies.start, writes=True)
-    changes = Verb(arguments.Changes, copies.changes, needs_write=True)
-    merge = Verb(arguments.Merge, copies.merge, writes=True)
-    discard = Verb(arguments.Discard, copies.discard, writes=True)
+    start = Verb(arguments.Start, private_copies.start, writes=True)
+    changes = Verb(arguments.Changes, private_copies.changes, needs_write=True)
+    merge = Verb(arguments.Merge, private_copies.merge, writes=True)
+    discard = Verb(arguments.Discard, private_copies.discard, writes=True)
 
     def __init__(self, fs: C, *, at: str | None = None) -> None:
         if not isinstance(fs, AsyncClient | Client):
@@ -105,9 +105,9 @@ class Verbs(Generic[C]):
         """Run a verb with checked arguments. Return its answer, or a coroutine for it."""
 
         async def work(client: AsyncClient) -> object:
-            if self._at is not None or isinstance(wanted, copies.ABOUT_COPIES):
+            if self._at is not None or isinstance(wanted, private_copies.ABOUT_COPIES):
                 return await verb.run(await Context.of(client, self._at), wanted)
-            async with copies.reaching(client, wanted) as there:
+            async with private_copies.reaching(client, wanted) as there:
                 return await verb.run(await Context.of(there, None), wanted)
 
         return run_with(self.fs, work) if isinstance(self.fs, Client) else work(self.fs)

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from nokv.backup.compare_replicas import LAG_ENTRIES_MAX, compare
 from nokv.backup.format import (
     MANIFEST,
     PART_BYTES,
@@ -31,9 +32,8 @@ from nokv.backup.format import (
     place,
     place_of,
 )
-from nokv.backup.gone import check_not_gone
+from nokv.backup.lost_clusters import check_not_gone
 from nokv.backup.manage import clear
-from nokv.backup.replicas import LAG_ENTRIES_MAX, compare
 from nokv.client.cluster.core import Core
 from nokv.errors import (
     AlreadyExists,
@@ -46,7 +46,7 @@ from nokv.errors import (
 from nokv.kv.errors import ImageDamaged
 from nokv.kv.image import ImageChecker, ImageInfo, LmdbImageSink
 from nokv.kv.lmdb_store import INCOMING_SUFFIX, sync_directory
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.types.commands import CreateBackup, EndBackup, FinishBackup
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT
 from nokv.types.reads import VolumeReply

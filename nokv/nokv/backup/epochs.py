@@ -15,7 +15,7 @@ from collections.abc import Container
 from typing import Final
 
 from nokv.backup.manage import names_of
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 
 EPOCHS: Final = "epochs/"
 _FILE: Final = re.compile(r"(.+)-([0-9a-f]{8})\.json")

@@ -12,7 +12,7 @@ from typing import Final
 
 from nokv.backup.manage import names_of
 from nokv.errors import ForeignVolume, ObjectStoreDenied, ObjectStoreFull
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 
 log = logging.getLogger("nokv.worker")
 

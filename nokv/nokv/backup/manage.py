@@ -36,7 +36,7 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.kv.image import ImageInfo, verify_image
-from nokv.objects.port import DELETE_NAMES_MAX, ObjectStore
+from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 from nokv.types.reads import BackupRow
 from nokv.types.sources import Source
 

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_at, add_cache_options, add_flag, set_command
-from nokv.cli.complaints import complain
 from nokv.cli.connection import with_reader
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.namespace.files import Bar
+from nokv.cli.namespace.put_get_cat import Bar
 from nokv.cli.paths import READ, add_path
 
 if TYPE_CHECKING:
     from nokv.client.reads import ReadHandle
     from nokv.errors import NokvError
-    from nokv.objects.disk_folder import CacheFolder
+    from nokv.objects.cache.disk_files import CacheFolder
 
 
 def add_warm(parser: argparse.ArgumentParser) -> None:
@@ -63,8 +63,8 @@ def add_cache(parser: argparse.ArgumentParser) -> None:
 
 
 def _folder(options: argparse.Namespace) -> CacheFolder:
-    from nokv.objects.disk import find_cache, no_cache
-    from nokv.objects.disk_folder import CacheFolder
+    from nokv.objects.cache.disk import find_cache, no_cache
+    from nokv.objects.cache.disk_files import CacheFolder
 
     settings = find_cache(options.cache_dir, options.cache_size)
     if not settings.directory:

@@ -16,9 +16,9 @@ from nokv import default_cluster
 from nokv._guard import need_extra
 from nokv.cli import output, paths
 from nokv.cli.arguments import add_cluster
-from nokv.cli.complaints import Skipped, complain
+from nokv.cli.error_output import Skipped, complain
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.relative import (
+from nokv.cli.mount_paths import (
     present_cluster,
     refresh_mount,
 )
@@ -285,7 +285,7 @@ def explaining_links(work: Work) -> Work:
     """Return `work`, which replaces the directory `path`, so that it explains a link there."""
 
     async def run(fs: AsyncClient, options: argparse.Namespace) -> int:
-        from nokv.client.shell.patterns import link_text
+        from nokv.client.shell.globs import link_text
 
         try:
             return await work(fs, options)

@@ -47,12 +47,12 @@ class Command(NamedTuple):
 
 COMMANDS: Final = {
     "put": Command(
-        "nokv.cli.namespace.files", "copy local files or directories (-r) into the namespace"
+        "nokv.cli.namespace.put_get_cat", "copy local files or directories (-r) into the namespace"
     ),
     "get": Command(
-        "nokv.cli.namespace.files", "copy files or directories (-r) to this machine, verified"
+        "nokv.cli.namespace.put_get_cat", "copy files or directories (-r) to this machine, verified"
     ),
-    "cat": Command("nokv.cli.namespace.files", "write files to standard output, verified"),
+    "cat": Command("nokv.cli.namespace.put_get_cat", "write files to standard output, verified"),
     "publish": Command(
         "nokv.cli.namespace.publish", "publish a local directory as one atomic change"
     ),
@@ -73,19 +73,22 @@ COMMANDS: Final = {
         "nokv.cli.namespace.copy", "copy files within the namespace, without moving any bytes"
     ),
     "ln": Command("nokv.cli.namespace.names", "create a hard link, or a symbolic link (-s)"),
-    "chmod": Command("nokv.cli.namespace.owners", "change permission bits"),
-    "chown": Command("nokv.cli.namespace.owners", "change the owner and group"),
+    "chmod": Command("nokv.cli.namespace.chmod_chown", "change permission bits"),
+    "chown": Command("nokv.cli.namespace.chmod_chown", "change the owner and group"),
     "snapshot": Command("nokv.cli.namespace.snapshot", "create, list, renew and delete snapshots"),
     "diff": Command(
         "nokv.cli.namespace.diff", "show what changed between two states of a directory"
     ),
-    "rollback": Command("nokv.cli.namespace.views", "restore a directory from a snapshot"),
+    "rollback": Command("nokv.cli.namespace.rollback", "restore a directory from a snapshot"),
     "history": Command(
-        "nokv.cli.namespace.diff", "list the generations of a file that can still be read"
+        "nokv.cli.namespace.history_revert", "list the generations of a file that can still be read"
     ),
-    "revert": Command("nokv.cli.namespace.diff", "restore an earlier generation of a file"),
+    "revert": Command(
+        "nokv.cli.namespace.history_revert", "restore an earlier generation of a file"
+    ),
     "clone": Command(
-        "nokv.cli.namespace.views", "create a writable copy of a directory of any size at once"
+        "nokv.cli.namespace.clone_workspace",
+        "create a writable copy of a directory of any size at once",
     ),
     "merge": Command(
         "nokv.cli.namespace.merge", "bring the changes of a clone into its origin, or the reverse"
@@ -95,7 +98,8 @@ COMMANDS: Final = {
     ),
     "lineage": Command("nokv.cli.namespace.log", "show what made the present contents of a file"),
     "workspace": Command(
-        "nokv.cli.namespace.views", "create, convert, list and delete workspaces and clones"
+        "nokv.cli.namespace.clone_workspace",
+        "create, convert, list and delete workspaces and clones",
     ),
     "trash": Command(
         "nokv.cli.namespace.trash", "list, restore and delete what was removed or replaced"
@@ -115,18 +119,22 @@ COMMANDS: Final = {
     "stats": Command("nokv.cli.mount.stats", "show what a mount does, and how fast"),
     "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
     "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
-    "grep": Command("nokv.cli.agent.search", "search the contents of files"),
-    "find": Command("nokv.cli.agent.questions", "find files or directories by fields in files"),
-    "aggregate": Command("nokv.cli.agent.questions", "count files and measure fields, by groups"),
-    "catalog": Command("nokv.cli.agent.questions", "list the fields that files have"),
+    "grep": Command("nokv.cli.agent.grep_resolve", "search the contents of files"),
+    "find": Command(
+        "nokv.cli.agent.find_aggregate", "find files or directories by fields in files"
+    ),
+    "aggregate": Command(
+        "nokv.cli.agent.find_aggregate", "count files and measure fields, by groups"
+    ),
+    "catalog": Command("nokv.cli.agent.find_aggregate", "list the fields that files have"),
     "index": Command("nokv.cli.agent.index", "show and build the index that answers questions"),
-    "resolve": Command("nokv.cli.agent.search", "show the lines that a citation names"),
+    "resolve": Command("nokv.cli.agent.grep_resolve", "show the lines that a citation names"),
     "cite": Command("nokv.cli.agent.cite", "keep a cited version of a file for good"),
     "mcp": Command("nokv.cli.agent.mcp", "serve the namespace to agents over MCP"),
-    "up": Command("nokv.cli.local", "start a cluster on this machine"),
-    "down": Command("nokv.cli.local", "stop the cluster on this machine"),
-    "status": Command("nokv.cli.status", "show the role, lag and health of each node"),
-    "doctor": Command("nokv.cli.doctor", "check this machine, a configuration and a cluster"),
+    "up": Command("nokv.cli.admin.up_down", "start a cluster on this machine"),
+    "down": Command("nokv.cli.admin.up_down", "stop the cluster on this machine"),
+    "status": Command("nokv.cli.admin.status", "show the role, lag and health of each node"),
+    "doctor": Command("nokv.cli.admin.doctor", "check this machine, a configuration and a cluster"),
     "init": Command("nokv.cli.admin.node", "initialise a node's data directory"),
     "serve": Command("nokv.cli.admin.node", "run a node in the foreground"),
     "start": Command(
@@ -146,14 +154,14 @@ COMMANDS: Final = {
         "nokv.cli.admin.volume", "show or encrypt the volume, or adopt a restored one"
     ),
     "gc": Command("nokv.cli.admin.gc", "show what garbage collection waits for, and run it"),
-    "fsck": Command("nokv.cli.admin.gc", "check the metadata and the objects of a volume"),
+    "fsck": Command("nokv.cli.admin.fsck", "check the metadata and the objects of a volume"),
     "raft-log": Command(
         "nokv.cli.admin.raft_log", "show, verify or repair the log of a stopped node"
     ),
     "debug": Command("nokv.cli.admin.debug", "decode stored records without a running node"),
     "csi": Command("nokv_csi.commands", "run a process of the driver for Kubernetes"),
-    "help": Command("nokv.cli.about", "show all commands, or how to use one"),
-    "version": Command("nokv.cli.about", "show the version"),
+    "help": Command("nokv.cli.help_version", "show all commands, or how to use one"),
+    "version": Command("nokv.cli.help_version", "show the version"),
     "completion": Command("nokv.cli.completion", "print a completion script for bash, zsh or fish"),
 }
 """All commands, in the order of `nokv --help`."""
@@ -238,7 +246,7 @@ def _run(arguments: list[str]) -> int:
 
 def _perform(options: argparse.Namespace) -> int:
     """Run a command and report its errors. Return the exit code."""
-    from nokv.cli.complaints import complain
+    from nokv.cli.error_output import complain
     from nokv.errors import NokvError, WrongCluster
 
     try:

@@ -17,9 +17,9 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
-from nokv.cli import output, relative
+from nokv.cli import mount_paths, output
 from nokv.cli.arguments import filled
-from nokv.cli.relative import Place
+from nokv.cli.mount_paths import Place
 from nokv.errors import NokvError, NotFound, ReadOnly, UsageError, quoted
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def locate(options: argparse.Namespace) -> None:
             different clusters.
         ReadOnly: the command would change a path of a read-only mount.
     """
-    live, past = cache(relative.find), cache(relative.find_as_written)
+    live, past = cache(mount_paths.find), cache(mount_paths.find_as_written)
 
     def located(word: str) -> str:
         if not isinstance(word, Operand):
@@ -128,14 +128,14 @@ def _locate(options: argparse.Namespace, word: Operand, find: Callable[[str], Pl
     role, text = word.role, str(word)
     if text.startswith("/") and role.follows:
         with suppress(OSError):  # the present mount publishes what programs have written
-            relative.await_mount(options)
+            mount_paths.await_mount(options)
             find(".")
     if text.startswith("/") or ("://" in text and not role.follows):  # such as a citation
         return text
-    relative.await_mount(options)
+    mount_paths.await_mount(options)
     place, last = (find(text), "") if role.follows else _split(text, role, find)
     if place is None:
-        if relative.present_cluster():
+        if mount_paths.present_cluster():
             hint = "give the absolute path in the namespace; copy local files with nokv put and get"
             raise UsageError(f"{text} leads out of the mount", hint=hint)
         return text
@@ -159,7 +159,7 @@ def _split(text: str, role: Role, find: Callable[[str], Place | None]) -> tuple[
     above, name = os.path.split(text.rstrip("/"))
     if name == "**" and set(above.split("/")) <= {"", ".", "..", "**"}:
         name = "**/*"  # as in bash, it does not match the directory itself
-    is_local = relative.has_local_target(text.rstrip("/"))
+    is_local = mount_paths.has_local_target(text.rstrip("/"))
     is_entered = is_local and (text.endswith("/") or (role.enters and Path(text).is_dir()))
     try:
         place = None if name in {".", ".."} or is_entered else find(above or ".")
@@ -179,7 +179,7 @@ def _split(text: str, role: Role, find: Callable[[str], Place | None]) -> tuple[
 
 async def expand(fs: AsyncClient, options: argparse.Namespace, onerror: OnError) -> None:
     """Replace the operands with the plain paths that they match, in the snapshot of `--at`."""
-    from nokv.client.shell import patterns
+    from nokv.client.shell import globs
 
     shown: ReadHandle = fs
     top = ""
@@ -192,10 +192,10 @@ async def expand(fs: AsyncClient, options: argparse.Namespace, onerror: OnError)
         for word in values:
             path, role = str(word), word.role if isinstance(word, Operand) else CREATE
             if top and not role.changes and path.startswith("/"):
-                path = await patterns.enter(fs, path, top)
+                path = await globs.enter(fs, path, top)
             if role.warns and not found:
                 await note_mounted(shown, path)
-            matches = await patterns.expand(shown, path, onerror) if role.matches else [path]
+            matches = await globs.expand(shown, path, onerror) if role.matches else [path]
             is_missed = not (matches or getattr(options, "force", False))
             if is_missed and re.search(r"[*?].*/[^/]", path, re.DOTALL):
                 output.note(f"nothing matches {path}")  # the error names only the first wildcard
@@ -217,7 +217,7 @@ async def note_mounted(fs: ReadHandle, path: str) -> None:
     """
     from nokv.client.trees.walk import look_up
 
-    top = relative.mount_with(path) if path.startswith("/") else ""
+    top = mount_paths.mount_with(path) if path.startswith("/") else ""
     try:
         exists = top and await look_up(fs, top, follow=False)
     except NokvError:  # the command reports it
@@ -225,9 +225,9 @@ async def note_mounted(fs: ReadHandle, path: str) -> None:
     if not top or (exists and top.count("/") == 1):
         return
     text = f"{top} is a mount on this machine"
-    if there := relative.path_if_known(path):  # in `nokv run`, it is that of the copy
+    if there := mount_paths.path_if_known(path):  # in `nokv run`, it is that of the copy
         text += f"; the path in the namespace is {there}"
-    if not exists and path.rstrip("/") != top and top == relative.present_mount():
+    if not exists and path.rstrip("/") != top and top == mount_paths.present_mount():
         hint = f"give a relative path; if you mean it, first: nokv mkdir -p {quoted(top)}"
         raise UsageError(text, hint=hint)
     output.note(text)

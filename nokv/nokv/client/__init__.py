@@ -5,7 +5,6 @@ from __future__ import annotations
 from nokv.client.buckets.export_results import Exported, ExportResult
 from nokv.client.cluster.core import ClientConfig
 from nokv.client.connect import connect
-from nokv.client.diff import Difference, Generation
 from nokv.client.entries import Entry
 from nokv.client.files.file_objects import (
     AsyncReader,
@@ -16,10 +15,12 @@ from nokv.client.files.file_objects import (
 from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
-from nokv.client.logs import Lineage, Log, LogEntry
-from nokv.client.merging.results import Conflict, MergeResult
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.trees.outcomes import Outcome
+from nokv.client.versions.diff import Difference
+from nokv.client.versions.file_history import Generation
+from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
+from nokv.client.versions.merging.results import Conflict, MergeResult
 from nokv.client.watch import Change, Watch
 from nokv.wire.tls import TlsFiles
 

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Final, Self
 
 from nokv.client.arguments import checked_methods
-from nokv.client.cluster.routing import Router, in_shard, parse_cluster, waiting_log
+from nokv.client.cluster.node_routing import Router, in_shard, parse_cluster, waiting_log
 from nokv.errors import (
     ChangeRefused,
     DeadlineExceeded,

@@ -10,15 +10,15 @@ from functools import partial
 from nokv.client.arguments import CacheDir, Size, checked
 from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
-from nokv.client.cluster.renewal import Renewal
-from nokv.client.cluster.routing import Router, parse_cluster
+from nokv.client.cluster.node_routing import Router, parse_cluster
+from nokv.client.cluster.token_renewal import Renewal
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath, Components, components
 from nokv.client.unawaited import Unawaited
 from nokv.default_cluster import find_running
 from nokv.errors import NotSupported, TokenRefused
-from nokv.objects.disk import CacheSettings, find_cache
-from nokv.objects.port import ObjectStore
+from nokv.objects.cache.disk import CacheSettings, find_cache
+from nokv.objects.interface import ObjectStore
 from nokv.types.values import Caller
 from nokv.wire.secret import TokenFile, both, find_token, is_scoped
 from nokv.wire.tls import TlsFiles, connect_context, files_from_environment

@@ -18,23 +18,24 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
-from nokv.client import arguments, copies
+from nokv.client import arguments
 from nokv.client.arguments import Device, Encoding, Globs, Time, checked_methods
 from nokv.client.buckets.export_results import ExportResult, OnExported
 from nokv.client.buckets.sources import Sources
-from nokv.client.cluster.calls import change, on_its_shard, on_shard
+from nokv.client.cluster.calls import change, on_its_shard
 from nokv.client.cluster.core import Core
-from nokv.client.copies import ROOM_BYTES, check_room
-from nokv.client.diff import Comparison, Difference, Generation, history
+from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.copying import copy_file, move_between_views
 from nokv.client.entries import file_type
-from nokv.client.files import local_tree, segments
+from nokv.client.files import local_tree, segmented_upload
 from nokv.client.files.compaction import append_or_create, propose_part
 from nokv.client.files.file_objects import AsyncWriter
+from nokv.client.files.foreign_origins import need_origins
 from nokv.client.files.locks import AsyncLock
-from nokv.client.files.origins import need_origins
 from nokv.client.files.publish import Mode, publish_files, run
 from nokv.client.files.publish import Published as PublishedSet
 from nokv.client.files.publish_plan import Plan, PlannedFile, plan_files
+from nokv.client.files.quota_check import ROOM_BYTES, check_room
 from nokv.client.files.upload import (
     BodyUpload,
     FileInfo,
@@ -42,10 +43,6 @@ from nokv.client.files.upload import (
     file_info,
     uploading,
 )
-from nokv.client.logs import Lineage, Log, Logs
-from nokv.client.merging import merger
-from nokv.client.merging.merger import Directory, Wishes
-from nokv.client.merging.results import MergeResult
 from nokv.client.paths import (
     AnyPath,
     Paths,
@@ -56,34 +53,39 @@ from nokv.client.paths import (
     is_root,
     join,
     needs_directory,
+    plain_path,
+    shown_path,
     split,
     split_file,
     split_old,
     texts,
 )
-from nokv.client.placing import ShardSet
 from nokv.client.readonly import PinnedView, SnapshotView
-from nokv.client.reads import ReadHandle, shown_path
-from nokv.client.runs import Runs
+from nokv.client.reads import ReadHandle
+from nokv.client.shard_placement import ShardSet
 from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
-from nokv.client.trees.copy import CopyTree
+from nokv.client.trees.copy_tree import CopyTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
-from nokv.client.trees.put import Locals, PutTree
-from nokv.client.trees.replacing import Rules
+from nokv.client.trees.overwrite_rules import Rules
+from nokv.client.trees.put_tree import Locals, PutTree
 from nokv.client.trees.walk import OnStart
-from nokv.client.views import (
-    LEASE_S,
-    Snapshots,
+from nokv.client.versions.clones_workspaces import (
     Workspaces,
     clone_to,
     followed,
-    lease_ns,
     pin_view,
-    plain_path,
     replace_contents,
     umask_in,
 )
+from nokv.client.versions.diff import Comparison, Difference
+from nokv.client.versions.file_history import Generation, history
+from nokv.client.versions.log_lineage import Lineage, Log, Logs
+from nokv.client.versions.merging import merger
+from nokv.client.versions.merging.merger import Directory, Wishes
+from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.snapshots import LEASE_S, Snapshots, lease_ns
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -101,8 +103,8 @@ from nokv.errors import (
     Unavailable,
     quoted,
 )
-from nokv.objects.source import SourceLike, WithHoles, refuse_text
-from nokv.objects.upload import Progress
+from nokv.objects.transfer.upload import Progress
+from nokv.objects.transfer.upload_sources import SourceLike, WithHoles, refuse_text
 from nokv.types.commands import (
     TIME_NOW,
     BulkCreate,
@@ -370,7 +372,7 @@ class AsyncClient(ReadHandle):
                 message = f"{shown_path(source)} and {shown_path(target)} are in different views"
                 hint = "clones, workspaces and rolled-back directories are views; swap within one"
                 raise CrossesView(message, hint=hint) from None
-            await copies.move_across(
+            await move_between_views.move_across(
                 self._core, self._options, source, target, predicates, replace=replace
             )
 
@@ -531,10 +533,10 @@ class AsyncClient(ReadHandle):
             found = await asyncio.to_thread(local_tree.check_file, os.fspath(data))
             if found.st_size >= ROOM_BYTES:
                 await self._check_room(path, found.st_size, is_new=if_absent)
-            if found.st_size > segments.SEGMENT_BYTES:
+            if found.st_size > segmented_upload.SEGMENT_BYTES:
                 if if_generation is not None:
                     predicates = (*predicates, GenerationIs(at(path), if_generation))
-                return await segments.write_large(
+                return await segmented_upload.write_large(
                     self._core,
                     self._options,
                     path,
@@ -622,7 +624,7 @@ class AsyncClient(ReadHandle):
             SourceChanged: a very large source changed during the copy; nothing was copied.
         """
         try:
-            return await copies.copy_here(
+            return await copy_file.copy_here(
                 self._core, self._options, source, target, at, replace=replace, follow=follow
             )
         except CrossesShard:
@@ -633,7 +635,7 @@ class AsyncClient(ReadHandle):
         async with past.open(source) as reader:
             body = reader.body
             data = WithHoles(reader.chunks()) if body.has_holes else reader.chunks()
-            mode = await copies.mode_of_copy(
+            mode = await copy_file.mode_of_copy(
                 self._core, self._options, body.attr, split_file(target)[0]
             )
             return await self.write_bytes(target, data, mode=mode, if_absent=not replace)
@@ -663,7 +665,7 @@ class AsyncClient(ReadHandle):
         Returns:
             The number of bytes copied. It is less than `length` only at the end of the source.
         """
-        return await copies.copy_range(
+        return await copy_file.copy_range(
             self._core, self._options, source, target, source_offset, target_offset, length, at
         )
 
@@ -928,7 +930,7 @@ class AsyncClient(ReadHandle):
     ) -> ExportResult:
         """Write one version of a directory to a bucket as plain objects, like `nokv export`.
 
-        A further call sends only what differs. [Export](export.md) has the rules.
+        A further call sends only what differs. [Export](../guides/export.md) has the rules.
 
         Args:
             path: the directory.
@@ -951,12 +953,12 @@ class AsyncClient(ReadHandle):
             Forbidden: the client has a token.
             VersionNotPinned: the session or the snapshot has ended; call it again.
         """
-        from nokv.client.buckets import export, places  # botocore loads slowly
+        from nokv.client.buckets import export, s3_urls  # botocore loads slowly
 
         wishes = export.Wishes(
             at, delete, allow_empty, force, dry_run, on_start, progress, on_outcome, kms_key=kms_key
         )
-        target = await places.locate(self._core, url, endpoint, region, profile)
+        target = await s3_urls.locate(self._core, url, endpoint, region, profile)
         return await export.export(self, self._options, plain_path(path), target, wishes)
 
     # ------------------------------------------------------------ publishing several files

@@ -21,7 +21,8 @@ handle:
 # mypy: implicit-reexport
 
 # Reads and commands.
-from nokv.client.cluster.calls import ask, change, on_shard, query, query_version
+from nokv.client.cluster.calls import ask, change, query, query_version
+from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.cluster.calls import count_volume, with_placed
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.core import Core
@@ -36,34 +37,33 @@ from nokv.client.cluster.confine import inside
 from nokv.client.entries import SKIPPED, entry_of, file_type, has_magic, is_same, matcher
 from nokv.client.paths import AnyPath, Components, at, components, join, split
 from nokv.client.paths import decode_name, encode_name
-from nokv.client.reads import shown_path
-from nokv.client.views import plain_path
-from nokv.client.incomplete import write_back_of
+from nokv.client.paths import plain_path, shown_path
+from nokv.client.incomplete_mark import write_back_of
 
 # Reading contents.
-from nokv.client.files.bodies import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
-from nokv.client.files.bodies import read_inline, read_mapped
-from nokv.client.files.bodies import BodyView, open_known
+from nokv.client.files.read import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
+from nokv.client.files.read import read_inline, read_mapped
+from nokv.client.files.read import BodyView, open_known
 from nokv.client.files.file_objects import check_fits_memory
-from nokv.client.files.many import File, Group, group, plan, read_group
+from nokv.client.files.read_many import File, Group, group, plan, read_group
 
 # Writing contents.
-from nokv.client.buckets.copying import Copier
-from nokv.client.copies import Origin, copy_unchanged
-from nokv.client.moving import clone_anywhere, is_clonable, move
+from nokv.client.buckets.copy_into_volume import Copier
+from nokv.client.copying.copy_file import Origin, copy_unchanged
+from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move
 from nokv.client.files.compaction import TRIES, fold, tidy
-from nokv.client.files.packing import pack
-from nokv.client.files.segments import SEGMENT_BYTES
+from nokv.client.files.range_packing import pack
+from nokv.client.files.segmented_upload import SEGMENT_BYTES
 from nokv.client.files.upload import BodyUpload, propose_uploads, uploading
 
 # Handles, and their constants.
 from nokv.client.fs import DIRECTORY_MODE, FIELDS, NOW
 from nokv.client.reads import BELOW_FORMAT, PAGE, ReadHandle, report_skipped
-from nokv.client.runs import Run
-from nokv.client.views import Snapshots
+from nokv.client.versions.private_copies import Run
+from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import Watch
 
 # Without `await`.
 from nokv.client.sync import Client, Connection, run_with
-from nokv.client.syncfiles import READ_BUFFER_BYTES, BufferedFile, ReaderFile, open_file
-from nokv.client.syncfiles import PublishingFile, TextWriterFile, WriterFile
+from nokv.client.sync_files import READ_BUFFER_BYTES, BufferedFile, ReaderFile, open_file
+from nokv.client.sync_files import PublishingFile, TextWriterFile, WriterFile

@@ -9,7 +9,12 @@ from __future__ import annotations
 import os
 from typing import TypeAlias
 
-from nokv.errors import InvalidArgument, IsADirectory, NameTooLong, Remedy
+from nokv.errors import (
+    InvalidArgument,
+    IsADirectory,
+    NameTooLong,
+    Remedy,
+)
 from nokv.types.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
 from nokv.types.values import At
 
@@ -207,3 +212,14 @@ def child(directory: str, name: str) -> str:
 def hidden_name() -> bytes:
     """Return a name for something that exists only during one atomic change."""
     return b".%s" % os.urandom(8).hex().encode()
+
+
+def shown_path(path: AnyPath) -> str:
+    """Return a path as text, without a trailing slash."""
+    text = decode_name(encode_name(os.fspath(path)))
+    return text.rstrip("/") or "/"
+
+
+def plain_path(path: AnyPath) -> bytes:
+    """Return a path in the form that snapshots record: without `.` and without trailing slash."""
+    return join(tuple(part for part in components(path) if part != b"."))

@@ -12,8 +12,17 @@ from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import Entry
-from nokv.client.paths import AnyPath, Components, at, components, decode_name, join, without_dots
-from nokv.client.reads import ReadHandle, shown_path
+from nokv.client.paths import (
+    AnyPath,
+    Components,
+    at,
+    components,
+    decode_name,
+    join,
+    shown_path,
+    without_dots,
+)
+from nokv.client.reads import ReadHandle
 from nokv.errors import NokvError, NotFound, ReadOnly, SnapshotGone
 from nokv.types.reads import PRESENT
 from nokv.types.values import At, FileType

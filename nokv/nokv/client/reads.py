@@ -28,7 +28,8 @@ from nokv.client.cluster.calls import (
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry, entry_of, file_type, has_magic, matcher
-from nokv.client.files import bodies, download, many, warming
+from nokv.client.files import cache_warming, download, read_many
+from nokv.client.files import read as bodies
 from nokv.client.files.file_objects import (
     AsyncReader,
     AsyncTextReader,
@@ -36,12 +37,21 @@ from nokv.client.files.file_objects import (
     AsyncWriter,
     Opening,
 )
-from nokv.client.files.origins import Origin, origins_of
-from nokv.client.incomplete import write_back_of
-from nokv.client.paths import AnyPath, Paths, at, components, decode_name, encode_name, texts
-from nokv.client.trees.get import GetTree
+from nokv.client.files.foreign_origins import Origin, origins_of
+from nokv.client.incomplete_mark import write_back_of
+from nokv.client.paths import (
+    AnyPath,
+    Paths,
+    at,
+    components,
+    decode_name,
+    encode_name,
+    shown_path,
+    texts,
+)
+from nokv.client.trees.get_tree import GetTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
-from nokv.client.trees.replacing import Rules
+from nokv.client.trees.overwrite_rules import Rules
 from nokv.client.trees.walk import OnStart
 from nokv.client.watch import WINDOW_BYTES, Watch
 from nokv.errors import (
@@ -55,7 +65,7 @@ from nokv.errors import (
     Stale,
     TooManyLinks,
 )
-from nokv.objects.upload import Progress
+from nokv.objects.transfer.upload import Progress
 from nokv.types.commands import Op, Predicate
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
@@ -552,7 +562,7 @@ class ReadHandle:
         Raises:
             The errors of `read_bytes`, which end the iteration.
         """
-        return many.read_many(
+        return read_many.read_many(
             self._core, paths, self._locate, self.read_bytes, return_errors=return_errors
         )
 
@@ -605,10 +615,10 @@ class ReadHandle:
             progress: called with the number of bytes of each piece that was written.
         """
 
-        async def get_one(path: AnyPath, local: many.Local) -> Attr:
+        async def get_one(path: AnyPath, local: read_many.Local) -> Attr:
             return await self.get_file(path, local, progress=progress)
 
-        return many.get_files(self._core, files, self._locate, get_one, progress)
+        return read_many.get_files(self._core, files, self._locate, get_one, progress)
 
     async def is_incomplete(self, path: AnyPath) -> bool:
         """Return whether a path lies in a workspace that may lack changes of a write-back mount.
@@ -674,7 +684,7 @@ class ReadHandle:
         """
         files = self._files_of(texts(paths), onerror)
         skip = partial(report_skipped, onerror=onerror)
-        await warming.warm(self._core, files, self._locate, skip, on_start, progress)
+        await cache_warming.warm(self._core, files, self._locate, skip, on_start, progress)
 
     async def _files_of(
         self, paths: list[str], onerror: OnError | None
@@ -765,12 +775,6 @@ class Part:
 
 async def _as_text(writer: Awaitable[AsyncWriter]) -> AsyncTextWriter:
     return AsyncTextWriter(await writer)
-
-
-def shown_path(path: AnyPath) -> str:
-    """Return a path as text, without a trailing slash."""
-    text = decode_name(encode_name(os.fspath(path)))
-    return text.rstrip("/") or "/"
 
 
 def report_skipped(error: NokvError, directory: str, onerror: OnError | None) -> None:

@@ -35,11 +35,10 @@ from nokv.client.cluster.core import ClientConfig
 from nokv.client.connect import connect, find_cluster
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath
-from nokv.client.placing import ShardSet
 from nokv.client.readonly import CHANGES, PinnedView, SnapshotView, refused
 from nokv.client.reads import ReadHandle
-from nokv.client.runs import Runs
-from nokv.client.syncfiles import (
+from nokv.client.shard_placement import ShardSet
+from nokv.client.sync_files import (
     ReaderFile,
     SyncLock,
     SyncWatch,
@@ -49,11 +48,13 @@ from nokv.client.syncfiles import (
 )
 from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
-from nokv.client.views import Snapshots, Workspaces
+from nokv.client.versions.clones_workspaces import Workspaces
+from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import WINDOW_BYTES
+from nokv.concurrency.threads import Threads
 from nokv.errors import InvalidArgument, Remedy, Stale, Unavailable
-from nokv.objects.disk import find_cache
-from nokv.objects.threads import Threads
+from nokv.objects.cache.disk import find_cache
 from nokv.types.reads import VolumeReply
 from nokv.types.values import Caller
 from nokv.wire.secret import find_token
@@ -609,7 +610,7 @@ class SyncSnapshotView(SyncReadOnlyHandle[SnapshotView]):
 
 
 class SyncSnapshots(Facade[Snapshots]):
-    """The snapshots of a volume; see `nokv.client.views.Snapshots`."""
+    """The snapshots of a volume; see `nokv.client.versions.snapshots.Snapshots`."""
 
     create = _sync(Snapshots.create)
     get = _sync(Snapshots.get)
@@ -619,7 +620,7 @@ class SyncSnapshots(Facade[Snapshots]):
 
 
 class SyncWorkspaces(Facade[Workspaces]):
-    """Workspaces, clones and rolled-back directories; see `nokv.client.views.Workspaces`."""
+    """Workspaces, clones and rolled-back directories; see `AsyncClient.workspaces`."""
 
     create = _sync(Workspaces.create)
     convert = _sync(Workspaces.convert)
@@ -641,7 +642,7 @@ class SyncTrashCan(Facade[TrashCan]):
 
 
 class SyncRuns(Facade[Runs]):
-    """The caller's private copies of directories; see `nokv.client.runs.Runs`."""
+    """The caller's private copies of directories; see `AsyncClient.runs`."""
 
     start = _sync(Runs.start)
     list = _sync(Runs.list)
@@ -657,7 +658,7 @@ class SyncRuns(Facade[Runs]):
 
 
 class SyncShardSet(Facade[ShardSet]):
-    """The shards of a volume; see `nokv.client.placing.ShardSet`."""
+    """The shards of a volume; see `nokv.client.shard_placement.ShardSet`."""
 
     list = _sync(ShardSet.list)
     find = _sync(ShardSet.find)

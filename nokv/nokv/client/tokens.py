@@ -10,16 +10,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from nokv.client.accounts import find_group, find_user
 from nokv.client.arguments import Account, Accounts, Names, Places, checked_methods
 from nokv.client.cluster.calls import change, find_snapshot
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.renewal import greeted
-from nokv.client.paths import AnyPath, at, decode_name
-from nokv.client.placing import RESERVED_MODE, reserved_at
-from nokv.client.reads import Part, shown_path
+from nokv.client.cluster.token_renewal import greeted
+from nokv.client.local_users import find_group, find_user
+from nokv.client.paths import AnyPath, at, decode_name, shown_path
+from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED
+from nokv.client.shard_placement import RESERVED_MODE, reserved_at
 from nokv.errors import AlreadyExists, InvalidArgument, NokvError, NotFound, NotSupported, quoted
 from nokv.types.commands import Mkdir, RemoveTree, SetAttr
 from nokv.types.formats import RENEWAL_FORMAT, TOKEN_FORMAT

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.confine import inside
-from nokv.client.copies import copy_to_trash
+from nokv.client.copying.move_between_views import copy_to_trash
 from nokv.client.entries import file_type
 from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.paths import (

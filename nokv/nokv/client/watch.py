@@ -13,13 +13,14 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Final, NamedTuple, Self
 
 from nokv.client.arguments import checked
-from nokv.client.cluster.calls import on_shard
 from nokv.client.cluster.confine import confine
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.node_routing import READ_ATTEMPT_S, backoff_s
 from nokv.client.cluster.nodes import Node
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.routing import READ_ATTEMPT_S, backoff_s
+from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.paths import AnyPath, at, decode_name, join, without_dots
+from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -29,7 +30,6 @@ from nokv.errors import (
     Stale,
     Unavailable,
 )
-from nokv.objects.tasks import retrieve_error
 from nokv.types.events import EventKind
 from nokv.types.values import At
 from nokv.types.watch import (

@@ -77,8 +77,8 @@ from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.tokens import key_of, present_token, restricts
 from nokv.fsspec.transaction import NokvTransaction
 from nokv.fsspec.writer import Writer
-from nokv.objects.disk import find_cache
-from nokv.objects.read import READ_BYTES_MAX
+from nokv.objects.cache.disk import find_cache
+from nokv.objects.transfer.read import READ_BYTES_MAX
 from nokv.types.values import Attr, FileType
 
 T = TypeVar("T")

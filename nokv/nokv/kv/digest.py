@@ -14,7 +14,7 @@ from typing import Protocol
 from xxhash import xxh3_128_digest, xxh3_128_intdigest
 
 from nokv.state.store.families import REPLICATED, Family
-from nokv.state.store.port import KEY_BYTES_MAX
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 
 DIGEST_BYTES = 16
 SCAN_END = b"\xff" * (KEY_BYTES_MAX + 1)

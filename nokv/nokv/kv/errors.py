@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 
-from nokv.state.store.port import StoreDamaged, StoreFailed
+from nokv.state.store.kv_interface import StoreDamaged, StoreFailed
 
 __all__ = ["ImageDamaged", "ImageNewer", "StoreBusy", "StoreDamaged", "StoreFailed"]
 

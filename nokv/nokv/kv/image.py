@@ -34,7 +34,7 @@ from nokv.kv.lmdb_store import (
 )
 from nokv.state.store import keys
 from nokv.state.store.families import REPLICATED, Family
-from nokv.state.store.port import KEY_BYTES_MAX
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 from nokv.state.store.records import Counters, Position, decode_counters, decode_position
 from nokv.types.formats import refusal
 

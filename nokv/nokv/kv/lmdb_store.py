@@ -16,7 +16,7 @@ import lmdb
 from nokv.kv.errors import StoreBusy, StoreDamaged, StoreFailed
 from nokv.kv.truncated import missing_page
 from nokv.state.store.families import Family
-from nokv.state.store.port import KEY_BYTES_MAX
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 
 MAP_BYTES = 1 << 40
 """Address space for the file, 1 TiB. Unused address space costs nothing."""
@@ -266,7 +266,7 @@ def open_reader(path: Path, *, at_rest: bool = False) -> LmdbReader:
 
 
 class LmdbKV:
-    """Implements `nokv.state.store.port.KV` with an LMDB environment in the directory `path`.
+    """Implements the interface `KV` with an LMDB environment in the directory `path`.
 
     Opening creates the store if `path` does not exist; its parent must exist. The store is locked
     until `close`. Everything that it contains after opening is durable, even if the previous

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import xxhash
 
 from nokv.errors import InvalidArgument, ObjectCorrupt
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 
 BLOCKS_PREFIX = "blocks/"

@@ -18,12 +18,12 @@ from botocore.auth import SIGV4_TIMESTAMP, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 
 from nokv.errors import ObjectMissing, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.aws import encryption, payer_headers
-from nokv.objects.foreign import SourceBucket
-from nokv.objects.http import Answer, HttpClient
+from nokv.objects.external.import_source import SourceBucket
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import PROBES_PREFIX
-from nokv.objects.port import ObjectStore
-from nokv.objects.s3 import S3Store
+from nokv.objects.s3.presigned_client import Answer, HttpClient
+from nokv.objects.s3.settings import encryption, payer_headers
+from nokv.objects.stores.s3 import S3Store
 
 REQUEST_S: Final = 5.0
 """Deadline of a probe's request."""

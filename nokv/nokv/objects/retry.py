@@ -21,8 +21,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.budget import ByteBudget
-from nokv.objects.port import (
+from nokv.objects.interface import (
     LIST_NAMES_MAX,
     Data,
     ObjectInfo,
@@ -30,6 +29,7 @@ from nokv.objects.port import (
     Operation,
     Page,
 )
+from nokv.objects.memory_budget import ByteBudget
 from nokv.types.limits import BLOCK_BYTES
 
 T = TypeVar("T")

@@ -25,7 +25,7 @@ import msgspec
 
 from nokv._guard import EXIT_REFUSED
 from nokv._signals import heeded
-from nokv.server import channel
+from nokv.server import checkpoint_channel
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import further_shards
 from nokv.server.process import ProcessSpec
@@ -109,7 +109,7 @@ class Supervisor:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._channels = {0: channel.make_pair()}
+        self._channels = {0: checkpoint_channel.make_pair()}
         """For each shard, its own and the worker's end of the channel between them."""
         self._shard: subprocess.Popen[bytes] | None = None
         self._worker: _Kept | None = None
@@ -185,7 +185,7 @@ class Supervisor:
                 end.close()
         for shard in here:
             if shard not in self._further:
-                self._channels[shard] = channel.make_pair()
+                self._channels[shard] = checkpoint_channel.make_pair()
                 start = partial(self._start_shard, shard)
                 self._further[shard] = _Kept(
                     start, f"the process of shard {shard}", stays_down=True

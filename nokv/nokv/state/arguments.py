@@ -17,7 +17,7 @@ from nokv.errors import (
     NotSupported,
     ResultTooLarge,
 )
-from nokv.state.store.naming import told
+from nokv.state.store.printable import told
 from nokv.state.tree import acl
 from nokv.types.commands import (
     TIME_NOW,

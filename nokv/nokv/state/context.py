@@ -9,7 +9,8 @@ from msgspec import structs
 
 from nokv.errors import NameTooLong, Stale
 from nokv.state.effects import Effect
-from nokv.state.store import flag_index, kept, keys
+from nokv.state.store import exclusive_bytes as kept
+from nokv.state.store import flag_index, keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source

@@ -9,35 +9,21 @@ from nokv.errors import InvalidArgument
 from nokv.state import arguments
 from nokv.state.arguments import check_caller
 from nokv.state.context import Context
-from nokv.state.ops import (
-    backup,
+from nokv.state.ops import backup, encryption, maintenance, session, set_lock, tokens
+from nokv.state.ops.attributes import set_attr, set_quota
+from nokv.state.ops.contents import (
     clear_range,
     copy,
-    create,
-    delegate,
-    encryption,
     import_objects,
-    internal,
-    merge,
-    merge_steps,
-    move_to_trash,
-    named_objects,
-    place,
     publish,
     publish_packed,
-    remove,
-    rename,
-    rollback,
-    scope,
-    session,
-    set_attr,
-    set_lock,
-    set_quota,
-    snapshot_clone,
     stage,
-    tokens,
-    write_back,
+    token_uploads,
 )
+from nokv.state.ops.delegations import read_delegations, write_back
+from nokv.state.ops.merging import merge, merge_steps
+from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
+from nokv.state.ops.views import rollback, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
 from nokv.types.commands import (
@@ -104,18 +90,18 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **set_quota.HANDLERS,
     **stage.HANDLERS,
     **session.HANDLERS,
-    **internal.HANDLERS,
+    **maintenance.HANDLERS,
     **backup.HANDLERS,
     **set_lock.HANDLERS,
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,
-    **place.HANDLERS,
-    **delegate.HANDLERS,
+    **place_on_shard.HANDLERS,
+    **read_delegations.HANDLERS,
     **write_back.HANDLERS,
     **merge.HANDLERS,
     **merge_steps.HANDLERS,
     **tokens.HANDLERS,
-    **named_objects.HANDLERS,
+    **token_uploads.HANDLERS,
     **scope.HANDLERS,
     **import_objects.HANDLERS,
     **encryption.HANDLERS,
@@ -132,13 +118,13 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **set_quota.CHECKS,
     **stage.CHECKS,
     **session.CHECKS,
-    **internal.CHECKS,
+    **maintenance.CHECKS,
     **backup.CHECKS,
     **set_lock.CHECKS,
     **snapshot_clone.CHECKS,
     **rollback.CHECKS,
-    **place.CHECKS,
-    **delegate.CHECKS,
+    **place_on_shard.CHECKS,
+    **read_delegations.CHECKS,
     **write_back.CHECKS,
     **merge.CHECKS,
     **merge_steps.CHECKS,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from nokv.errors import GenerationMismatch, NotADirectory, NotFound, PredicateFailed, TooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
-from nokv.state.tree.cover import ANCESTOR, Above
 from nokv.state.tree.resolve import Found, resolve
+from nokv.state.tree.token_cover import ANCESTOR, Above
 from nokv.types.commands import Absent, Exists, GenerationIs, Predicate, VersionIs
 from nokv.types.limits import PREDICATES_MAX
 

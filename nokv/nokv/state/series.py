@@ -16,8 +16,8 @@ from nokv.errors import NokvError
 from nokv.state import dispatch
 from nokv.state.context import Context
 from nokv.state.exactly_once import find_result, keep_result, load_session, store_session
-from nokv.state.ops.delegate import fenced
-from nokv.state.ops.write_back import changed
+from nokv.state.ops.delegations.read_delegations import fenced
+from nokv.state.ops.delegations.write_back import changed
 from nokv.state.store.records import Session
 from nokv.types.commands import Command, Create, Mkdir, Publish, PublishMode, Symlink, Unlink
 from nokv.types.formats import FIRST_STATE_FORMAT

@@ -16,8 +16,8 @@ from nokv.client.files.publish import Published
 from nokv.client.fs import AsyncClient
 from nokv.client.reads import ReadHandle
 from nokv.errors import DeadlineExceeded, NokvError, NotFound, NotReady, Stale
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, session_prefix, volume_prefix
-from nokv.objects.port import ObjectStore
 from nokv.testing.harness import Harness
 from nokv.types.commands import Command
 from nokv.types.events import EventKind

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 from nokv.client.cluster.core import ClientConfig, Core, own_caller
-from nokv.client.cluster.routing import Router, parse_cluster
+from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.fs import AsyncClient
 from nokv.errors import NokvError, Unavailable
 from nokv.types.commands import Command

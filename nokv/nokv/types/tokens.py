@@ -82,7 +82,7 @@ class Token(Strict, frozen=True):
 
 
 class Ticket(Strict, frozen=True):
-    """Lets one token read a range of one object (`nokv.objects.tickets`)."""
+    """Lets one token read a range of one object (`nokv.objects.read_tickets`)."""
 
     offset: int
     length: int

@@ -13,7 +13,7 @@ from nokv.types.formats import FIRST_STATE_FORMAT, encode_at, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import ReadValue
 from nokv.types.results import ErrorFields, Result, ResultValue, StoredResult
-from nokv.wire import released
+from nokv.wire import legacy_errors
 
 T = TypeVar("T")
 
@@ -113,7 +113,7 @@ def fields_of(error: NokvError) -> ErrorFields:
 
 def decode_error(code: int, message: str, hint: str, fields: ErrorFields | None) -> NokvError:
     """Return the error that a node has sent. To its user, a change is one step without a number."""
-    fields = fields or released.error_fields(message, hint)
+    fields = fields or legacy_errors.error_fields(message, hint)
     message = message.removeprefix(_position(fields.operation))
     error = from_wire(code, message, Remedy.__members__.get(fields.remedy, hint))
     error.paths, error.operation, error.predicate = fields.paths, fields.operation, fields.predicate

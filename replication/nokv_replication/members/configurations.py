@@ -11,7 +11,7 @@ from nokv_replication.errors import LogDamaged
 from nokv_replication.frames import EntryKind, decode_entry
 from nokv_replication.identity import Identity, Members
 from nokv_replication.storage.log import Log
-from nokv_replication.storage.skips import Skips
+from nokv_replication.storage.skipped_entries import Skips
 
 _MEMBERS = bytes([EntryKind.MEMBERS])
 

@@ -18,7 +18,7 @@ from nokv_replication.members.configurations import Configurations
 from nokv_replication.ports import Disk
 from nokv_replication.storage.log import Log
 from nokv_replication.storage.segments import KEEP
-from nokv_replication.storage.skips import Skips
+from nokv_replication.storage.skipped_entries import Skips
 from nokv_replication.types import Applied, GroupConfig
 
 _REFUSAL_HOLDS_NS = 10_000_000_000

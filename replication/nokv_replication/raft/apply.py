@@ -15,7 +15,7 @@ from nokv_replication.frames import EntryKind, decode_entry, way_past
 from nokv_replication.ports import Clock, Machine
 from nokv_replication.raft.histogram import Histogram
 from nokv_replication.storage.log import Log
-from nokv_replication.storage.skips import Skips
+from nokv_replication.storage.skipped_entries import Skips
 from nokv_replication.types import (
     Applied,
     Committed,

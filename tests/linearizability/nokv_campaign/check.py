@@ -9,7 +9,7 @@ from typing import Final
 
 from nokv_campaign import histories
 from nokv_campaign.judging import judge, show, table
-from nokv_model.checkers import Verdict
+from nokv_model.linearizability.checkers import Verdict
 
 EXIT: Final = {Verdict.LINEARIZABLE: 0, Verdict.NOT_LINEARIZABLE: 1, Verdict.UNKNOWN: 4}
 EXIT_USAGE: Final = 2

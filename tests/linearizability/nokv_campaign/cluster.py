@@ -20,7 +20,7 @@ from typing import Final
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import HOST, ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports, release_ports
-from nokv.objects.local import TEMPORARY
+from nokv.objects.stores.local import TEMPORARY
 from nokv_campaign import disks
 from nokv_campaign.clients import Clients
 from nokv_campaign.mounts import Mount

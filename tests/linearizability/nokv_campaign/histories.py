@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from nokv_campaign import edn
-from nokv_model.checkers import ABSENT, AnyOf
-from nokv_model.history import FOREVER, Operation
+from nokv_model.linearizability.checkers import ABSENT, AnyOf
+from nokv_model.linearizability.history import FOREVER, Operation
 
 OBJECTS: Final = ("register", "kv", "set")
 _REGISTER: Final = {"read", "write", "cas"}

@@ -9,9 +9,17 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
 from nokv_campaign.histories import History
-from nokv_model.checkers import ABSENT, Found, Verdict, check_set, register, search, text
-from nokv_model.history import FOREVER, Operation
-from nokv_model.violations import minimal, minimal_register, sources
+from nokv_model.linearizability.checkers import (
+    ABSENT,
+    Found,
+    Verdict,
+    check_set,
+    register,
+    search,
+    text,
+)
+from nokv_model.linearizability.history import FOREVER, Operation
+from nokv_model.linearizability.violations import minimal, minimal_register, sources
 
 TIME_S: Final = 590.0
 MEMORY_BYTES: Final = 1900 << 20

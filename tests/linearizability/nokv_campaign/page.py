@@ -16,7 +16,7 @@ from nokv_campaign.record import PROCESSES
 from nokv_campaign.runs import Fault, Run, Verdict
 from nokv_campaign.workloads import WORKLOADS
 from nokv_campaign.workloads.workload import Finding
-from nokv_model.history import FOREVER
+from nokv_model.linearizability.history import FOREVER
 
 WIDTH: Final = 960
 LEFT: Final = 90

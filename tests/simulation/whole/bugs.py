@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
-import nokv.server.worker.collector
+import nokv.server.worker.garbage_collector
 import nokv.state.machine
-import nokv.state.ops.collect
+import nokv.state.ops.gc.collect_objects
 import nokv.state.ops.set_lock
 from nokv.client.watch import Watch
 from nokv_replication.group import Group
@@ -47,11 +47,11 @@ BUGS: dict[str, tuple[Any, str, Any]] = {
         "find_result",
         _forget_result(nokv.state.machine.find_result),
     ),
-    "published uploads swept": (nokv.server.worker.collector, "gaps", _forget_published),
+    "published uploads swept": (nokv.server.worker.garbage_collector, "gaps", _forget_published),
     "no floors": (
-        nokv.state.ops.collect,
+        nokv.state.ops.gc.collect_objects,
         "read_guards",
-        _without_floor(nokv.state.ops.collect.read_guards),
+        _without_floor(nokv.state.ops.gc.collect_objects.read_guards),
     ),
     "lock for two": (nokv.state.ops.set_lock, "is_free", lambda _table, _request: True),
     "watch with a gap": (Watch, "_open_at", _skip_a_version(Watch._open_at)),

@@ -21,14 +21,14 @@ from tests.simulation.whole.loop import CLIENTS, CURRENT, Loop, Process
 
 import nokv
 from nokv.client.cluster.core import Core, own_caller
+from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.routing import Router, parse_cluster
 from nokv.client.fs import AsyncClient
-from nokv.client.placing import SHARDS_FORMAT
+from nokv.client.shard_placement import SHARDS_FORMAT
 from nokv.errors import NokvError, ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import LIST_NAMES_MAX, Data, ObjectInfo, Page
+from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectInfo, Page
 from nokv.objects.retry import RetryingStore, RetryPolicy
+from nokv.objects.stores.memory import MemoryStore
 from nokv.server.config import NodeConfig, load
 from nokv.server.datadir import (
     ClusterFile,

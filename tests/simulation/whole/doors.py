@@ -1,6 +1,6 @@
 """Connections that shard 0's process of a simulated node passes on to another process.
 
-It has what `nokv.server.net.door` does with sockets.
+It has what `nokv.server.net.handoff` does with sockets.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Any
 
 from tests.simulation.whole.loop import CURRENT, Loop
 
-import nokv.server.net.door
+import nokv.server.net.handoff
 import nokv.server.shard.shard
-from nokv.server.net.door import Port
+from nokv.server.net.handoff import Port
 
 DOORS: dict[Path, Door] = {}
 
@@ -59,6 +59,6 @@ def install(loop: Loop) -> None:
         if folder in DOORS:
             DOORS[folder].hear(loop, shard, reason, metrics.decode())
 
-    nokv.server.net.door.pass_on = pass_on
+    nokv.server.net.handoff.pass_on = pass_on
     nokv.server.shard.shard.report = report
     nokv.server.shard.shard.Door = Door  # type: ignore[misc, assignment]

@@ -16,9 +16,9 @@ from nokv.backup.create import create_backup
 from nokv.backup.format import place
 from nokv.backup.manage import verify_stream
 from nokv.client.admin import Admin
-from nokv.client.cluster.routing import Router, parse_cluster
+from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.errors import NokvError
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.server.datadir import MemberAddress
 from nokv.types.commands import EndBackup
 

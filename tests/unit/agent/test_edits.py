@@ -13,7 +13,7 @@ from tests.unit.client.loopback import Cluster
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.edits import Changed
-from nokv.agent.texts import unified
+from nokv.agent.text.replace_diff import unified
 from nokv.cli.main import main
 from nokv.client import AsyncClient
 from nokv.errors import (

@@ -25,7 +25,7 @@ from mcp.shared._httpx_utils import create_mcp_http_client
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.mcp import http
-from nokv.agent.mcp.bearers import Bearers
+from nokv.agent.mcp.token_clients import Bearers
 
 
 @pytest.fixture(scope="module")

@@ -15,10 +15,10 @@ from tests.unit.server.local import VOLUME, LocalShard
 
 from nokv.backup.create import _Attempt, _Replica
 from nokv.backup.format import pieces_of, read_head
-from nokv.backup.gone import state_gone
+from nokv.backup.lost_clusters import state_gone
 from nokv.backup.manage import names_of
 from nokv.errors import ForeignVolume
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.commands import Op
 from nokv.types.reads import BackupsReply, ListBackups, VolumeReply
 from nokv.types.results import Result

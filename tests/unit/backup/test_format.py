@@ -29,7 +29,7 @@ from nokv.backup.manage import check_unmarked, clear, fetch, manifests, marks_of
 from nokv.errors import AlreadyExists, BackupDamaged, BackupGone, NotPermitted
 from nokv.kv.image import LmdbImageSource, source_pieces
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Counters, Position, encode

@@ -12,7 +12,7 @@ from tests.unit.state.shard import VOLUME, at
 from nokv.admin import missing_objects as checking
 from nokv.admin.missing_objects import Missing, fsck
 from nokv.objects.layout import volume_prefix
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.commands import Unlink
 
 

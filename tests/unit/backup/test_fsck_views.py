@@ -13,7 +13,7 @@ from tests.unit.state.viewing import Views, tree
 from nokv.admin.missing_objects import fsck
 from nokv.admin.restore import _reap
 from nokv.errors import VersionNotPinned
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, encode

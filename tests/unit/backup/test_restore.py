@@ -18,12 +18,12 @@ from tests.unit.state.shard import VOLUME
 from nokv.admin import restore as restoring
 from nokv.admin.restore import Restored, restore
 from nokv.backup.format import MANIFEST, Manifest, place
-from nokv.backup.gone import state_gone
+from nokv.backup.lost_clusters import state_gone
 from nokv.backup.manage import marks_of
 from nokv.errors import BackupDamaged, BackupGone, DataDirectoryError, ForeignVolume
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.memory import MemoryStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import NodeConfig, load
 from nokv.server.datadir import lock, read_identity, state_path
 from nokv.state.ops.backup import origin_of

@@ -22,8 +22,8 @@ from nokv.backup.manage import verify_stream
 from nokv.errors import BackupDamaged, NotFound
 from nokv.kv.image import LmdbImageSource, source_pieces
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.memory import MemoryStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import further_shards, read_identity, replication_identity, state_path
 from nokv.server.worker.shards import ShardKeeper

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 from tests.unit.client.loopback import served
 
-from nokv.cli import complaints
+from nokv.cli import error_output
 from nokv.cli.hints import hint_of
 from nokv.cli.main import main
 from nokv.errors import NokvError
@@ -38,7 +38,9 @@ def loopback(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def reported(monkeypatch: pytest.MonkeyPatch) -> list[NokvError]:
     """The errors that commands have printed, so that tests can assert classes and fields."""
     errors: list[NokvError] = []
-    monkeypatch.setattr(complaints, "hint_of", lambda error: errors.append(error) or hint_of(error))
+    monkeypatch.setattr(
+        error_output, "hint_of", lambda error: errors.append(error) or hint_of(error)
+    )
     return errors
 
 

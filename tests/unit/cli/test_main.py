@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from nokv.admin.store import claim
+from nokv.cli.admin.up_down import parse_store
 from nokv.cli.exit_codes import EXIT_BROKEN_PIPE, EXIT_INTERRUPTED
-from nokv.cli.local import parse_store
 from nokv.cli.main import COMMANDS, main
-from nokv.client.cluster import routing
+from nokv.client.cluster import node_routing
 from nokv.default_cluster import default_folder
 from nokv.local.folder import ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports
@@ -128,7 +128,7 @@ def test_an_unreachable_cluster_is_1(capsys: pytest.CaptureFixture[str]) -> None
 def test_a_terminal_shows_what_a_command_waits_for(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(routing, "PATIENCE_S", 0)
+    monkeypatch.setattr(node_routing, "PATIENCE_S", 0)
     line = ["ls", "--cluster", "127.0.0.1:1", "--timeout", "0.5", "/"]
     assert main(line) == 1
     silent = capsys.readouterr().err
@@ -320,7 +320,7 @@ def test_up_takes_over_no_folder_of_the_user(name: str, tmp_path: Path) -> None:
 
 
 def test_up_accepts_as_many_shards_as_a_volume_can_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.cli.local._ephemeral", lambda _: 0)
+    monkeypatch.setattr("nokv.cli.admin.up_down._ephemeral", lambda _: 0)
     assert [main(["up", "--ephemeral", "--shards", count]) for count in ("256", "257")] == [0, 2]
 
 

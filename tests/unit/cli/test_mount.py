@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv.objects.aws import AwsSettings
+from nokv.objects.s3.settings import AwsSettings
 
 
 @pytest.mark.parametrize(

@@ -16,17 +16,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.agent.index.folder import folder as indexes
-from nokv.agent.mcp.tokens import tokens_path
+from nokv.agent.mcp.keys import tokens_path
 from nokv.cli import output
 from nokv.cli.admin.debug import decode, plain, unfolded
-from nokv.cli.complaints import complain
-from nokv.cli.local import _stopped, default_folder, parse_store
-from nokv.cli.namespace.owners import new_mode
-from nokv.cli.status import table
+from nokv.cli.admin.status import table
+from nokv.cli.admin.up_down import _stopped, default_folder, parse_store
+from nokv.cli.error_output import complain
+from nokv.cli.namespace.chmod_chown import new_mode
 from nokv.client.paths import basename, child
 from nokv.errors import ConfigError, NokvError, NotFound, ResultTooLarge, UsageError
 from nokv.local.folder import Store
-from nokv.state.store.naming import told as text_of
+from nokv.state.store.printable import told as text_of
 from nokv.types.values import Attr
 
 NAMES = st.binary(min_size=1, max_size=64).filter(lambda name: b"/" not in name)

@@ -22,16 +22,16 @@ from tests.unit.objects.faults import FaultyStore
 from nokv.client import AsyncClient, ClientConfig, connect
 from nokv.client.connect import Connecting
 from nokv.errors import NokvError, NotLeader, NotReady, SessionExpired, UnknownSession
-from nokv.objects.local import LocalStore
-from nokv.objects.memory import MemoryStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import RpcConfig
 from nokv.server.net.rpc import Call, RpcServer
-from nokv.server.net.tokens import Tokens
+from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.access import allowed
+from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.proposals import Proposals
-from nokv.server.shard.recalls import Recalls
-from nokv.server.shard.watches import Watches
+from nokv.server.shard.watches.streams import Watches
 from nokv.state.machine import StateMachine
 from nokv.state.store.memory import MemoryKV
 from nokv.state.store.records import Position

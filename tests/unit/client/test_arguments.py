@@ -34,12 +34,13 @@ from nokv.client.sync import (
     SyncTrashCan,
     SyncWorkspaces,
 )
-from nokv.client.syncfiles import SyncWatch
+from nokv.client.sync_files import SyncWatch
 from nokv.client.trash import TrashCan
-from nokv.client.views import Snapshots, Workspaces
+from nokv.client.versions.clones_workspaces import Workspaces
+from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import Watch
 from nokv.errors import InvalidArgument, NokvError, Remedy, Unavailable
-from nokv.objects.port import OBJECT_BYTES_MAX
+from nokv.objects.interface import OBJECT_BYTES_MAX
 from nokv.types.commands import Absent, Exists, GenerationIs
 from nokv.types.values import At, Caller
 

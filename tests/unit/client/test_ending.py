@@ -14,7 +14,7 @@ import pytest
 from tests.unit.client.loopback import served
 
 from nokv import connect_sync
-from nokv.client import syncfiles
+from nokv.client import sync_files
 from nokv.errors import CursorTooOld
 
 SUSPENDED = """
@@ -142,8 +142,8 @@ def test_a_signal_at_any_time_leaves_no_lock_behind(address: str) -> None:
 def test_a_closed_writer_is_collected_after_its_module(address: str, mode, monkeypatch) -> None:
     with connect_sync(address) as fs, fs.open("/collected", mode) as file:
         pass
-    for name in [one for one in vars(syncfiles) if not one.startswith("__")]:
-        monkeypatch.setattr(syncfiles, name, None)  # as Python does at exit
+    for name in [one for one in vars(sync_files) if not one.startswith("__")]:
+        monkeypatch.setattr(sync_files, name, None)  # as Python does at exit
     file.__del__()
     assert file.closed
 
@@ -177,4 +177,4 @@ file.write(bytes(9 << 20))
 """
     command = [sys.executable, "-c", program, address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert (done.returncode, done.stderr) == (0, syncfiles.LOST % "/left" + "\n")
+    assert (done.returncode, done.stderr) == (0, sync_files.LOST % "/left" + "\n")

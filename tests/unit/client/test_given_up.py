@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.unit.client.copying.test_copies import many_chunks
 from tests.unit.client.files.test_bodies import blocks, noise, run
 from tests.unit.client.loopback import Cluster, Fault, cluster
-from tests.unit.client.test_copies import many_chunks
 
 from nokv.client import AsyncClient
 from nokv.client.cluster import command_stream, session
 from nokv.client.cluster.session import Session
-from nokv.client.files import publish, segments
+from nokv.client.files import publish, segmented_upload
 from nokv.client.files.file_objects import AsyncWriter
 from nokv.errors import DeadlineExceeded, NotReady, SessionExpired, WindowFull
 from nokv.state.ops.session import load_session
@@ -267,8 +267,8 @@ class Staging:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, local: Path) -> None:
         monkeypatch.setattr(publish, "ATOMIC_BYTES", 1)
-        monkeypatch.setattr(segments, "SEGMENT_BYTES", BLOCK_BYTES)
-        monkeypatch.setattr("nokv.state.ops.copy.COPY_CHUNKS_MAX", 2)
+        monkeypatch.setattr(segmented_upload, "SEGMENT_BYTES", BLOCK_BYTES)
+        monkeypatch.setattr("nokv.state.ops.contents.copy.COPY_CHUNKS_MAX", 2)
         self.local = local / "local"
         with self.local.open("wb") as file:
             file.truncate(BLOCK_BYTES + 1)

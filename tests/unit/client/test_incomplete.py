@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.merging.watching import step_limit
-from tests.unit.client.merging.scene import COPY, REPO, Scene, in_scene
+from tests.unit.client.versions.merging.scene import COPY, REPO, Scene, in_scene
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.calls import change

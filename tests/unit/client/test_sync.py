@@ -32,10 +32,9 @@ from nokv.agent import Verbs
 from nokv.client import AsyncClient, ClientConfig, PinnedView, SnapshotView
 from nokv.client.buckets.sources import Sources
 from nokv.client.files.file_objects import AsyncReader
-from nokv.client.placing import ShardSet
 from nokv.client.readonly import CHANGES
 from nokv.client.reads import ReadHandle
-from nokv.client.runs import Runs
+from nokv.client.shard_placement import ShardSet
 from nokv.client.sync import (
     Client,
     SyncPinnedView,
@@ -52,7 +51,9 @@ from nokv.client.sync import (
 )
 from nokv.client.tokens import Tokens
 from nokv.client.trash import TrashCan
-from nokv.client.views import Snapshots, Workspaces
+from nokv.client.versions.clones_workspaces import Workspaces
+from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -63,7 +64,7 @@ from nokv.errors import (
     Stale,
     Unavailable,
 )
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 
 T = TypeVar("T")
 

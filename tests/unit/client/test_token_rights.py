@@ -10,7 +10,7 @@ import pytest
 from tests.unit.agent.reserving import cluster
 
 from nokv import errors
-from nokv.state.tree import foreign
+from nokv.state.tree import other_owners
 from nokv.types.values import ACCESS_LIST, Caller
 
 
@@ -92,7 +92,7 @@ async def test_a_rollback_leaves_the_changes_of_others(root, user):
     await user.rename("/w/conf", "/w/moved")
     await user.publish("/w/tmp/own", {"a": b"1", "b": b"2"})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(foreign, "FOREIGN_SEARCH_MAX", 2)
+        patch.setattr(other_owners, "FOREIGN_SEARCH_MAX", 2)
         with pytest.raises(errors.ResultTooLarge):
             await user.rollback("/w", "s")
     await user.rollback("/w", "s")

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from tests.unit.client.loopback import VOLUME
-from tests.unit.server.net.test_tokens import confirming_often, in_loop, with_token
+from tests.unit.server.net.test_token_auth import confirming_often, in_loop, with_token
 
 from nokv.client import Watch
 from nokv.errors import (
@@ -21,9 +21,9 @@ from nokv.errors import (
     Stale,
 )
 from nokv.objects.layout import BLOCKS_PREFIX, format_name, parse_name
-from nokv.server.shard import watches
-from nokv.server.worker.collector import Collector
-from nokv.server.worker.private_copies import PrivateCopies
+from nokv.server.shard.watches import streams
+from nokv.server.worker.expired_copies import PrivateCopies
+from nokv.server.worker.garbage_collector import Collector
 from nokv.types.limits import TOKEN_KEEP_NS
 from nokv.types.tokens import ListNamed, NamedReply
 from nokv.types.values import At, InodeFlag
@@ -205,7 +205,7 @@ async def test_a_watch_follows_its_scope_and_shows_nothing_outside(how: str) -> 
 
 @in_loop
 async def test_a_watch_needs_a_scope_and_ends_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "WATCHES_PER_TOKEN_MAX", 1)
+    monkeypatch.setattr(streams, "WATCHES_PER_TOKEN_MAX", 1)
     async with with_token() as (running, operator, secret), running.connect(token=secret) as fs:
         connection = await fs.core.router.find_leader(20)
 
@@ -244,7 +244,7 @@ async def test_the_sweep_deletes_only_what_a_publish_has_left_out(monkeypatch) -
     async def stored() -> set[str]:
         return {one.name for one in (await running.store.list(BLOCKS_PREFIX)).objects}
 
-    monkeypatch.setattr("nokv.state.ops.named_objects.PAGE_MAX", 2)
+    monkeypatch.setattr("nokv.state.ops.contents.token_uploads.PAGE_MAX", 2)
     async with with_token() as (running, operator, secret):
         async with running.connect(token=secret) as fs:
             await fs.write_bytes("/a/w/big", b"1" * (5 << 20))

@@ -264,7 +264,9 @@ def test_a_file_too_large_for_one_copy_reaches_another_view(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(fs: AsyncClient, _: Cluster) -> None:
-        monkeypatch.setattr("nokv.state.ops.copy._read_whole", Mock(side_effect=CopyTooLarge("")))
+        monkeypatch.setattr(
+            "nokv.state.ops.contents.copy._read_whole", Mock(side_effect=CopyTooLarge(""))
+        )
         await fs.workspaces.create("/w")
         entry = await fs.trash.put("/d/in/f")
         assert entry is not None

@@ -9,7 +9,7 @@ from tests.unit.client.loopback import Cluster, client, cluster
 
 from nokv.client import Change, ClientConfig, Watch
 from nokv.client.sync import Owner, connect_sync
-from nokv.client.syncfiles import SyncWatch
+from nokv.client.sync_files import SyncWatch
 from nokv.client.watch import WINDOW_BYTES_MAX
 from nokv.errors import (
     CursorTooOld,
@@ -21,7 +21,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.server.net import rpc
-from nokv.server.shard import watches
+from nokv.server.shard.watches import streams
 from nokv.types.commands import TrimEvents
 from nokv.types.values import Caller
 from nokv.types.watch import WATCH_WINDOW_BYTES_MIN
@@ -442,7 +442,7 @@ def test_the_port_counts_streams_apart_from_requests() -> None:
 
 @pytest.mark.parametrize(("entries", "path"), [(2, "/jobs/job"), (1, None)])
 def test_a_file_that_had_hard_links_has_its_path(monkeypatch, entries, path) -> None:
-    monkeypatch.setattr(watches, "SEARCH_ENTRIES", entries)
+    monkeypatch.setattr(streams, "SEARCH_ENTRIES", entries)
 
     async def main() -> None:
         async with client() as (_, fs):

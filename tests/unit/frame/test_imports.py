@@ -19,6 +19,7 @@ VOCABULARY = {"nokv.types", "nokv.errors"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
     "nokv._signals": set(),
+    "nokv.concurrency": {"nokv.errors"},
     "nokv.types": set(),
     "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},
@@ -29,8 +30,9 @@ ARROWS: dict[str, set[str]] = {
     # The log holds encoded commands, so the state machine decodes; the encoding is pure too.
     "nokv.state": VOCABULARY | {"nokv.wire"},
     "nokv.kv": VOCABULARY | {"nokv.state"},
-    "nokv.objects": VOCABULARY | {"nokv.variables"},
-    "nokv.client": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.default_cluster"},
+    "nokv.objects": VOCABULARY | {"nokv.concurrency", "nokv.variables"},
+    "nokv.client": VOCABULARY
+    | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster"},
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.user_folders"},
@@ -40,7 +42,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv.mounts": {"nokv.errors"},
     "nokv_fuse": VOCABULARY
     | {"nokv._signals", "nokv.wire", "nokv.objects", "nokv.client", "nokv.monitoring"}
-    | {"nokv.mounts"},
+    | {"nokv.concurrency", "nokv.mounts"},
     # The driver for Kubernetes runs `nokv mount` as a program. It also creates the certificates.
     "nokv_csi": VOCABULARY
     | {"nokv", "nokv.wire", "nokv.client", "nokv.monitoring", "nokv.mounts", "nokv.admin"}
@@ -53,7 +55,7 @@ ARROWS: dict[str, set[str]] = {
     # The worker process of a node talks RPC like any client, through the client's connection.
     "nokv.server": VOCABULARY
     | {"nokv._guard", "nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}
-    | {"nokv._signals", "nokv_replication", "nokv.backup", "nokv.monitoring"},
+    | {"nokv._signals", "nokv.concurrency", "nokv_replication", "nokv.backup", "nokv.monitoring"},
     # Beside the running nodes: new data directories, certificates, checks of a volume.
     "nokv.admin": VOCABULARY
     | {"nokv.wire", "nokv.state", "nokv.kv", "nokv.objects", "nokv.client"}

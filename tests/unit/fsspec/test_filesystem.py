@@ -20,7 +20,7 @@ import pytest
 
 import nokv
 from nokv import errors
-from nokv.client.copies import ROOM_BYTES
+from nokv.client.files.quota_check import ROOM_BYTES
 from nokv.fsspec import NokvFileSystem
 from nokv.types.commands import Atomic, Clone, Op, Publish, RemoveTree, Rename
 from nokv.types.values import Caller
@@ -269,9 +269,9 @@ def test_bodies_over_the_limit_of_one_read(
 ) -> None:
     body = bytes(range(256)) * 50_000
     fs.pipe("/f", body)
-    monkeypatch.setattr("nokv.objects.read.READ_BYTES_MAX", 5_000_000)
+    monkeypatch.setattr("nokv.objects.transfer.read.READ_BYTES_MAX", 5_000_000)
     monkeypatch.setattr("nokv.fsspec.filesystem.READ_BYTES_MAX", 5_000_000)
-    monkeypatch.setattr("nokv.client.syncfiles.READ_BYTES_MAX", 5_000_000)
+    monkeypatch.setattr("nokv.client.sync_files.READ_BYTES_MAX", 5_000_000)
     assert fs.cat("/f") == body
     assert fs.cat(["/f"]) == {"/f": body}
     assert fs.cat_file("/f", 7) == body[7:]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.unit.client.loopback import served
-from tests.unit.server.net.test_tokens import confirming_often
+from tests.unit.server.net.test_token_auth import confirming_often
 from tests.unit.wire.samples import sample
 
 import nokv

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nokv.client.files.packing import spread
+from nokv.client.files.range_packing import spread
 from nokv.types.commands import Publish, PublishMode, SetAttr
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.values import At, Attr, ChunkMap, Extent, ObjectPart

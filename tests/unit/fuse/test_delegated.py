@@ -18,7 +18,7 @@ from tests.unit.rules import Rule
 
 from nokv.client import AsyncClient
 from nokv.errors import Delegated, NokvError
-from nokv.server.shard.recalls import Recalls
+from nokv.server.shard.delegation_recalls import Recalls
 from nokv.types.delegations import LEASE_S, QUIET_S, GetDelegation
 from nokv.types.reads import (
     BodyMap,

@@ -31,7 +31,7 @@ from nokv.errors import (
     QuotaExceeded,
     Stale,
 )
-from nokv.objects.port import Data
+from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW, Atomic, Publish, PublishMode, SetAttr
 from nokv.types.limits import EXTENTS_PER_CHUNK_MAX, FILE_BYTES_MAX
 from nokv.types.values import At, ChunkMap, Extent, InodeFlag

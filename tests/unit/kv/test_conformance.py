@@ -20,8 +20,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from nokv.kv.digest import SCAN_END, combine, digest
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import KEY_BYTES_MAX
 
 FAMILIES = (Family.META, Family.DENTRY, Family.EVENT)
 ALPHABET = b"\x00\x01a\xfe\xff"

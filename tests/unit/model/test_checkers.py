@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
-from nokv_model.checkers import ABSENT, Verdict, check, register, text
-from nokv_model.history import FOREVER, Operation, Recorder, load, operations
+from nokv_model.linearizability.checkers import ABSENT, Verdict, check, register, text
+from nokv_model.linearizability.history import FOREVER, Operation, Recorder, load, operations
 
 LINEARIZABLE, NOT, UNKNOWN = Verdict.LINEARIZABLE, Verdict.NOT_LINEARIZABLE, Verdict.UNKNOWN
 

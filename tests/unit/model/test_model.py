@@ -10,7 +10,7 @@ from nokv.types import reads as r
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import AtomicDone, Leased, Made, Pinned, Published, Result, SessionOpened
 from nokv.types.values import At, Caller, ChunkMap, Extent, Lease, Marks, ObjectPart, Volume
-from nokv_model.body import ObjectName, Run, cut, effective, merge
+from nokv_model.core.body import ObjectName, Run, cut, effective, merge
 from nokv_model.model import Model
 from nokv_model.reads import stored_chunks
 

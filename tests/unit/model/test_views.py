@@ -31,8 +31,8 @@ from nokv.types.views import (
     ViewsReply,
     WorkspaceCreate,
 )
-from nokv_model import views
-from nokv_model.body import ObjectName
+from nokv_model.core.body import ObjectName
+from nokv_model.ops import views
 
 SECOND_NS = 1_000_000_000
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nokv.objects.upload import UploadedBody
+from nokv.objects.transfer.upload import UploadedBody
 from nokv.types.values import ChunkMap, StoredChunk, StoredExtent, StoredObject
 
 VOLUME = "0123456789abcdef" * 2

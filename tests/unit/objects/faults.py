@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from nokv.errors import ObjectStoreError, ObjectStoreUnavailable
-from nokv.objects.port import LIST_NAMES_MAX, Data, ObjectInfo, ObjectStore, Operation, Page
+from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectInfo, ObjectStore, Operation, Page
 
 
 @dataclass(slots=True)

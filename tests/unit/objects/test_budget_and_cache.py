@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from nokv.objects.budget import ByteBudget
-from nokv.objects.cache import BlockCache
+from nokv.objects.cache.memory import BlockCache
+from nokv.objects.memory_budget import ByteBudget
 
 
 def test_a_budget_is_never_exceeded_and_ends_empty() -> None:

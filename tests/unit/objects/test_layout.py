@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.errors import InvalidArgument, ObjectCorrupt
+from nokv.objects.interface import check_name, check_prefix
 from nokv.objects.layout import (
     ObjectName,
     check_volume_id,
@@ -22,7 +23,6 @@ from nokv.objects.layout import (
     verify,
     volume_prefix,
 )
-from nokv.objects.port import check_name, check_prefix
 from nokv.types.limits import SUM_BYTES
 
 VOLUME = "00112233445566778899aabbccddeeff"

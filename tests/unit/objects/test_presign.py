@@ -19,10 +19,10 @@ from botocore.credentials import Credentials
 from tests.unit.objects.s3_mock import Answer, Authority, Request, S3Mock, error, s3_mock
 
 from nokv.objects import presign
-from nokv.objects.http import REUSED_BYTES_MIN, HttpClient
 from nokv.objects.presign import Flaws, Presigner, probe
-from nokv.objects.s3 import S3Store
-from nokv.objects.volume import claim_volume
+from nokv.objects.s3.presigned_client import REUSED_BYTES_MIN, HttpClient
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.net.own_node import OwnNode
 from nokv.server.signer.sources import SignerSources
 from nokv.server.signer.store import SignerStore
@@ -219,7 +219,7 @@ def test_credentials_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
             await presigner.refresh()
             assert f"Token={token}&" in presigner.put("b", 1).url
 
-    monkeypatch.setattr("nokv.objects.aws.CREDENTIALS_S", 0.0)
+    monkeypatch.setattr("nokv.objects.s3.settings.CREDENTIALS_S", 0.0)
     asyncio.run(run())
 
 

@@ -18,9 +18,9 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import Data, Operation
+from nokv.objects.interface import Data, Operation
 from nokv.objects.retry import RetryingStore, RetryPolicy
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.limits import BLOCK_BYTES
 
 PACKET_BYTES = 64 * 1024

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from nokv.monitoring.exposition import Exposition, Histogram
-from nokv.server.metrics import raft_metrics
+from nokv.server.replication_metrics import raft_metrics
 from nokv_replication import (
     Applied,
     DurationHistogram,

@@ -12,13 +12,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nokv.admin import founding, start
+from nokv.admin import initial_members, start
 from nokv.admin.init import StoreSpec
 from nokv.backup.first_start import check_first_start
 from nokv.errors import BackupGone, ConfigError, DataDirectoryError
 from nokv.local.ports import free_ports, release_ports
-from nokv.objects.local import LocalStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import Endpoint, LogConfig, NodeConfig, RpcConfig
 from nokv.server.datadir import MemberAddress, read_identity
 
@@ -152,10 +152,10 @@ def test_of_two_records_none_is_accepted(places: Places) -> None:
 
     async def add() -> None:
         store, cluster = LocalStore(places.wanted.store.bucket), places.wanted.cluster
-        (first,) = await founding.foundings(store, cluster)
+        (first,) = await initial_members.foundings(store, cluster)
         earlier = msgspec.structs.replace(first.founders[0], incarnation=1)
         late = msgspec.structs.replace(first, founders=(earlier, *first.founders[1:]))
-        await founding.record(store, cluster, late)
+        await initial_members.record(store, cluster, late)
         await store.close()
 
     asyncio.run(add())

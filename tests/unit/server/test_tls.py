@@ -22,11 +22,11 @@ from tests.unit.server.test_init import init_first
 
 from nokv.admin import certs
 from nokv.admin.init import checked_members
-from nokv.client.cluster import routing
+from nokv.client.cluster import node_routing
 from nokv.errors import ConfigError, Forbidden, NotReady, Unavailable, WrongCluster
 from nokv.server.config import RpcConfig, TlsConfig, load
 from nokv.server.datadir import MemberAddress
-from nokv.server.net import acceptor
+from nokv.server.net import tls_acceptor
 from nokv.server.net.rpc import STRANGER_BYTES_MAX, Call, RpcServer
 from nokv.server.tls import CurrentTls, NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
@@ -453,24 +453,24 @@ def test_a_new_client_does_not_wait_with_wrong_settings(folder, authority, monke
 
     async def test(_server: RpcServer, address: str) -> None:
         wrong = files(folder, "client-somebody", "theirs", ca=authority)
-        router = routing.Router([address], tls=client_context(wrong) if authority else None)
+        router = node_routing.Router([address], tls=client_context(wrong) if authority else None)
         with pytest.raises(Unavailable):
             await asyncio.wait_for(router.start(1e5), 30)
         await router.close()
 
-    monkeypatch.setattr(routing, "TLS_PATIENCE_S", 0.0)
+    monkeypatch.setattr(node_routing, "TLS_PATIENCE_S", 0.0)
     run(folder, test)
 
 
 def test_why_a_handshake_failed_is_never_empty() -> None:
     for error in (ConnectionResetError(), ConnectionAbortedError(), TimeoutError(), OSError()):
-        assert len(acceptor.why(error)) > 4
-    assert "another authority" in acceptor.why(ConnectionResetError())
+        assert len(tls_acceptor.why(error)) > 4
+    assert "another authority" in tls_acceptor.why(ConnectionResetError())
 
 
 @pytest.mark.allow_logs("a TLS handshake failed")
 def test_handshakes_are_bounded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acceptor, "HANDSHAKES_MAX", 8)
+    monkeypatch.setattr(tls_acceptor, "HANDSHAKES_MAX", 8)
 
     async def test(server: RpcServer, address: str) -> None:
         host, _, port = address.rpartition(":")

@@ -17,14 +17,14 @@ from tests.unit.state.shard import VOLUME, at
 
 from nokv.admin import fsck
 from nokv.admin.fsck import Report, check_volume
+from nokv.backup.compare_replicas import Comparison
 from nokv.backup.epochs import tell_epoch
-from nokv.backup.gone import state_gone
-from nokv.backup.replicas import Comparison
+from nokv.backup.lost_clusters import state_gone
 from nokv.client.cluster.core import Core
 from nokv.errors import NotPermitted
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader
 from nokv.objects.layout import ObjectName, format_name, sums_of
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, Usage, encode

@@ -9,7 +9,7 @@ from tests.unit.state.shard import Shard
 from nokv.state.context import DIRECTORY, S_IFMT
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import (
     Dentry,
     Inode,

@@ -8,8 +8,8 @@ from nokv.errors import NokvError, from_wire
 from nokv.state.machine import StateMachine
 from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import KV
 from nokv.state.store.records import Counters, Position, encode
 from nokv.types.commands import (
     COMMAND_FORMAT,

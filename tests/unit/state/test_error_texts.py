@@ -6,7 +6,7 @@ import pytest
 from tests.unit.state.shard import Shard, at
 
 from nokv.errors import AlreadyExists, NokvError
-from nokv.state import format1
+from nokv.state import format1_errors
 from nokv.types.commands import Atomic, Mkdir
 from nokv.types.results import Result
 from nokv.types.views import SnapshotDelete
@@ -72,6 +72,6 @@ def test_format_1_keeps_its_texts() -> None:
 
 
 def test_a_name_that_looks_like_a_template_is_only_a_name() -> None:
-    for template in format1.TEXTS:
+    for template in format1_errors.TEXTS:
         error = AlreadyExists(template)
-        assert format1.restore_text(error) is error
+        assert format1_errors.restore_text(error) is error

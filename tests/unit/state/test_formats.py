@@ -16,7 +16,7 @@ from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.datadir import state_path
 from nokv.state.check.invariants import check as check_invariants
 from nokv.state.machine import Incompatible, StateMachine
-from nokv.state.ops import internal
+from nokv.state.ops import maintenance
 from nokv.state.store.families import Family
 from nokv.state.store.keys import COUNTERS
 from nokv.state.store.memory import MemoryKV
@@ -182,7 +182,7 @@ def test_it_never_falls() -> None:
 
 
 def test_what_follows_in_the_entry_is_of_the_new_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (formats, internal):
+    for module in (formats, maintenance):
         monkeypatch.setattr(module, "STATE_FORMAT", NEXT)
     machine = StateMachine(MemoryKV())
     assert result_codec.decode(entry(machine, RaiseFormat(NEXT))[0]).code == 0

@@ -13,8 +13,8 @@ from nokv.kv.digest import digest
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.state.machine import StateMachine
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import KV
 from nokv.state.store.records import Position
 from nokv.types.commands import Command, SetAttr
 from nokv.types.formats import STATE_FORMAT

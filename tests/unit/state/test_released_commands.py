@@ -11,7 +11,7 @@ from nokv.state.store.families import Family
 from nokv.types.formats import RELEASED_FORMATS
 from nokv.types.results import Result
 from nokv.wire.codec import decode_command, result_codec
-from nokv.wire.released import error_fields
+from nokv.wire.legacy_errors import error_fields
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 

@@ -74,7 +74,7 @@ def test_reservations_are_bounded() -> None:
 
 FOLLOWER = """
 import signal, sys
-from nokv.local.lifeline import follow
+from nokv.local.exit_with_parent import follow
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 follow(int(sys.argv[1]))
 print("follows", flush=True)

@@ -17,10 +17,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from nokv.agent.index.field_sets import Sets
 from nokv.agent.index.fields.formats import Rules, format_of
 from nokv.agent.index.fields.values import Extracted
 from nokv.agent.index.schema import ROWS, connect, insert
-from nokv.agent.index.sets import Sets
 from nokv.errors import ResultTooLarge
 from nokv.types.events import EventKind
 from nokv.types.reads import DirEntry, DirPage, Event, EventsReply, SeenInode

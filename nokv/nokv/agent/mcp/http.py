@@ -22,9 +22,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from nokv.agent.mcp.bearers import Bearers
+from nokv.agent.mcp.keys import find
 from nokv.agent.mcp.server import CALL_S, MESSAGE_BYTES_MAX, WRITE, batch_of, make_server
-from nokv.agent.mcp.tokens import find
+from nokv.agent.mcp.token_clients import Bearers
 from nokv.agent.verbs import Verbs
 from nokv.client import AsyncClient
 from nokv.errors import ConfigError, NokvError, TokenRefused

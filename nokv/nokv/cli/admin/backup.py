@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from nokv.cli import output
+from nokv.cli.admin.up_down import add_kms_key, add_store, parse_store
 from nokv.cli.arguments import add_action, add_cluster, add_flag, duration_ns
-from nokv.cli.complaints import complain
 from nokv.cli.connection import (
     add_gone,
     add_node,
@@ -26,8 +26,8 @@ from nokv.cli.connection import (
     set_for_operators,
     with_client,
 )
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.local import add_kms_key, add_store, parse_store
 from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, ObjectMissing, UsageError
 from nokv.types.reads import BackupRow, BackupsReply, ListBackups
 from nokv.types.values import Volume
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from nokv.backup.format import Manifest
     from nokv.client.fs import AsyncClient
     from nokv.local.folder import Store
-    from nokv.objects.port import ObjectStore
+    from nokv.objects.interface import ObjectStore
     from nokv.types.sources import Source
 
 OF_A_COPY: Final = "of a restored cluster that has not adopted the volume"
@@ -183,7 +183,7 @@ def _run_list(options: argparse.Namespace) -> int:
 
 async def _list_stored(options: argparse.Namespace) -> int:
     """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
-    from nokv.backup.gone import unadopted
+    from nokv.backup.lost_clusters import unadopted
     from nokv.backup.manage import manifests
 
     store = await _store_of(options)
@@ -275,7 +275,7 @@ async def _examined(
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.backup.release import end_backup
+    from nokv.backup.adopt_reclaim import end_backup
 
     core = fs.core
     rows = [
@@ -314,7 +314,7 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
     Raises:
         UsageError: no store is given, and no cluster can be asked.
     """
-    from nokv.objects.open import open_store
+    from nokv.objects.stores.open import open_store
 
     if options.store:
         return open_store(_store_named(options))
@@ -390,7 +390,7 @@ async def _verified(options: argparse.Namespace) -> int:
 
 def _tell_other_store(options: argparse.Namespace, volume: Volume) -> None:
     """Warn if the backup is read from another store than the volume's own."""
-    from nokv.objects.addresses import without_bucket
+    from nokv.objects.s3.bucket_urls import without_bucket
 
     if not options.store:
         return
@@ -404,9 +404,9 @@ def _tell_other_store(options: argparse.Namespace, volume: Volume) -> None:
 
 async def _restore(options: argparse.Namespace) -> int:
     from nokv.admin.restore import restore
-    from nokv.backup.gone import unadopted
+    from nokv.backup.lost_clusters import unadopted
     from nokv.backup.manage import verify_stream
-    from nokv.objects.open import open_store
+    from nokv.objects.stores.open import open_store
     from nokv.server.config import load
 
     config = load(options.config, {})

@@ -1,4 +1,4 @@
-"""`nokv gc` and `nokv fsck`: garbage collection, and checks of a whole volume.
+"""`nokv gc`: show what garbage collection waits for, and run it.
 
 Exit codes of `nokv fsck`: 0 clean, 3 repaired, 4 damaged, 1 the check failed.
 """
@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import tempfile
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -18,7 +16,7 @@ from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, count, seconds
 from nokv.cli.connection import own_cluster, set_for_operators
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.errors import NotPermitted, Unavailable, UsageError
+from nokv.errors import NotPermitted, Unavailable
 from nokv.types.commands import Op
 from nokv.types.gc import (
     GetPendingDrops,
@@ -37,16 +35,11 @@ from nokv.types.reads import GetOrigin, OriginReply, Read
 from nokv.types.results import Result
 
 if TYPE_CHECKING:
-    from nokv.admin.fsck import Report
     from nokv.client.cluster.core import Core
     from nokv.client.fs import AsyncClient
-    from nokv.server.worker.collector import Collector, Orphan
+    from nokv.server.worker.garbage_collector import Collector, Orphan
     from nokv.wire.rpc import GcStatus
 
-EXIT_REPAIRED: Final = 3
-"""Exit code of `nokv fsck --repair` if all damage was repaired."""
-EXIT_DAMAGED: Final = 4
-"""Exit code of `nokv fsck` if damage remains."""
 POLL_S: Final = 0.2
 SILENT_MS: Final = 10_000
 """A worker that has not reported for this long is a problem."""
@@ -79,24 +72,6 @@ def add_gc(parser: argparse.ArgumentParser) -> None:
         add_flag(action, "--json", "print one JSON object per line")
 
 
-def add_fsck(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of `nokv fsck`."""
-    parser.epilog = (
-        f"Exit codes: 0 clean, {EXIT_REPAIRED} all damage was repaired, {EXIT_DAMAGED} damaged, "
-        f"{EXIT_FAILED} the check did not finish."
-    )
-    set_for_operators(parser, _fsck)
-    add_flag(
-        parser, "--deep", "also read and verify the content of every file, and find leaked objects"
-    )
-    add_flag(parser, "--repair", "with --deep: delete leaked objects")
-    parser.add_argument(
-        "--scratch", type=Path, metavar="DIRECTORY",
-        help="where to store a temporary copy of the metadata (default: the system's)",
-    )  # fmt: skip
-    add_flag(parser, "--json", "print one JSON object")
-
-
 # ---------------------------------------------------------------- the cluster
 
 
@@ -116,7 +91,7 @@ def _each_shard(
     return run
 
 
-def _shard(number: int) -> str:
+def shard_label(number: int) -> str:
     """Return the beginning of a line about a shard."""
     return f"shard {number}: " if number else ""
 
@@ -260,7 +235,7 @@ async def _pending(core: Core, options: argparse.Namespace) -> int:
             if options.json:
                 _line(core, _drop_fields(row, page.cluster_ns))
             else:
-                print(_shard(core.shard) + _drop_line(row, page.cluster_ns))
+                print(shard_label(core.shard) + _drop_line(row, page.cluster_ns))
         after, more = page.after, page.more
         left -= len(page.rows)
     if more and not options.json:
@@ -321,7 +296,7 @@ async def _pending_sessions(core: Core, options: argparse.Namespace, grace_ns: i
                 _line(core, _session_fields(row))
             else:
                 text = _session_text(row, page.cluster_ns)
-                print(f"{_shard(core.shard)}session {row.session:016x}: {text}")
+                print(f"{shard_label(core.shard)}session {row.session:016x}: {text}")
             after = row.session
         more = page.more
         left -= len(page.rows)
@@ -353,9 +328,9 @@ def _session_fields(row: WaitingSession) -> dict[str, Any]:
 
 
 async def _orphans(core: Core, options: argparse.Namespace) -> int:
-    from nokv.backup.gone import check_not_gone
-    from nokv.objects.port import DELETE_NAMES_MAX
-    from nokv.server.worker.collector import Collector
+    from nokv.backup.lost_clusters import check_not_gone
+    from nokv.objects.interface import DELETE_NAMES_MAX
+    from nokv.server.worker.garbage_collector import Collector
 
     if not (await core.read(GetOrigin(), OriginReply)).adopted:
         message = "the restored volume is not adopted: its original may need these objects"
@@ -415,72 +390,3 @@ def _orphan_fields(orphan: Orphan) -> dict[str, Any]:
         "watermark": session.watermark,
         "proof": _proof(orphan),
     }
-
-
-# ---------------------------------------------------------------- fsck
-
-
-async def _fsck(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.admin.fsck import check_volume
-
-    if options.repair and not options.deep:
-        raise UsageError("--repair needs --deep", hint="nokv fsck --deep --repair")
-    store = await fs.core.object_store()
-    own = await own_cluster(fs.core, options)
-    with tempfile.TemporaryDirectory(prefix="nokv-fsck-", dir=options.scratch) as folder:
-        report = await check_volume(
-            fs.core, store, Path(folder), cluster=own, deep=options.deep, repair=options.repair
-        )
-    if options.json:
-        output.line(_report_fields(report))
-    else:
-        _print_report(report, deep=options.deep)
-    if report.damaged:
-        return EXIT_DAMAGED
-    if report.unreachable:
-        return EXIT_FAILED
-    return EXIT_REPAIRED if report.repaired else 0
-
-
-def _report_fields(report: Report) -> dict[str, Any]:
-    fields = msgspec.structs.asdict(report)
-    fields["findings"] = [finding._asdict() for finding in report.findings]
-    fields["uncompared"] = [one._asdict() for one in report.uncompared]
-    fields["unreachable"] = [one._asdict() for one in report.unreachable]
-    return {**fields, "damaged": report.damaged}
-
-
-def _print_report(report: Report, *, deep: bool) -> None:
-    for finding in report.findings:
-        print(f"{_shard(finding.shard)}{finding.kind}: {finding.what}: {finding.detail}")
-        for path in finding.paths + finding.holders:
-            print(f"  in {output.shown(path)}")
-    for one in report.unreachable:
-        print(f"source {one.what} was not checked completely: {one.detail}")
-    for one in report.uncompared:
-        print(f"{_shard(one.shard)}{one.what} was not compared with the others: {one.detail}")
-    told = len(report.findings)
-    if sum(report.counts.values()) > told:
-        print(f"... and {sum(report.counts.values()) - told} more")
-    shards = f"{report.shards} shards, " if report.shards > 1 else ""
-    print(
-        f"version {report.version}: {shards}{output.plural(report.inodes, 'inode')}, "
-        f"{output.plural(report.objects, 'object')} of {output.size(report.size_bytes)}"
-        + (f", {report.read} read and verified" if deep else "")
-    )
-    for number, what in (
-        (report.foreign, "imported from other buckets, without checksums"),
-        (report.waiting, "of abandoned uploads waiting for the collector"),
-        (report.in_flight, "of uploads in progress"),
-        (report.unjudged, "without a known owner" + ("" if deep else ": check them with --deep")),
-    ):
-        if number:
-            print(f"{output.plural(number, 'object')} {what}")
-    if report.repaired:
-        print(f"{output.plural(report.repaired, 'leaked object')} deleted")
-    if report.damaged and report.counts.keys() == {"leaked"}:
-        print("leaked objects only take space: delete them with nokv fsck --deep --repair")
-    if "imported" in report.counts:
-        print("bring imported directories up to date with nokv import --refresh")
-    undamaged = "incomplete" if report.unreachable else "repaired" if report.repaired else "clean"
-    print("damaged" if report.damaged else undamaged)

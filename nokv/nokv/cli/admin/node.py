@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
+from nokv.cli.admin.up_down import add_kms_key, new_store
 from nokv.cli.arguments import add_action
-from nokv.cli.local import add_kms_key, new_store
 from nokv.errors import DataDirectoryError, UsageError
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _members(options: argparse.Namespace) -> list[MemberAddress]:
 
 def add_init(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv init`."""
-    from nokv.cli.local import add_store
+    from nokv.cli.admin.up_down import add_store
 
     _add_config(parser)
     _add_settings(parser)
@@ -169,7 +169,7 @@ def _serve(options: argparse.Namespace) -> int:
     from nokv.server.run import serve
 
     if options.lifeline >= 0:
-        from nokv.local.lifeline import follow
+        from nokv.local.exit_with_parent import follow
 
         follow(options.lifeline)
     return serve(options.config, _overrides(options))
@@ -180,7 +180,7 @@ def _serve(options: argparse.Namespace) -> int:
 
 def add_start(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv start`."""
-    from nokv.cli.local import add_store
+    from nokv.cli.admin.up_down import add_store
 
     parser.epilog = (
         "Run the same command on every node, each time it starts. NOKV_CLUSTER_ID (32 hex digits)"
@@ -207,10 +207,10 @@ def _start(options: argparse.Namespace) -> int:
     import asyncio
 
     from nokv.admin import init, start
-    from nokv.client.cluster.routing import waiting_log
+    from nokv.client.cluster.node_routing import waiting_log
     from nokv.server import logs
     from nokv.server.config import load
-    from nokv.server.waiting import Waiting
+    from nokv.server.startup_probes import Waiting
 
     if not (options.store and options.member):
         hint = "write --store s3://bucket/prefix, and --member NUMBER=PEER,RPC for each node"

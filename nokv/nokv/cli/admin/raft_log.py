@@ -280,7 +280,8 @@ def _verify(options: argparse.Namespace) -> int:
 def _examine(data_dir: Path, shard: int) -> dict[str, Any]:
     """Return the state of a shard's log, for JSON."""
     from nokv_replication import DiskFailed, LogDamaged, StartRefused
-    from nokv_replication.storage import logtool, skips
+    from nokv_replication.storage import logtool
+    from nokv_replication.storage import skipped_entries as skips
 
     with _stopped(data_dir, shard) as (stored, identity, disk):
         try:
@@ -369,7 +370,8 @@ def _tell(options: argparse.Namespace, fields: dict[str, Any]) -> None:
 
 
 def _skip(options: argparse.Namespace) -> int:
-    from nokv_replication.storage import logtool, skips
+    from nokv_replication.storage import logtool
+    from nokv_replication.storage import skipped_entries as skips
 
     given = _given(options.index, options.entry)
     with _stopped(_data_dir(options), options.shard or 0) as (stored, identity, disk):
@@ -405,7 +407,7 @@ def _given(index: int, text: str | None) -> Skip | None:
 
 
 def _skips(options: argparse.Namespace) -> int:
-    from nokv_replication.storage import skips
+    from nokv_replication.storage import skipped_entries as skips
 
     with _stopped(_data_dir(options), options.shard or 0) as (stored, identity, disk):
         applied = _position(stored)

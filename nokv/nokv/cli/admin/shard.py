@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_cluster, add_flag
-from nokv.cli.complaints import complain
 from nokv.cli.connection import add_node, set_for_operators, with_client
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import Unavailable
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
-    from nokv.client.placing import ShardInfo
+    from nokv.client.shard_placement import ShardInfo
 
 
 def add_shard(parser: argparse.ArgumentParser) -> None:
@@ -54,7 +54,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 def _print_table(found: tuple[ShardInfo, ...]) -> None:
-    from nokv.cli.status import table
+    from nokv.cli.admin.status import table
 
     rows: list[tuple[str, ...]] = [
         (

@@ -128,7 +128,7 @@ async def _warn_if_closed(fs: AsyncClient, path: str, info: TokenInfo) -> None:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.cli.status import table
+    from nokv.cli.admin.status import table
 
     found = await fs.tokens.list(ended=options.all)
     if options.json:

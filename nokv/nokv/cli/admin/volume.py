@@ -94,7 +94,7 @@ async def _encrypt(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _adopt(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.backup.release import adopt
+    from nokv.backup.adopt_reclaim import adopt
 
     core, origin = fs.core, await fs.core.read(GetOrigin(), OriginReply)
     if origin.restored and not origin.adopted:
@@ -123,8 +123,8 @@ def _confirm(original: str, gone: list[str]) -> None:
 
 
 async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.backup.gone import RECLAIM_S
-    from nokv.backup.release import reclaim
+    from nokv.backup.adopt_reclaim import reclaim
+    from nokv.backup.lost_clusters import RECLAIM_S
 
     core = fs.core
     store, own = await core.object_store(), await own_cluster(core, options)

@@ -102,7 +102,7 @@ async def _serve(fs: AsyncClient, options: argparse.Namespace) -> int:
 async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace) -> None:
     import logging
 
-    from nokv.agent.mcp import tokens
+    from nokv.agent.mcp import keys
     from nokv.wire.address import format_address, is_loopback, parse_address
 
     host, port = parse_address(options.listen)
@@ -113,12 +113,12 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
             f"{host} is not a loopback address, and tokens would cross the network unencrypted"
         )
         raise UsageError(message, hint="add --tls-cert and --tls-key, or listen on 127.0.0.1")
-    tokens.load(tokens.tokens_path())  # report a damaged file now
+    keys.load(keys.tokens_path())  # report a damaged file now
     from nokv.agent.mcp import http  # it takes a second
-    from nokv.agent.mcp.bearers import Bearers
+    from nokv.agent.mcp.token_clients import Bearers
 
     bearers = Bearers(partial(connect_to, options, options.timeout, limits=BEARER_LIMITS))
-    accepted = http.Tokens(tokens.tokens_path(), verbs, bearers, options.at or None)
+    accepted = http.Tokens(keys.tokens_path(), verbs, bearers, options.at or None)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family) as listening:
         name = options.name or format_address(host, 0).rpartition(":")[0]
@@ -134,16 +134,16 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
 
 
 def _create_token(options: argparse.Namespace) -> int:
-    from nokv.agent.mcp import tokens
+    from nokv.agent.mcp import keys
 
-    print(tokens.create(tokens.tokens_path(), options.token_name, write=options.write))
+    print(keys.create(keys.tokens_path(), options.token_name, write=options.write))
     return 0
 
 
 def _list_tokens(options: argparse.Namespace) -> int:
-    from nokv.agent.mcp import tokens
+    from nokv.agent.mcp import keys
 
-    for token in tokens.load(tokens.tokens_path()):
+    for token in keys.load(keys.tokens_path()):
         if options.json:
             output.line({"name": token.name, "write": token.write})
             continue
@@ -152,7 +152,7 @@ def _list_tokens(options: argparse.Namespace) -> int:
 
 
 def _delete_token(options: argparse.Namespace) -> int:
-    from nokv.agent.mcp import tokens
+    from nokv.agent.mcp import keys
 
-    tokens.delete(tokens.tokens_path(), options.token_name)
+    keys.delete(keys.tokens_path(), options.token_name)
     return 0

@@ -27,8 +27,8 @@ from nokv.cli.arguments import (
     seconds,
     size_bytes,
 )
-from nokv.cli.complaints import complain
 from nokv.cli.connection import connect_to, find_cluster, show_waiting
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import new_path
 from nokv.errors import ConfigError, NotFound, Stale, Unavailable, UsageError, quoted

@@ -14,9 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv._signals import heeded
-from nokv.cli import output, relative
+from nokv.cli import mount_paths, output
 from nokv.cli.arguments import SnapshotName, add_cache_options, add_flag, filled, set_command
-from nokv.cli.complaints import complain, each
 from nokv.cli.connection import (
     connect_to,
     find_cluster,
@@ -25,6 +24,7 @@ from nokv.cli.connection import (
     warning_if_partial,
     with_client,
 )
+from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
 from nokv.cli.mount.mount import (
@@ -33,10 +33,10 @@ from nokv.cli.mount.mount import (
     caches_metadata,
     is_on,
 )
+from nokv.cli.mount_paths import find
 from nokv.cli.namespace import merge
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, locate, note_mounted
-from nokv.cli.relative import find
 from nokv.errors import (
     ConfigError,
     LockHeld,
@@ -145,7 +145,7 @@ def _run(options: argparse.Namespace) -> int:
         message = f"--{given[0].replace('_', '-')} needs --merge or --merge-if-ok"
         raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
-    relative.await_mount(options)
+    mount_paths.await_mount(options)
     for is_chosen, decision in (
         (options.list, _list),
         (options.diff, _diff),
@@ -221,7 +221,7 @@ async def _accepted(fs: AsyncClient, name: str, path: str, options: argparse.Nam
     run = await fs.runs.get(name)
     path = path or run.path
     try:
-        async with relative.awaiting_change(path):
+        async with mount_paths.awaiting_change(path):
             undo = await fs.runs.accept(name, path, force=options.force)
     except NokvError as error:
         if error.hint and (cluster := options.printed.cluster):
@@ -354,7 +354,7 @@ def _begin(options: argparse.Namespace) -> int:
 
     options.cache_metadata = caches_metadata(options)
     options.wants_write_back = is_on(WRITE_BACK_ENV) or options.write_back
-    here: relative.Place | None = options.here
+    here: mount_paths.Place | None = options.here
     copies_here = not options.original and not options.shell
     if copies_here:
         if here is None:
@@ -405,7 +405,7 @@ def _restrictions(directory: str) -> int:
     return MS_NOEXEC if flags & os.ST_NOEXEC else 0
 
 
-def _place(on: str, here: relative.Place | None) -> Place:
+def _place(on: str, here: mount_paths.Place | None) -> Place:
     """Return the directory given by `--on`, or the mount that the user is in."""
     from nokv.mounts import real_path
 
@@ -483,7 +483,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
 async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) -> int:
     """Merge the copy of a command that has succeeded. Discard it unless the user has named it."""
     code = await _merged(fs, run, None, options, _say)
-    relative.refresh_mount()
+    mount_paths.refresh_mount()
     if code or options.dry_run:
         _say(f"copy {run.name} remains:")
         _say_next(run.name, options)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, set_command
-from nokv.cli.complaints import complain
 from nokv.cli.connection import with_client
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.cli.namespace.files import Bar
+from nokv.cli.namespace.put_get_cat import Bar
 from nokv.cli.paths import READ, add_path
 
 if TYPE_CHECKING:

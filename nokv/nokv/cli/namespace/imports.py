@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, set_command
-from nokv.cli.complaints import complain
 from nokv.cli.connection import add_config, set_for_operators, with_client
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace import merge
 from nokv.cli.paths import CREATE, add_path
@@ -116,7 +116,7 @@ async def _import(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def _check_source(fs: AsyncClient, options: argparse.Namespace) -> None:
     """Refuse a URL or options that an existing directory would ignore."""
-    from nokv.client.buckets.places import check_access, split_url
+    from nokv.client.buckets.s3_urls import check_access, split_url
 
     path, url = options.path, "s3://{}/{}".format(*split_url(options.url)).removesuffix("/")
     source = await fs.sources.of(path)

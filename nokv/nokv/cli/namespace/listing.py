@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, count, set_command
-from nokv.cli.complaints import complain, each
 from nokv.cli.connection import Reading, with_reader
+from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import READ, add_path
 from nokv.errors import (
@@ -27,7 +27,7 @@ from nokv.types.shards import shard_of
 
 if TYPE_CHECKING:
     from nokv.client.entries import Entry
-    from nokv.client.files.origins import Origin
+    from nokv.client.files.foreign_origins import Origin
     from nokv.client.reads import ReadHandle
     from nokv.types.values import Attr
 

@@ -8,10 +8,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from nokv.cli import output, relative
+from nokv.cli import mount_paths, output
 from nokv.cli.arguments import add_flag, count, set_command
-from nokv.cli.complaints import complain
 from nokv.cli.connection import with_client
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.namespace.diff import Totals, fields_of, line_of
 from nokv.cli.paths import CHANGE, READ, add_path
@@ -90,9 +90,9 @@ def chosen(options: argparse.Namespace) -> dict[str, Any]:
 
 def _in_namespace(pattern: str) -> str:
     """Return a pattern that is an absolute path in a mount as a path of the namespace."""
-    from nokv.client.merging.patterns import MountedPath
+    from nokv.client.versions.merging.patterns import MountedPath
 
-    place = relative.find_as_written(pattern) if pattern.startswith("/") else None
+    place = mount_paths.find_as_written(pattern) if pattern.startswith("/") else None
     if place is None:
         return pattern
     found = MountedPath(place.path + "/" * pattern.endswith("/"))
@@ -135,7 +135,7 @@ async def perform(
     `printed` names the cluster for printed commands, and `cure` is the hint for conflicts.
     Return the exit code.
     """
-    is_shown = relative.is_shown(target)  # afterwards, the present directory may be replaced
+    is_shown = mount_paths.is_shown(target)  # afterwards, the present directory may be replaced
     try:
         done = await merging
     except MergeConflict as error:
@@ -151,7 +151,7 @@ async def perform(
         complain(error)
         return EXIT_FAILED
     if is_shown and done.id and (done.is_replaced or any(map(_takes_a_name, done.changes))):
-        await asyncio.sleep(relative.REMEMBERED_S)
+        await asyncio.sleep(mount_paths.REMEMBERED_S)
     if options.json:
         output.line(_fields(done, target))
         return 0

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_cluster, add_flag, set_command
-from nokv.cli.complaints import each
 from nokv.cli.connection import add_config, with_client
-from nokv.cli.namespace.owners import GivenMode, new_mode
-from nokv.cli.paths import CHANGE, CREATE, add_path, note_mounted
-from nokv.cli.relative import (
+from nokv.cli.error_output import each
+from nokv.cli.mount_paths import (
     awaiting_change,
     has_answered,
     outwait_mounts,
 )
+from nokv.cli.namespace.chmod_chown import GivenMode, new_mode
+from nokv.cli.paths import CHANGE, CREATE, add_path, note_mounted
 from nokv.errors import (
     CrossesShard,
     UsageError,

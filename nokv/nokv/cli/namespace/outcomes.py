@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.cli import output
-from nokv.cli.complaints import complain
+from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 
 if TYPE_CHECKING:

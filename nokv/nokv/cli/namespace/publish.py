@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled, set_command
 from nokv.cli.connection import explaining_links, with_client
+from nokv.cli.mount_paths import awaiting_if_relative
 from nokv.cli.namespace.outcomes import note_links_out
 from nokv.cli.namespace.trash import replaced_fields, tell_replaced
 from nokv.cli.paths import CREATE, add_path
-from nokv.cli.relative import awaiting_if_relative
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
 
 if TYPE_CHECKING:

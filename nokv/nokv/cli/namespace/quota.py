@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, set_command, size_bytes
-from nokv.cli.complaints import each
 from nokv.cli.connection import warn_of_placed, with_client
+from nokv.cli.error_output import each
 from nokv.cli.paths import CHANGE, READ, add_path
 from nokv.errors import UsageError
 

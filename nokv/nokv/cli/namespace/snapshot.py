@@ -17,8 +17,8 @@ from nokv.cli.arguments import (
     duration_ns,
     set_command,
 )
-from nokv.cli.complaints import each
 from nokv.cli.connection import warn_of_placed, warning_if_partial, with_client
+from nokv.cli.error_output import each
 from nokv.cli.paths import READ, add_path
 from nokv.types.values import text_of
 
@@ -87,7 +87,7 @@ def _new_name(path: str) -> str:
 
 
 async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.views import LEASE_S
+    from nokv.client.versions.snapshots import LEASE_S
 
     name = options.name or _new_name(options.path)
     made = await fs.snapshots.create(

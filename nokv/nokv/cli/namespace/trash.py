@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
-from nokv.cli.complaints import each
 from nokv.cli.connection import warning_if_partial, with_client
+from nokv.cli.error_output import each
 from nokv.cli.paths import CREATE, READ, add_path
 from nokv.errors import AlreadyExists, NokvError, NotFound, UsageError, quoted
 
@@ -102,11 +102,11 @@ def _contents(row: TrashRow) -> str:
 
 async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.client.entries import is_same
-    from nokv.client.shell import patterns, trash
+    from nokv.client.shell import globs, trash
 
     rows = await fs.trash.list()
     newest = {row.path_text: row for row in sorted(rows, key=lambda row: row.trash)}
-    names = [path for name in options.entries for path in await patterns.matching(fs, newest, name)]
+    names = [path for name in options.entries for path in await globs.matching(fs, newest, name)]
     if options.to is not None and len(names) > 1:
         raise UsageError("--to takes one ENTRY")
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from nokv.client.cluster.core import Core
 from nokv.errors import InvalidArgument, NotSupported, ObjectStoreError
 from nokv.objects.layout import PROBES_PREFIX
-from nokv.objects.open import open_store
+from nokv.objects.stores.open import open_store
 from nokv.types.encryption import SetKmsKey, kms_key_flaw
 from nokv.types.formats import KMS_FORMAT
 

@@ -22,14 +22,15 @@ from nokv.client.buckets.export_manifest import (
 from nokv.client.buckets.export_overlap import refuse_overlap
 from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
 from nokv.client.buckets.export_tree import FILLED, Tree, Versions, folders_of, tree_at
-from nokv.client.buckets.places import own_place
-from nokv.client.buckets.scratch import open_scratch, scratch_errors
+from nokv.client.buckets.s3_urls import own_place
+from nokv.client.buckets.scratch_tables import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.publish import in_parallel
 from nokv.client.paths import decode_name
 from nokv.client.trees.outcomes import concerns_all
 from nokv.client.trees.walk import OnStart
+from nokv.concurrency.tasks import all_or_none
 from nokv.errors import (
     AlreadyExists,
     NokvError,
@@ -39,10 +40,9 @@ from nokv.errors import (
     ObjectStoreFull,
     VersionNotPinned,
 )
-from nokv.objects.listing import Lister
-from nokv.objects.target import PART_BYTES, TargetBucket
-from nokv.objects.tasks import all_or_none
-from nokv.objects.upload import Progress
+from nokv.objects.external.export_target import PART_BYTES, TargetBucket
+from nokv.objects.external.listing import Lister
+from nokv.objects.transfer.upload import Progress
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
 

@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from nokv.client.buckets.places import MANIFEST
+from nokv.client.buckets.s3_urls import MANIFEST
 from nokv.errors import ObjectCorrupt, ObjectUnreadable
-from nokv.objects.listing import Listed
-from nokv.objects.target import TargetBucket
+from nokv.objects.external.export_target import TargetBucket
+from nokv.objects.external.listing import Listed
 from nokv.types.sources import key_flaw
 
 FOLDER: Final = "folder"

@@ -6,10 +6,10 @@ import asyncio
 
 from msgspec.structs import replace
 
-from nokv.client.buckets.places import own_place
+from nokv.client.buckets.s3_urls import own_place
 from nokv.client.cluster.core import Core
 from nokv.errors import Forbidden, InvalidArgument, ObjectStoreError
-from nokv.objects.listing import Lister
+from nokv.objects.external.listing import Lister
 from nokv.types.sources import Source
 
 

@@ -21,14 +21,14 @@ import msgspec
 from nokv.client import reserved
 from nokv.client.buckets.export_manifest import FOLDER, Row, Table
 from nokv.client.buckets.export_results import Exported
-from nokv.client.buckets.places import MANIFEST
+from nokv.client.buckets.s3_urls import MANIFEST
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry, file_type
-from nokv.client.files import many
-from nokv.client.files.bodies import EAGER_CHUNKS, fetch_map
+from nokv.client.files import read_many
 from nokv.client.files.publish import in_parallel
-from nokv.client.incomplete import incomplete
+from nokv.client.files.read import EAGER_CHUNKS, fetch_map
+from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.errors import (
@@ -37,8 +37,8 @@ from nokv.errors import (
     NotFound,
     OutsideRoot,
 )
-from nokv.objects.port import Data
-from nokv.objects.target import TARGET_BYTES_MAX, ReadBlock
+from nokv.objects.external.export_target import TARGET_BYTES_MAX, ReadBlock
+from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import shard_of
 from nokv.types.sources import Place, key_flaw
@@ -254,7 +254,9 @@ class Tree:
             if row.content:
                 yield row, None
         files = [row for row in files if not row.content]
-        async for group in many.plan(self._core, [self.path_of(row.key) for row in files], locate):
+        async for group in read_many.plan(
+            self._core, [self.path_of(row.key) for row in files], locate
+        ):
             for position, path, found in group.files:
                 row = files[position]
                 digest = hashlib.sha256(f"{self._core.volume.volume} {row.size}".encode())

@@ -8,18 +8,17 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from nokv.client import reserved
-from nokv.client.buckets.filling import DIRECTORY_MODE, Filler, Totals
-from nokv.client.buckets.listings import ATTRIBUTE, TREE, USE, Listing, listing_of
+from nokv.client.buckets.import_listings import ATTRIBUTE, TREE, USE, Listing, listing_of
+from nokv.client.buckets.import_tree import DIRECTORY_MODE, Filler, Totals
 from nokv.client.cluster.calls import ask, change
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import propose_uploads
-from nokv.client.merging import merger
-from nokv.client.merging.results import MergeResult
-from nokv.client.paths import AnyPath, at, split
-from nokv.client.reads import shown_path
-from nokv.client.views import pin_view, view_at
+from nokv.client.paths import AnyPath, at, shown_path, split
+from nokv.client.versions.clones_workspaces import pin_view, view_at
+from nokv.client.versions.merging import merger
+from nokv.client.versions.merging.results import MergeResult
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,

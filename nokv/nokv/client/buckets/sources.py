@@ -12,18 +12,19 @@ from msgspec.structs import replace
 
 from nokv.client.arguments import Globs, checked_methods
 from nokv.client.buckets import importing
-from nokv.client.buckets.copying import Copied, Copier
-from nokv.client.buckets.filling import Filler, Totals, no_objects
+from nokv.client.buckets.copy_into_volume import Copied, Copier
+from nokv.client.buckets.find_foreign import foreign_uses, lies_in, places_of
+from nokv.client.buckets.import_listings import Listing, listing_of
+from nokv.client.buckets.import_tree import Filler, Totals, no_objects
 from nokv.client.buckets.importing import Imported, Refreshed
-from nokv.client.buckets.listings import Listing, listing_of
-from nokv.client.buckets.places import AWS, check_access, locate, own_place, split_url
-from nokv.client.buckets.uses import foreign_uses, lies_in, places_of
+from nokv.client.buckets.s3_urls import AWS, check_access, locate, own_place, split_url
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.merging.merger import Wishes
-from nokv.client.paths import AnyPath, Components, at, split
-from nokv.client.reads import OnError, Part, shown_path
-from nokv.client.views import LEASE_S, view_at
+from nokv.client.paths import AnyPath, Components, at, shown_path, split
+from nokv.client.reads import OnError, Part
+from nokv.client.versions.clones_workspaces import view_at
+from nokv.client.versions.merging.merger import Wishes
+from nokv.client.versions.snapshots import LEASE_S
 from nokv.errors import (
     Forbidden,
     InvalidArgument,
@@ -359,7 +360,7 @@ class Sources(Part):
 
     async def _check_overlap(self, source: Source) -> None:
         """Refuse the volume's own prefix, also at another address of its server."""
-        from nokv.objects.s3 import S3Store
+        from nokv.objects.stores.s3 import S3Store
 
         own, place = own_place(self._core.volume), source.place
         if own is None or not own.overlaps(place._replace(endpoint=own.endpoint)):
@@ -378,7 +379,7 @@ class Sources(Part):
 
 
 def _first_page(source: Source) -> Source:
-    from nokv.objects.listing import Lister
+    from nokv.objects.external.listing import Lister
 
     lister = Lister(source)
     if not any(lister.pages(versions=False)):

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.paths import AnyPath
 from nokv.client.paths import at as address
 from nokv.errors import (
@@ -67,40 +68,6 @@ _WITH_MAPS: Final = frozenset({BodyMap, BodyMaps, Lookup})
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Awaitable[Any]])
-
-
-async def on_shard(
-    core: Core,
-    options: Options,
-    about: object,
-    work: Callable[[Core], Awaitable[T]],
-    *,
-    ask: bool = False,
-) -> T:
-    """Run `work` with the part of the client for the shard that has all addresses in `about`.
-
-    `work` must raise CrossesShard before it has any effect. With `ask`, look for the shard first if
-    the volume has several: uploads belong to one, and may not be repeatable. A past version belongs
-    to one shard. `about` may be a function that returns it: a single shard then saves that work.
-
-    Raises:
-        CrossesShard: the addresses lie in different shards.
-    """
-    is_past = options.at_version != PRESENT
-    if not core.router.sharded or (
-        not (ask or is_past or core.shard) and core.shards.knows_no_way(_given(about))
-    ):
-        try:
-            return await work(core)
-        except CrossesShard:
-            core.router.sharded = True
-    if is_past:
-        return await work(await core.shards.core(shard_of(options.at_version)))
-    return await core.shards.run(_given(about), work, caller=options.caller, ask=ask)
-
-
-def _given(about: object) -> object:
-    return about() if callable(about) else about
 
 
 def on_its_shard(*, first: bool = False) -> Callable[[M], M]:

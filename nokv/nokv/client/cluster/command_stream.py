@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from nokv.client.cluster.confine import confine
-from nokv.client.cluster.routing import Router, backoff_s, in_shard
+from nokv.client.cluster.node_routing import Router, backoff_s, in_shard
 from nokv.errors import (
     DeadlineExceeded,
     NokvError,

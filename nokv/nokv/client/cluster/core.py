@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from nokv.client.arguments import check
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import Settled
+from nokv.client.cluster.node_routing import Router, in_shard
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.routing import Router, in_shard
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.session_guard import GuardedStore
-from nokv.client.cluster.shards import CHANGING_WAYS, Shards
+from nokv.client.cluster.shard_routing import CHANGING_WAYS, Shards
 from nokv.client.cluster.storage import Storage
 from nokv.errors import (
     DeadlineExceeded,
@@ -32,11 +32,11 @@ from nokv.errors import (
     SessionExpired,
     Unavailable,
 )
-from nokv.objects.disk import CacheSettings
-from nokv.objects.port import OBJECT_BYTES_MAX, ObjectStore
-from nokv.objects.read import Reader
+from nokv.objects.cache.disk import CacheSettings
+from nokv.objects.interface import OBJECT_BYTES_MAX, ObjectStore
 from nokv.objects.retry import RetryingStore
-from nokv.objects.upload import Uploader
+from nokv.objects.transfer.read import Reader
+from nokv.objects.transfer.upload import Uploader
 from nokv.types.commands import Op, Predicate
 from nokv.types.formats import FOREIGN_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import GROUPS_MAX, MANY_GROUPS_MAX, SESSION_TTL_NS_DEFAULT

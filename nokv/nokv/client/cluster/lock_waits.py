@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from nokv.client.cluster.routing import Router, backoff_s
+from nokv.client.cluster.node_routing import Router, backoff_s
 from nokv.errors import NokvError, SessionExpired, TokenRefused
 from nokv.types.locks import LocksWaited, LockWait, WaitLocks
 from nokv.types.values import Caller

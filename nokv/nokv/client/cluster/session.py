@@ -20,9 +20,9 @@ from typing import Final
 
 from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import AGAIN, CommandStream
-from nokv.client.cluster.floors import Floors
 from nokv.client.cluster.lock_waits import LockWaits
-from nokv.client.cluster.routing import Router, backoff_s
+from nokv.client.cluster.node_routing import Router, backoff_s
+from nokv.client.cluster.read_versions import Floors
 from nokv.client.cluster.upload_numbers import UploadNumbers
 from nokv.errors import (
     DeadlineExceeded,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from nokv.client.cluster.session import Session
 from nokv.errors import ObjectStoreError
-from nokv.objects.port import LIST_NAMES_MAX, Data, ObjectInfo, ObjectStore, Page
+from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectInfo, ObjectStore, Page
 
 
 class GuardedStore:

@@ -6,23 +6,23 @@ import asyncio
 import random
 from typing import TYPE_CHECKING, Final
 
-from nokv.client.cluster.routing import PATIENCE_S, Router, waiting_log
-from nokv.objects.ahead import ReadAhead
-from nokv.objects.budget import ByteBudget
-from nokv.objects.cache import BlockCache
-from nokv.objects.disk import CacheSettings, DiskCache
-from nokv.objects.foreign import LoadSources, Sources
-from nokv.objects.open import AskVolume, open_store
-from nokv.objects.pieces import GetPiece, Piece
-from nokv.objects.port import Data, ObjectStore
-from nokv.objects.read import GetPart
+from nokv.client.cluster.node_routing import PATIENCE_S, Router, waiting_log
+from nokv.objects.cache.disk import CacheSettings, DiskCache
+from nokv.objects.cache.memory import BlockCache
+from nokv.objects.external.import_source import LoadSources, Sources
+from nokv.objects.interface import AskVolume, Data, ObjectStore
+from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.retry import Outcomes, RetryPolicy
-from nokv.objects.volume import await_volume
+from nokv.objects.stores.open import open_store
+from nokv.objects.transfer.foreign_pieces import GetPiece, Piece
+from nokv.objects.transfer.read import GetPart
+from nokv.objects.transfer.read_ahead import ReadAhead
+from nokv.objects.volume_marker import await_volume
 from nokv.types.reads import VolumeReply
 from nokv.types.sources import decode_foreign
 
 if TYPE_CHECKING:
-    from nokv.client.cluster.signed import RetryingSignedStore
+    from nokv.client.cluster.presigned_store import RetryingSignedStore
 
 CLAIM_S: Final = 10.0
 """A new cluster marks its object store within seconds. Clients wait this long for it."""
@@ -61,7 +61,7 @@ class Storage:
         Raises:
             ObjectStoreError: no node can use the store.
         """
-        from nokv.client.cluster.signed import RetryingSignedStore, SignedStore
+        from nokv.client.cluster.presigned_store import RetryingSignedStore, SignedStore
 
         assert router.caller is not None
         assert router.volume is not None

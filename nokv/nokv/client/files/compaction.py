@@ -21,8 +21,8 @@ from typing import Final
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.bodies import BodyView, fetch_map, read_at
-from nokv.client.files.packing import Range, pack
+from nokv.client.files.range_packing import Range, pack
+from nokv.client.files.read import BodyView, fetch_map, read_at
 from nokv.client.files.upload import (
     BodyUpload,
     FileInfo,

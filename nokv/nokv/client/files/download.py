@@ -20,9 +20,9 @@ from typing import Final
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.bodies import open_body
+from nokv.client.files.read import open_body
 from nokv.errors import NokvError, ObjectCorrupt
-from nokv.objects.source import in_thread
+from nokv.objects.transfer.upload_sources import in_thread
 from nokv.types.values import At, Attr
 
 Progress = Callable[[int], None]

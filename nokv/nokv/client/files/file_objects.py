@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Final, Generic, Protocol, Self, TypeVar
 
 from nokv.client.arguments import Offset, checked_methods
-from nokv.client.files.bodies import OpenBody
+from nokv.client.files.read import OpenBody
 from nokv.client.files.upload import BodyUpload, FileInfo
 from nokv.client.unawaited import Unawaited
 from nokv.errors import InvalidArgument, NotSupported, ResultTooLarge
-from nokv.objects.read import READ_BYTES_MAX, check_read_length
-from nokv.objects.source import bytes_of
+from nokv.objects.transfer.read import READ_BYTES_MAX, check_read_length
+from nokv.objects.transfer.upload_sources import bytes_of
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Attr
 

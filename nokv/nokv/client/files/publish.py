@@ -21,8 +21,7 @@ from nokv.client.cluster.calls import query, query_version
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
-from nokv.client.files import bundles, segments
-from nokv.client.files.bundles import Bundle
+from nokv.client.files import segmented_upload, small_file_packs
 from nokv.client.files.publish_plan import (
     BATCH_LEVELS,
     OWNER_ALL,
@@ -34,7 +33,8 @@ from nokv.client.files.publish_plan import (
     finish_ops,
     link_ops,
 )
-from nokv.client.files.segments import segment_op
+from nokv.client.files.segmented_upload import segment_op
+from nokv.client.files.small_file_packs import Bundle
 from nokv.client.files.stage import staged
 from nokv.client.files.upload import BodyUpload, Carried, FileInfo, propose_uploads
 from nokv.client.paths import AnyPath, Components, decode_name, join, split
@@ -53,7 +53,7 @@ from nokv.errors import (
     Stale,
     TooLarge,
 )
-from nokv.objects.upload import Progress
+from nokv.objects.transfer.upload import Progress
 from nokv.types.commands import (
     Atomic,
     InnerOp,
@@ -150,7 +150,7 @@ async def run(
     parent, name = split(path)
     job = _Job(core, options, plan, parent, name, progress)
     await job.look_first(mode)
-    job.groups = await bundles.arrange(core, plan.files)
+    job.groups = await small_file_packs.arrange(core, plan.files)
     session = await core.session(options.deadline_s)
     fits = job.fits()
     await core.fault_point("upload")
@@ -176,7 +176,8 @@ async def publish_files(
         raise InvalidArgument(message, hint="give each file its own path")
     session = await core.session(options.deadline_s)
     stored = [
-        Bundle(core, session, one, options.deadline_s) for one in await bundles.arrange(core, files)
+        Bundle(core, session, one, options.deadline_s)
+        for one in await small_file_packs.arrange(core, files)
     ]
     try:
         await in_parallel(stored, lambda one: one.store(None), 2 * core.config.parallel)
@@ -261,7 +262,7 @@ class _Job:
         inline_max = self._core.volume.inline_max
         base_bytes = 16 + sum(len(part) + 5 for part in self._target.path)
         estimated = self._plan.estimate_bytes(base_bytes, inline_max)
-        large = any((file.size or 0) > segments.SEGMENT_BYTES for file in self._plan.files)
+        large = any((file.size or 0) > segmented_upload.SEGMENT_BYTES for file in self._plan.files)
         return not large and self._plan.op_count() <= ATOMIC_MAX and estimated <= ATOMIC_BYTES
 
     async def _attr(self, where: At) -> Attr | None:
@@ -501,7 +502,7 @@ class _Job:
 
         async def one(bundle: Bundle) -> None:
             file = bundle.files[0]
-            if (file.size or 0) > segments.SEGMENT_BYTES and file.before is not None:
+            if (file.size or 0) > segmented_upload.SEGMENT_BYTES and file.before is not None:
                 await self._upload_large(session, base, file)
                 return
             if stored is None:
@@ -525,7 +526,7 @@ class _Job:
             _, values = await self._send(session, [op], [upload])
             return expect(values[0], PublishedValue)
 
-        value = await segments.upload_segments(
+        value = await segmented_upload.upload_segments(
             self._core, self._options, session, file.source, file.before, place, self._progress
         )
         await self._core.fault_point("uploaded")

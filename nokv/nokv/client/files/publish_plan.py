@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from nokv.client.paths import Components, decode_name, join, relative
 from nokv.errors import InvalidArgument, IsADirectory, NotFound
-from nokv.objects.source import SourceLike, refuse_text
+from nokv.objects.transfer.upload_sources import SourceLike, refuse_text
 from nokv.types.commands import TIME_NOW, InnerOp, Mkdir, SetAttr, Symlink
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 from nokv.types.values import At

@@ -13,8 +13,8 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.errors import NokvError, ObjectStoreUnavailable, UploadFailed
-from nokv.objects.source import SmallFiles, SourceLike
-from nokv.objects.upload import Progress, UploadAttempt, UploadedBody
+from nokv.objects.transfer.upload import Progress, UploadAttempt, UploadedBody
+from nokv.objects.transfer.upload_sources import SmallFiles, SourceLike
 from nokv.types.commands import TIME_NOW, Op, Predicate, Publish, PublishMode
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Published, Result

@@ -7,12 +7,12 @@ import stat
 from contextlib import suppress
 from typing import Literal
 
-from nokv.client import moving
 from nokv.client.entries import is_same
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import basename, child, is_root
-from nokv.client.trees.namespace import is_target_directory, replace_name
-from nokv.client.trees.replacing import refuse_same_names
+from nokv.client.shell import move_between_shards
+from nokv.client.trees.namespace_target import is_target_directory, replace_name
+from nokv.client.trees.overwrite_rules import refuse_same_names
 from nokv.client.trees.walk import look_up
 from nokv.errors import (
     AlreadyExists,
@@ -109,7 +109,9 @@ async def move(
     try:
         moved = await _named(fs, source)
     except NotFound:
-        if any([await moving.tidy_move(fs, source, one) for one in (target, into) if one]):
+        if any(
+            [await move_between_shards.tidy_move(fs, source, one) for one in (target, into) if one]
+        ):
             return "tidied"
         raise
     if (there := await look_up(fs, target, follow=False)) and is_same(moved, there):
@@ -119,7 +121,7 @@ async def move(
         await fs.rename(source, target, exchange=True)
     elif is_directory and replace and await fs.is_file(target):
         raise NotADirectory("{} is not a directory, so a directory cannot replace it", target)
-    elif not await moving.move(fs, source, target, replace=replace, into=into):
+    elif not await move_between_shards.move(fs, source, target, replace=replace, into=into):
         return "copy"
     return "directory" if is_directory else "file"
 

@@ -9,11 +9,11 @@ from pathlib import PurePosixPath
 
 from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.fs import AsyncClient
-from nokv.client.paths import child, decode_name, split
+from nokv.client.paths import child, decode_name, plain_path, split
 from nokv.client.shell.names import make_parents
 from nokv.client.trees.outcomes import OnOutcome
 from nokv.client.trees.walk import look_up
-from nokv.client.views import LEASE_S, plain_path
+from nokv.client.versions.snapshots import LEASE_S
 from nokv.errors import NotFound
 from nokv.types.views import SnapshotReply
 

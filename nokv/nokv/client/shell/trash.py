@@ -13,7 +13,7 @@ from nokv.client.entries import is_same
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import child
 from nokv.client.reserved import ABOVE
-from nokv.client.shell.patterns import matching
+from nokv.client.shell.globs import matching
 from nokv.errors import IsADirectory, NokvError, NotFound, quoted
 from nokv.types.trash import Replaced, TrashRow
 from nokv.types.values import FileType
@@ -21,7 +21,7 @@ from nokv.types.values import FileType
 UNDO_RECORDS: Final = re.compile(
     rb"%b/undo-|\(shard \d+\)(/token-\w+)?/undo-\d+/[0-9a-f]{16}$" % ABOVE.encode()
 )
-"""Where `nokv.agent.records` puts what agents need to undo a change."""
+"""Where `nokv.agent.undo_records` puts what agents need to undo a change."""
 
 
 def is_id(name: str) -> bool:

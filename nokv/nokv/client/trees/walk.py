@@ -13,10 +13,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import ClassVar, Protocol
 
 from nokv.client.entries import SKIPPED, Entry, file_type
-from nokv.client.incomplete import incomplete
+from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, basename, child
 from nokv.client.trees.outcomes import Item, Outcome, Report
-from nokv.client.trees.replacing import Rules, decide, link_in_the_way
+from nokv.client.trees.overwrite_rules import Rules, decide, link_in_the_way
 from nokv.errors import (
     AlreadyExists,
     IsADirectory,

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from nokv.server.datadir import NodeFile
-from nokv.server.net.tokens import TRUST_S
+from nokv.server.net.token_auth import TRUST_S
 from nokv.types.reads import Read
 from nokv.types.tokens import GetTokens, TokensReply
 from nokv.types.values import Caller
@@ -42,7 +42,7 @@ class OwnNode:
         return expect(expect(reply, QueryReply).value, kind)
 
     async def tokens(self, ids: tuple[int, ...]) -> TokensReply:
-        """Read tokens from shard 0 (`nokv.server.net.tokens.Ask`)."""
+        """Read tokens from shard 0 (`nokv.server.net.token_auth.Ask`)."""
         return await self.read(0, GetTokens(ids), TokensReply, TRUST_S)
 
     async def leads(self, shard: int) -> bool:

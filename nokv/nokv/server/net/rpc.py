@@ -36,9 +36,9 @@ from nokv.errors import (
 )
 from nokv.monitoring.exposition import Histogram
 from nokv.server.config import RpcConfig
-from nokv.server.net.acceptor import BACKLOG, TlsAcceptor
-from nokv.server.net.shares import Shares
-from nokv.server.net.tokens import Tokens, Use, unconfirmed
+from nokv.server.net.fair_share import Shares
+from nokv.server.net.tls_acceptor import BACKLOG, TlsAcceptor
+from nokv.server.net.token_auth import Tokens, Use, unconfirmed
 from nokv.server.tls import NodeTls
 from nokv.types.values import Caller, Lenient
 from nokv.wire.codec import fields_of

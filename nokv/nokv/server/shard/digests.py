@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.errors import NotFound, Overloaded
-from nokv.server import channel
+from nokv.server import checkpoint_channel
 from nokv.server.net.rpc import Call
 from nokv.server.shard.machine import MachinePort
 from nokv.wire.rpc import DigestReply
@@ -38,7 +38,7 @@ class Digests:
         self._now_s = now_s
         self._worker_listens = False
         """Commits do not wait for a worker that was too late, until it sends its next message."""
-        self._open: OrderedDict[int, channel.CheckpointMade] = OrderedDict()
+        self._open: OrderedDict[int, checkpoint_channel.CheckpointMade] = OrderedDict()
         self._made: OrderedDict[int, DigestReply] = OrderedDict()
         self._missed: OrderedDict[int, str] = OrderedDict()
         """Checkpoints that have no digest on this node, with the reason."""
@@ -46,7 +46,7 @@ class Digests:
         self.made_total = 0
         self.missed_total = 0
         if end is not None:
-            channel.send(end, channel.ShardStarted())
+            checkpoint_channel.send(end, checkpoint_channel.ShardStarted())
 
     @property
     def latest(self) -> int:
@@ -58,11 +58,11 @@ class Digests:
         if self._end is None or not self._worker_listens:
             self._miss(number, "no worker is connected")
             return
-        made = channel.CheckpointMade(number, applied_index, version)
+        made = checkpoint_channel.CheckpointMade(number, applied_index, version)
         self._open[number] = made
         if len(self._open) > KEPT_MAX:
             self._miss(next(iter(self._open)), "too many newer checkpoints are pending")
-        if not channel.send(self._end, made):
+        if not checkpoint_channel.send(self._end, made):
             self._worker_listens = False
             self._miss(number, "the worker does not read its messages")
             return
@@ -90,20 +90,20 @@ class Digests:
     def readable(self) -> None:
         """Process the worker's messages."""
         assert self._end is not None, "readable without a channel"
-        for message in channel.receive(self._end):
+        for message in checkpoint_channel.receive(self._end):
             self._worker_listens = True
-            if isinstance(message, channel.WorkerReady):
+            if isinstance(message, checkpoint_channel.WorkerReady):
                 for number in list(self._open):
                     self._miss(number, "the worker restarted")
-            elif isinstance(message, channel.CheckpointOpened):
+            elif isinstance(message, checkpoint_channel.CheckpointOpened):
                 if message.number == next(reversed(self._open), None):
                     self._port.hold_until = None
-            elif isinstance(message, channel.CheckpointDigested):
+            elif isinstance(message, checkpoint_channel.CheckpointDigested):
                 self._digested(message)
-            elif isinstance(message, channel.CheckpointMissed):
+            elif isinstance(message, checkpoint_channel.CheckpointMissed):
                 self._miss(message.number, message.reason)
 
-    def _digested(self, message: channel.CheckpointDigested) -> None:
+    def _digested(self, message: checkpoint_channel.CheckpointDigested) -> None:
         made = self._open.pop(message.number, None)
         if made is None:
             return

@@ -14,7 +14,7 @@ from nokv.kv import errors as kv_errors
 from nokv.kv.errors import StoreFailed
 from nokv.kv.image import LmdbImageSink, LmdbImageSource
 from nokv.kv.lmdb_store import DIRTY_BYTES_MAX, LmdbKV
-from nokv.server.net.shares import Shares
+from nokv.server.net.fair_share import Shares
 from nokv.state.effects import (
     BackupReached,
     CheckpointReached,

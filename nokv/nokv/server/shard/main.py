@@ -21,10 +21,10 @@ from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.errors import ConfigError, DataDirectoryError, NokvError
 from nokv.kv.errors import StoreFailed
 from nokv.monitoring.http import HttpServer
-from nokv.server import channel, logs
+from nokv.server import checkpoint_channel, logs
 from nokv.server.datadir import REFUSAL_FILE, giving_hint, home, read_identity
 from nokv.server.process import ProcessSpec, die_with_parent
-from nokv.server.shard.pages import PUBLIC, NodeView
+from nokv.server.shard.http_pages import PUBLIC, NodeView
 from nokv.server.shard.shard import Shard
 from nokv.state.machine import Incompatible
 from nokv_replication import Fatal
@@ -46,7 +46,7 @@ async def _serve(spec: ProcessSpec) -> int:
     try:
         shard = Shard(
             spec.config,
-            channel.inherited(spec.channel_fds[spec.shard]),
+            checkpoint_channel.inherited(spec.channel_fds[spec.shard]),
             shard=spec.shard,
             on_hosted=lambda: os.kill(spec.parent, signal.SIGUSR1),
             start_signer=lambda: os.kill(spec.parent, signal.SIGUSR2),

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Final, Protocol
 
 from nokv.errors import Delegated, NokvError, NotLeader, NotReady, Unavailable
+from nokv.server.net.fair_share import Share
 from nokv.server.net.rpc import error_reply
-from nokv.server.net.shares import Share
 from nokv.server.shard.access import as_token, check_stated
+from nokv.server.shard.command_order import Order, Turn
+from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.error_mapping import proposal_error
-from nokv.server.shard.order import Order, Turn
-from nokv.server.shard.recalls import Recalls
 from nokv.state.machine import StateMachine
 from nokv.types.commands import Command, DelegateWrites
 from nokv.types.delegations import Delegate

@@ -28,25 +28,25 @@ from nokv.errors import (
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
-from nokv.objects.tickets import Sealer
+from nokv.objects.read_tickets import Sealer
 from nokv.server.datadir import NodeFile
+from nokv.server.net.fair_share import Share, Shares
 from nokv.server.net.rpc import Call
-from nokv.server.net.shares import Share, Shares
 from nokv.server.shard.access import allowed, public_status
 from nokv.server.shard.backups import BackupImages
+from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes, read_error
 from nokv.server.shard.gc_requests import GcRequests
-from nokv.server.shard.leader import LeaderDuties
+from nokv.server.shard.leader_duties import LeaderDuties
 from nokv.server.shard.lock_waits import LockWaits
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Change, Membership, for_operators
 from nokv.server.shard.proposals import Proposals
-from nokv.server.shard.recalls import Recalls
-from nokv.server.shard.sealing import with_tickets
-from nokv.server.shard.sessions import SessionAges
-from nokv.server.shard.watches import Watches
-from nokv.server.shard.way_changes import WayChanges
+from nokv.server.shard.read_tickets import with_tickets
+from nokv.server.shard.route_changes import WayChanges
+from nokv.server.shard.session_expiry import SessionAges
+from nokv.server.shard.watches.streams import Watches
 from nokv.types.commands import (
     INTERNAL_OPS,
     OPERATOR_OPS,

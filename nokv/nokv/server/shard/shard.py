@@ -41,22 +41,22 @@ from nokv.server.datadir import (
     replication_identity,
     state_path,
 )
-from nokv.server.net.door import Door, Doors, Port, report
+from nokv.server.net.handoff import Door, Doors, Port, report
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
-from nokv.server.net.tokens import Tokens
+from nokv.server.net.token_auth import Tokens
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.digests import Digests
 from nokv.server.shard.error_mapping import naming_nodes
 from nokv.server.shard.gc_requests import GcRequests
-from nokv.server.shard.hosting import Hosting
-from nokv.server.shard.leader import TICK_MS, LeaderDuties
+from nokv.server.shard.hosted_shards import Hosting
+from nokv.server.shard.leader_duties import TICK_MS, LeaderDuties
 from nokv.server.shard.machine import MachinePort
 from nokv.server.shard.membership import Membership, PeerNetwork, configured_members
 from nokv.server.shard.service import NO_SPACE, Service, Space
-from nokv.server.shard.sessions import SessionAges
+from nokv.server.shard.session_expiry import SessionAges
 from nokv.server.shard.token_reads import read_here
-from nokv.server.shard.watches import Watches
+from nokv.server.shard.watches.streams import Watches
 from nokv.server.tls import CurrentTls, NodeTls
 from nokv.state.machine import StateMachine
 from nokv.types.commands import InitVolume

@@ -1,4 +1,4 @@
-"""How a process of shard 0 reads tokens, linearizably (`nokv.server.net.tokens.Ask`)."""
+"""How a process of shard 0 reads tokens, linearizably (`nokv.server.net.token_auth.Ask`)."""
 
 from __future__ import annotations
 

@@ -22,14 +22,14 @@ import uvloop
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.errors import ConfigError
-from nokv.objects.open import open_plain
+from nokv.objects.stores.open import open_plain
 from nokv.server import logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import SIGNER_FOLDER, NodeFile, read_identity
-from nokv.server.net.door import Door, Port
+from nokv.server.net.handoff import Door, Port
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
-from nokv.server.net.tokens import Tokens
+from nokv.server.net.token_auth import Tokens
 from nokv.server.process import ProcessSpec, die_with_parent
 from nokv.server.signer.service import SignerService
 from nokv.server.signer.store import SignerStore

@@ -21,9 +21,9 @@ from nokv.errors import (
     PermissionDenied,
     WrongCluster,
 )
-from nokv.objects.budget import ByteBudget
 from nokv.objects.layout import VOLUME_OBJECT, ObjectName, format_name, parse_name, sums_of
-from nokv.objects.tickets import Sealer, covered
+from nokv.objects.memory_budget import ByteBudget
+from nokv.objects.read_tickets import Sealer, covered
 from nokv.server.config import MIB, NodeConfig
 from nokv.server.datadir import NodeFile
 from nokv.server.net.own_node import OwnNode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from nokv.objects.foreign import SourceBucket, Sources
+from nokv.objects.external.import_source import SourceBucket, Sources
 from nokv.server.net.own_node import OwnNode
 from nokv.types.sources import ForeignObject, ListSources, Source, SourcesReply
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import (
     ObjectCorrupt,
     ObjectMissing,
@@ -16,14 +17,13 @@ from nokv.errors import (
     ObjectStoreError,
     ObjectStoreUnavailable,
 )
+from nokv.objects.interface import Data
 from nokv.objects.layout import PROBES_PREFIX, verify
-from nokv.objects.local import LocalStore
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import Data
 from nokv.objects.retry import RetryingStore, RetryPolicy
-from nokv.objects.s3 import S3Store
-from nokv.objects.tasks import retrieve_error
-from nokv.objects.volume import await_volume
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.stores.s3 import S3Store
+from nokv.objects.volume_marker import await_volume
 from nokv.types.limits import SUM_BYTES
 from nokv.types.values import StoredObject
 

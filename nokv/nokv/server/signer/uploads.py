@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.concurrency.tasks import retrieve_error
 from nokv.errors import NokvError, QuotaExceeded, SessionExpired, UnknownSession, UploadRefused
 from nokv.objects.layout import ObjectName
-from nokv.objects.tasks import retrieve_error
 from nokv.types.limits import SUM_BYTES, TOKENS_MAX, UINT63_MAX
 from nokv.types.reads import ListSessions, SessionReply, SessionsReply
 from nokv.types.tokens import NAMED_OBJECT, ListNamed, NamedReply

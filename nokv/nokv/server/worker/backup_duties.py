@@ -9,14 +9,14 @@ from typing import Final, Protocol
 
 from nokv.backup.create import create_backup
 from nokv.backup.format import parse_hold, parse_place
-from nokv.backup.gone import stated
+from nokv.backup.lost_clusters import stated
 from nokv.backup.manage import BACKUPS, clear, complete, marks_of, names_of, place_of_row
 from nokv.errors import AlreadyExists, ConfigError, ForeignVolume, NokvError
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import NodeFile
-from nokv.server.worker.collector import Node
-from nokv.server.worker.connecting import connect_to
+from nokv.server.worker.garbage_collector import Node
+from nokv.server.worker.session_client import connect_to
 from nokv.types.commands import EndBackup
 from nokv.types.reads import BackupRow, BackupsReply, GetOrigin, ListBackups, OriginReply
 

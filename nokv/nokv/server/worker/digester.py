@@ -16,7 +16,7 @@ import msgspec
 from nokv.kv.digest import DIGEST_BYTES, combine, digest
 from nokv.kv.errors import StoreFailed
 from nokv.kv.lmdb_store import LmdbReader, open_reader
-from nokv.server import channel
+from nokv.server import checkpoint_channel
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import decode_position
@@ -36,7 +36,7 @@ class Digester:
     def start(self) -> None:
         """Start listening and notify the shard process."""
         self._loop.add_reader(self._end.fileno(), self._readable)
-        channel.send(self._end, channel.WorkerReady())
+        checkpoint_channel.send(self._end, checkpoint_channel.WorkerReady())
 
     async def stop(self) -> None:
         """Stop listening, after waiting for a running scan."""
@@ -47,17 +47,17 @@ class Digester:
 
     def _readable(self) -> None:
         try:
-            messages = channel.receive(self._end)
+            messages = checkpoint_channel.receive(self._end)
         except (EOFError, OSError, msgspec.DecodeError):
             self._loop.remove_reader(self._end.fileno())
             return
         for message in messages:
-            if isinstance(message, channel.CheckpointMade):
+            if isinstance(message, checkpoint_channel.CheckpointMade):
                 self._checkpoint(message)
-            elif isinstance(message, channel.ShardStarted):
-                channel.send(self._end, channel.WorkerReady())
+            elif isinstance(message, checkpoint_channel.ShardStarted):
+                checkpoint_channel.send(self._end, checkpoint_channel.WorkerReady())
 
-    def _checkpoint(self, made: channel.CheckpointMade) -> None:
+    def _checkpoint(self, made: checkpoint_channel.CheckpointMade) -> None:
         if self._scanning is not None and not self._scanning.done():
             self._missed(made.number, "the previous digest is still in progress")
             return
@@ -71,10 +71,10 @@ class Digester:
             reader.close()
             self._missed(made.number, "the store had moved on")
             return
-        channel.send(self._end, channel.CheckpointOpened(made.number))
+        checkpoint_channel.send(self._end, checkpoint_channel.CheckpointOpened(made.number))
         self._scanning = self._loop.create_task(self._scan(made, reader))
 
-    async def _scan(self, made: channel.CheckpointMade, reader: LmdbReader) -> None:
+    async def _scan(self, made: checkpoint_channel.CheckpointMade, reader: LmdbReader) -> None:
         try:
             families = await asyncio.to_thread(digest, reader)
         except StoreFailed as error:
@@ -86,8 +86,12 @@ class Digester:
             family.name.lower(): value.to_bytes(DIGEST_BYTES, "big")
             for family, value in families.items()
         }
-        channel.send(self._end, channel.CheckpointDigested(made.number, named, combine(families)))
+        checkpoint_channel.send(
+            self._end, checkpoint_channel.CheckpointDigested(made.number, named, combine(families))
+        )
 
     def _missed(self, number: int, reason: str) -> None:
         log.info("checkpoint %d gets no digest: %s", number, reason)
-        channel.send(self._end, channel.CheckpointMissed(number, reason[:500]))
+        checkpoint_channel.send(
+            self._end, checkpoint_channel.CheckpointMissed(number, reason[:500])
+        )

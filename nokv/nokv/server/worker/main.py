@@ -25,7 +25,7 @@ import msgspec
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import tell_epoch
 from nokv.backup.first_start import check_first_start
-from nokv.backup.gone import RECLAIM_S, check_not_gone
+from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
@@ -35,11 +35,11 @@ from nokv.errors import (
     ObjectStoreError,
     Unavailable,
 )
-from nokv.objects.open import open_store
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import Outcomes
-from nokv.objects.volume import take_store
-from nokv.server import channel, logs
+from nokv.objects.stores.open import open_store
+from nokv.objects.volume_marker import take_store
+from nokv.server import checkpoint_channel, logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import CLAIMED_FILE, NodeFile, read_identity, state_path
 from nokv.server.process import ProcessSpec, die_with_parent
@@ -50,11 +50,11 @@ from nokv.server.worker.backup_duties import (
     make_scheduled,
     release_unneeded,
 )
-from nokv.server.worker.collector import IDLE_PAGES_MAX, Collector
-from nokv.server.worker.connecting import connect_to
 from nokv.server.worker.digester import Digester
-from nokv.server.worker.joining import finish_joining
-from nokv.server.worker.private_copies import PrivateCopies
+from nokv.server.worker.expired_copies import PrivateCopies
+from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
+from nokv.server.worker.learner_promotion import finish_joining
+from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.types.commands import Op
 from nokv.types.encryption import SetKmsKey
@@ -568,7 +568,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
         for shard in spec.channel_fds
     ]
     digesters = [
-        Digester(channel.inherited(fd), state_path(Path(spec.config.data_dir), shard))
+        Digester(checkpoint_channel.inherited(fd), state_path(Path(spec.config.data_dir), shard))
         for shard, fd in spec.channel_fds.items()
         if spec.config.worker.digest
     ]

@@ -13,13 +13,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Final, TypeVar
 
-from nokv.client.cluster.routing import Router
-from nokv.client.placing import adding_at
+from nokv.client.cluster.node_routing import Router
+from nokv.client.shard_placement import adding_at
 from nokv.errors import DeadlineExceeded, NokvError, NotFound, Unavailable
+from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import shard_prefix, volume_prefix
-from nokv.objects.port import ObjectStore
 from nokv.server.datadir import ClusterFile
-from nokv.server.worker.collector import Node
+from nokv.server.worker.garbage_collector import Node
 from nokv.types.commands import Op
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read
 from nokv.types.results import Result

@@ -8,12 +8,12 @@ from typing import cast
 from xxhash import xxh3_128_digest
 
 from nokv.state.bodies.extents import Hold, holds_of
-from nokv.state.ops.collect import counters_of
+from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, get_at
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.pinned import Source
-from nokv.state.store.port import KV
 from nokv.state.store.records import (
     Drop,
     Inode,

@@ -31,12 +31,12 @@ from nokv.state.context import (
     is_regular,
     is_symlink,
 )
-from nokv.state.ops.collect import counters_of, sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, sessions_of
 from nokv.state.store import flag_index, keys
 from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.pinned import Source
-from nokv.state.store.port import KV
 from nokv.state.store.records import (
     Counters,
     Dentry,

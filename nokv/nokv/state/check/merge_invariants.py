@@ -12,7 +12,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.records import decode_cloned, decode_job, decode_log, decode_log_record
 from nokv.state.store.txn import Present
 from nokv.state.views import snapshots
-from nokv.state.views.bases import base_name
+from nokv.state.views.merge_bases import base_name
 from nokv.types.limits import LOG_RECORDS_MAX
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from nokv.state.check.merge_invariants import meta_rows
-from nokv.state.ops.collect import counters_of
+from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.store import keys
 from nokv.state.store.records import Session, View, decode_token
 from nokv.state.store.txn import Present

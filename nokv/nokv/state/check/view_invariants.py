@@ -19,7 +19,7 @@ from nokv.state.context import (
     local,
     names_inside,
 )
-from nokv.state.ops.collect import counters_of, sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, sessions_of
 from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED, inherited
 from nokv.state.store.families import Family

@@ -20,8 +20,8 @@ import msgspec
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, NotPermitted, ResultTooLarge
 from nokv.state.context import JOB_BACKUP, JOB_UNPIN, Context, is_kept
 from nokv.state.effects import BackupReached
+from nokv.state.ops.delegations.write_back import revoke
 from nokv.state.ops.tokens import revoke_all
-from nokv.state.ops.write_back import revoke
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import BACKUP_PIN, pins_at
 from nokv.state.store.families import Family

@@ -25,8 +25,8 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Pin, Session, decode_pin, decode_session
 from nokv.state.store.txn import Txn
-from nokv.state.tree.cover import cover_of
 from nokv.state.tree.lock_tables import end_session_locks
+from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import detach_tree, nested_below
 from nokv.state.views.pins import share_of, too_many_pins
 from nokv.types.commands import (

@@ -26,8 +26,6 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, decode_session
-from nokv.state.tree.access import R, W, may, need
-from nokv.state.tree.cover import cover_of
 from nokv.state.tree.lock_tables import closes_circle, is_waiting, load_table, save_table
 from nokv.state.tree.locks import (
     LockTable,
@@ -39,7 +37,9 @@ from nokv.state.tree.locks import (
     with_range,
     without_range,
 )
+from nokv.state.tree.permissions import R, W, may, need
 from nokv.state.tree.resolve import resolve
+from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import (
     LOCK_OFFSET_END,
     LOCK_RANGES_MAX,

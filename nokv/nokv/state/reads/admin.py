@@ -9,12 +9,12 @@ from typing import Any
 from nokv.errors import InvalidArgument, NotFound
 from nokv.state.bodies.extents import EMPTY, lengths_of
 from nokv.state.ops.backup import backups_of, origin_of
-from nokv.state.ops.collect import counters_of, get_drops, sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, get_drops, sessions_of
 from nokv.state.ops.session import consumed_above
 from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 from nokv.state.store.pinned import Shard, Source
-from nokv.state.store.port import KEY_BYTES_MAX
 from nokv.state.store.records import Session, body_of, decode_chunk, decode_session, is_whiteout
 from nokv.types.limits import PAGE_MAX, RANGES_PAGE_MAX
 from nokv.types.reads import (

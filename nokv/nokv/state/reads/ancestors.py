@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from nokv.errors import NoAttribute, NotFound
 from nokv.state.context import load_attr, load_usage, make_attr, need_inode
-from nokv.state.store.naming import told, told_at
 from nokv.state.store.pinned import Source
-from nokv.state.tree.access import R, X, need, permissions
-from nokv.state.tree.cover import ANCESTOR, ROOT, Above, Cover, Place
+from nokv.state.store.printable import told, told_at
+from nokv.state.tree.permissions import R, X, need, permissions
 from nokv.state.tree.reserved import NAME
+from nokv.state.tree.token_cover import ANCESTOR, ROOT, Above, Cover, Place
 from nokv.types.copies import NO_LIMIT, GetQuota, QuotaReply
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.reads import (

@@ -12,12 +12,12 @@ from nokv.state.bodies.packs import with_sums
 from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_attr
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
+from nokv.state.store.printable import special_kind, told_at
 from nokv.state.store.records import body_of, decode_chunk, decode_session
-from nokv.state.tree import access
-from nokv.state.tree.cover import cover_of
+from nokv.state.tree import permissions
 from nokv.state.tree.resolve import resolve
+from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import CHUNK_BYTES, CHUNKS_MAX, SUM_BYTES, UINT63_MAX
 from nokv.types.reads import UNCOUNTED, BodyMap, BodyMapReply, ChunkAt, Lookup
 from nokv.types.values import Attr, Caller, Lease, Lenient, StoredChunk
@@ -152,7 +152,7 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
     if not is_regular(found.inode):
         message = "{} is {}, not a regular file"
         raise InvalidArgument(message, told_at(request.at), special_kind(found.inode))
-    access.need(found.inode, caller, access.R)
+    permissions.need(found.inode, caller, permissions.R)
     lease = _lease(source, request, found.view, found.ino)
     if lease is None and request.body:
         message = (

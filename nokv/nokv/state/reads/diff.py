@@ -18,7 +18,7 @@ from nokv.state.reads.diff_side import Look, Side, Slot
 from nokv.state.store import keys
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.store.txn import Txn
-from nokv.state.views.spans import Span, changed_inodes, related
+from nokv.state.views.changed_inodes import Span, changed_inodes, related
 from nokv.types.diffs import Changed, Diff, DiffKind, DiffReply, DiffRow, Seen
 from nokv.types.limits import NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.values import Caller, FileType

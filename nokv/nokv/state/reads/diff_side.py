@@ -17,11 +17,11 @@ from nokv.state.store.records import (
     decode_dentry,
     decode_inode,
 )
-from nokv.state.tree.access import R, X, may, need
 from nokv.state.tree.inodes import xattrs_of
+from nokv.state.tree.permissions import R, X, may, need
 from nokv.state.tree.reserved import reserved_in
 from nokv.state.tree.resolve import resolve
-from nokv.state.tree.visiting import visit
+from nokv.state.tree.snapshot_access import visit
 from nokv.state.views.lifecycle import grafts_of
 from nokv.types.diffs import Seen
 from nokv.types.limits import DEPTH_MAX

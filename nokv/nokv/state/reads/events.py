@@ -13,8 +13,8 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import EventRecord, Inode, StoredEvent, born_of, decode_events
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import R, X, need, permissions
-from nokv.state.tree.reach import is_below, is_hidden, may_reach
+from nokv.state.tree.permissions import R, X, need, permissions
+from nokv.state.tree.reachability import is_below, is_hidden, may_reach
 from nokv.state.tree.reserved import reserved_in
 from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.types.events import EventKind, places

@@ -14,9 +14,9 @@ from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import PinnedSource, Source
 from nokv.state.store.records import Snapshot, body_of, decode_chunk
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import R, X, may
 from nokv.state.tree.merge_sides import open_snapshot
-from nokv.state.tree.reach import may_reach
+from nokv.state.tree.permissions import R, X, may
+from nokv.state.tree.reachability import may_reach
 from nokv.types.limits import PAGE_MAX, UINT63_MAX
 from nokv.types.sources import FindForeign, ForeignReply, ForeignRow, decode_foreign
 from nokv.types.values import FOREIGN, ROOT_INODE, Caller

@@ -18,7 +18,7 @@ from nokv.state.bodies.extents import holds_of, size_of
 from nokv.state.bodies.packs import count_holds
 from nokv.state.context import JOB_FLAGS, JOB_LOG, JOB_ORPHAN, JOB_TRIM, JOB_UNPIN, JOB_VIEW
 from nokv.state.ops.backup import backups_of, given_name
-from nokv.state.ops.collect import (
+from nokv.state.ops.gc.collect_objects import (
     CHUNKS_A_STEP,
     PAGE_COST_MAX,
     Guards,
@@ -30,7 +30,7 @@ from nokv.state.ops.collect import (
     read_guards,
     sessions_of,
 )
-from nokv.state.ops.internal import TOMBSTONE_NS
+from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
 from nokv.state.store.families import Family

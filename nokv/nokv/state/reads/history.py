@@ -23,19 +23,19 @@ from nokv.state.context import (
     root_of,
     upwards,
 )
-from nokv.state.ops.collect import counters_of, live_sessions_of
+from nokv.state.ops.gc.collect_objects import counters_of, live_sessions_of
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited, pins_at
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
-from nokv.state.store.naming import special_kind, told_at
 from nokv.state.store.pinned import PinnedSource, Shard, Source
+from nokv.state.store.printable import special_kind, told_at
 from nokv.state.store.records import Inode, Pin, Snapshot, decode_events
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import R, X, may, need
-from nokv.state.tree.cover import cover_of, has_session
+from nokv.state.tree.permissions import R, X, may, need
 from nokv.state.tree.resolve import Found, resolve
-from nokv.state.tree.visiting import is_open, visit
+from nokv.state.tree.snapshot_access import is_open, visit
+from nokv.state.tree.token_cover import cover_of, has_session
 from nokv.state.views.snapshots import is_over, snapshots_of
 from nokv.types.diffs import History, HistoryReply, Holder, HolderKind, Showing
 from nokv.types.events import EventKind

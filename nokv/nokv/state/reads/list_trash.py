@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nokv.state.ops.collect import counters_of
-from nokv.state.ops.move_to_trash import is_own
+from nokv.state.ops.gc.collect_objects import counters_of
+from nokv.state.ops.names.move_to_trash import is_own
 from nokv.state.store.pinned import Source
-from nokv.state.tree.cover import cover_of
+from nokv.state.tree.token_cover import cover_of
 from nokv.state.tree.trash import Entry, due_trashes, entries_of, keep_ns, trashes_of, weight
 from nokv.types.limits import PAGE_MAX
 from nokv.types.trash import ListTrash, TrashPage, TrashRow

@@ -9,19 +9,19 @@ from typing import Any
 from nokv.errors import PermissionDenied
 from nokv.state.context import ended_at, load_usage
 from nokv.state.ops.backup import given_name, need_backup
-from nokv.state.ops.collect import counters_of
+from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import pins_at
+from nokv.state.store.exclusive_bytes import alone
 from nokv.state.store.families import Family
-from nokv.state.store.kept import alone
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Shard
 from nokv.state.store.records import Snapshot, View, decode_view
-from nokv.state.tree.cover import cover_of
-from nokv.state.tree.reach import may_reach
-from nokv.state.tree.visiting import is_open, need_open
-from nokv.state.views.bases import load_cloned
+from nokv.state.tree.reachability import may_reach
+from nokv.state.tree.snapshot_access import is_open, need_open
+from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import depth_of, identity_of, incomplete_in, origin_at, shown_by
+from nokv.state.views.merge_bases import load_cloned
 from nokv.state.views.snapshots import is_over, need_snapshot, snapshots_of
 from nokv.types.limits import PAGE_MAX
 from nokv.types.values import Caller

@@ -14,10 +14,10 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import decode_log_record
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import R, X, need
-from nokv.state.tree.cover import cover_of
 from nokv.state.tree.logs import load_log, load_record, versions_of
+from nokv.state.tree.permissions import R, X, need
 from nokv.state.tree.resolve import resolve, resolve_parent
+from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import LOG_RECORDS_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, FullRecord, LogReply, ReadLog, RecordKind, log_reply
 from nokv.types.values import Caller

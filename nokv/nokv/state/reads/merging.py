@@ -19,7 +19,7 @@ from nokv.errors import (
 from nokv.state.arguments import check_at
 from nokv.state.bodies.packs import with_sums
 from nokv.state.context import is_directory, load_usage
-from nokv.state.ops.write_back import lacks_changes
+from nokv.state.ops.delegations.write_back import lacks_changes
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
 from nokv.state.reads.paging import page_of_entries
@@ -28,7 +28,6 @@ from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard
 from nokv.state.store.records import Inode, Usage, body_of, decode_chunk, decode_dentry
 from nokv.state.store.txn import Txn
-from nokv.state.tree.access import R, W, as_owner, may
 from nokv.state.tree.merge_sides import (
     base_of,
     find_clone,
@@ -39,7 +38,8 @@ from nokv.state.tree.merge_sides import (
     own_clone,
     regions_of,
 )
-from nokv.state.views.spans import Span, changed_inodes
+from nokv.state.tree.permissions import R, W, as_owner, may
+from nokv.state.views.changed_inodes import Span, changed_inodes
 from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import CHUNKS_MAX, NAME_BYTES_MAX, PAGE_MAX
 from nokv.types.merges import (

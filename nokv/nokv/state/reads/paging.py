@@ -6,7 +6,7 @@ from nokv.errors import ResultTooLarge
 from nokv.state.store.branches import Row, page_at
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard
-from nokv.state.tree.cover import cover_of
+from nokv.state.tree.token_cover import cover_of
 from nokv.types.limits import PAGE_MAX
 from nokv.types.values import Caller
 

@@ -27,12 +27,15 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops import import_objects, named_objects, scope, set_acl, set_lock, tokens
-from nokv.state.ops.delegate import get_delegation
+from nokv.state.ops import set_lock, tokens
+from nokv.state.ops.attributes import set_acl
+from nokv.state.ops.attributes.set_quota import get_quota, need_countable
+from nokv.state.ops.contents import import_objects, token_uploads
+from nokv.state.ops.delegations.read_delegations import get_delegation
+from nokv.state.ops.delegations.write_back import get_write_back
 from nokv.state.ops.encryption import decode_kms_key
-from nokv.state.ops.replacing import replaced_at
-from nokv.state.ops.set_quota import get_quota, need_countable
-from nokv.state.ops.write_back import get_write_back
+from nokv.state.ops.names.replace_directory import replaced_at
+from nokv.state.ops.views import scope
 from nokv.state.reads import (
     admin,
     body_map,
@@ -56,8 +59,8 @@ from nokv.state.scopes.guard import Guard, outside
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told, told_at
 from nokv.state.store.pinned import Source, shard_of
+from nokv.state.store.printable import told, told_at
 from nokv.state.store.records import (
     Dentry,
     body_of,
@@ -67,11 +70,11 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Txn
 from nokv.state.tree import acl
-from nokv.state.tree.access import R, W, X, as_owner, may, need, permissions
-from nokv.state.tree.cover import Above, cover_of
+from nokv.state.tree.permissions import R, W, X, as_owner, may, need, permissions
 from nokv.state.tree.reserved import NAME, reserved_in
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
-from nokv.state.tree.visiting import visit
+from nokv.state.tree.snapshot_access import visit
+from nokv.state.tree.token_cover import Above, cover_of
 from nokv.types.copies import GetQuota
 from nokv.types.delegations import GetDelegation
 from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
@@ -416,7 +419,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **set_lock.READS_IN_SHARD,
     FindScopes: scope.find_scopes,
     **tokens.READS,
-    **named_objects.READS,
+    **token_uploads.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,
 }

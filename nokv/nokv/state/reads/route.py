@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from nokv.errors import NokvError, NotReady, Stale
 from nokv.state.arguments import check_at
 from nokv.state.context import READER, enter, load_dentry, need_inode, view_of
-from nokv.state.ops.collect import counters_of
-from nokv.state.ops.place import shards_of
-from nokv.state.store.naming import told
+from nokv.state.ops.gc.collect_objects import counters_of
+from nokv.state.ops.names.place_on_shard import shards_of
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Shard
-from nokv.state.tree.border import Border
-from nokv.state.tree.cover import ANCESTOR, cover_of
-from nokv.state.tree.reach import may_reach
+from nokv.state.store.printable import told
+from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.resolve import resolve
-from nokv.state.tree.ways import placed_of
+from nokv.state.tree.shard_border import Border
+from nokv.state.tree.shard_routes import placed_of
+from nokv.state.tree.token_cover import ANCESTOR, cover_of
 from nokv.types.shards import ListPlaced, Placed, PlacedReply, Route, Routed
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller, FileType
 

@@ -16,13 +16,13 @@ from nokv.errors import (
     UnknownSession,
 )
 from nokv.state.context import enter, load_dentry, view_of
-from nokv.state.store.naming import told_at
 from nokv.state.store.pinned import Shard
+from nokv.state.store.printable import told_at
 from nokv.state.store.records import Snapshot
-from nokv.state.tree.cover import Above, Place, cover_of, has_session
 from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import resolve
-from nokv.state.views.following import place_of
+from nokv.state.tree.token_cover import Above, Place, cover_of, has_session
+from nokv.state.views.snapshot_roots import place_of
 from nokv.types.tokens import label_of
 from nokv.types.values import At, Caller
 from nokv.types.views import HELD, SnapshotCreate

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from nokv.errors import NokvError
 from nokv.state.store.pinned import Shard
-from nokv.state.tree.access import R, as_owner, may
-from nokv.state.tree.cover import Cover
+from nokv.state.tree.permissions import R, as_owner, may
 from nokv.state.tree.resolve import resolve
+from nokv.state.tree.token_cover import Cover
 from nokv.types.values import At, Caller, Lease, Marks
 
 

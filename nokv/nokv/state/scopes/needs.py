@@ -1,8 +1,9 @@
 """The table of what each command and read needs of a token. Anything else is refused.
 
 Each address and snapshot of a request is confined where it is used: `tree/resolve.py` finds only
-what lies in a scope, and `tree/visiting.py` opens only the token's snapshots and pins. So the table
-adds what a request needs beyond reading. Its steps, if it has any, are checked one by one.
+what lies in a scope, and `tree/snapshot_access.py` opens only the token's snapshots and pins. So
+the table adds what a request needs beyond reading. Its steps, if it has any, are checked one by
+one.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from nokv.state.tree.access import R, W, X, in_group
-from nokv.state.tree.cover import Cover
+from nokv.state.tree.permissions import R, W, X, in_group
+from nokv.state.tree.token_cover import Cover
 from nokv.types.merges import Node, NodesReply
 from nokv.types.reads import AttrReply, DirEntry, DirPage, EventsReply, SeenInode
 from nokv.types.results import Made

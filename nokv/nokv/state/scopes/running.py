@@ -9,7 +9,7 @@ from nokv.state.context import Context
 from nokv.state.scopes import needs
 from nokv.state.scopes.guard import Guard
 from nokv.state.scopes.replies import shown_result
-from nokv.state.tree.access import as_owner
+from nokv.state.tree.permissions import as_owner
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import Delegation, decode_delegation
 from nokv.types.delegations import Place
 

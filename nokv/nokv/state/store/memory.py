@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 
 from nokv.state.store.families import Family
-from nokv.state.store.port import KEY_BYTES_MAX
+from nokv.state.store.kv_interface import KEY_BYTES_MAX
 
 _INSORT_MAX = 16
 """Up to this many new keys are inserted one by one. Sorting them in together is cheaper for
@@ -61,7 +61,7 @@ class _Table:
 
 
 class MemoryKV:
-    """`nokv.state.store.port.KV` in memory, with a simulated crash.
+    """`nokv.state.store.kv_interface.KV` in memory, with a simulated crash.
 
     `crash` returns to the last `commit`. A journal holds the value that each changed key had then,
     so both cost only as much as the writes in between.

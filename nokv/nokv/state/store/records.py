@@ -91,7 +91,7 @@ class Counters(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     tokens: Annotated[int, since(17)] = 0
     """Shard 0: the stored tokens, including ended ones."""
     first_noted_inode: Annotated[int, since(19)] = 0
-    """Older formats may have merged the numbers below this without a note (`views/numbers.py`)."""
+    """Older formats may have merged lower numbers without a note (`views/inode_numbers.py`)."""
 
 
 class Acls(Strict, frozen=True):

@@ -25,7 +25,7 @@ from nokv.state.store.backup_pins import BACKUP_PIN
 from nokv.state.store.branches import LIVE, PRESENT, VERSIONED, Levels, Row, inherited, scan_at
 from nokv.state.store.delegations import Delegations
 from nokv.state.store.families import Family
-from nokv.state.store.port import KV
+from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import (
     BORN_BYTES,
     Counters,
@@ -186,7 +186,7 @@ class Txn:
         """The `Trail` that path lookups of the running operation may use."""
         self.walks: dict[object, object] = {}
         """The directories that addresses led to (`tree/directories.py`), and the scopes of
-        tokens (`tree/cover.py`)."""
+        tokens (`tree/token_cover.py`)."""
         self.parents: dict[tuple[int, int], int] = {}
         """(view, directory) -> parent, as the running command sees it, because walks to the root
         are frequent. At most PARENTS_MAX after an entry."""

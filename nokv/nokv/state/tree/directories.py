@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from nokv.state.context import Context, need_inode
-from nokv.state.tree.access import X, may, need, to_change
-from nokv.state.tree.cover import WALKS_MAX
 from nokv.state.tree.inodes import touch_directory
+from nokv.state.tree.permissions import X, may, need, to_change
 from nokv.state.tree.resolve import Found, resolve_parent
+from nokv.state.tree.token_cover import WALKS_MAX
 from nokv.types.values import At
 
 

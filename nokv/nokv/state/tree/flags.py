@@ -14,8 +14,8 @@ from nokv.state.context import Context, enter, is_directory, names_inside, root_
 from nokv.state.store import flag_index, keys
 from nokv.state.store.families import Family
 from nokv.state.store.flag_index import ANYWHERE
-from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
+from nokv.state.store.printable import told
 from nokv.state.store.records import Inode, body_of, decode_dentry
 from nokv.state.store.txn import Txn
 from nokv.state.views.lifecycle import depth_of, is_below, nested_below

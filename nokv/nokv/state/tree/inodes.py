@@ -9,7 +9,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from nokv.state.bodies.drops import drop_body
+from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import Context, above, chain, is_directory, names_inside, root_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family

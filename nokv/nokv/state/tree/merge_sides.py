@@ -6,16 +6,16 @@ from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument, NotFound, PredicateFailed
 from nokv.state.context import is_alive, load_inode, load_usage, need_inode, view_of
-from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Shard
+from nokv.state.store.printable import told
 from nokv.state.store.records import Cloned, Snapshot
-from nokv.state.tree.access import owns
 from nokv.state.tree.logs import load_log, load_record, newest_record
-from nokv.state.tree.reach import may_reach
-from nokv.state.tree.visiting import need_open
-from nokv.state.views.bases import find_base, load_cloned
+from nokv.state.tree.permissions import owns
+from nokv.state.tree.reachability import may_reach
+from nokv.state.tree.snapshot_access import need_open
 from nokv.state.views.lifecycle import first_number, identity_of
+from nokv.state.views.merge_bases import find_base, load_cloned
 from nokv.state.views.snapshots import need_snapshot, stored
 from nokv.types.limits import UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind

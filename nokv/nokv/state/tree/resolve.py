@@ -42,9 +42,9 @@ from nokv.state.context import (
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told, told_at
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Source, Top, shard_of
+from nokv.state.store.printable import told, told_at
 from nokv.state.store.records import (
     Inode,
     body_of,
@@ -53,11 +53,11 @@ from nokv.state.store.records import (
     decode_inode,
     decode_trash_entry,
 )
-from nokv.state.tree.access import X, may
-from nokv.state.tree.border import Border
-from nokv.state.tree.cover import Above, Cover, Place, cover_of, has_open_name
 from nokv.state.tree.parents import home
-from nokv.state.tree.trail import Trail
+from nokv.state.tree.path_cache import Trail
+from nokv.state.tree.permissions import X, may
+from nokv.state.tree.shard_border import Border
+from nokv.state.tree.token_cover import Above, Cover, Place, cover_of, has_open_name
 from nokv.types.limits import NAME_BYTES_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import Routed, entry_at, tree_at
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller

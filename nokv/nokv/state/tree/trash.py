@@ -29,9 +29,9 @@ from nokv.state.context import (
 )
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told_at
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
+from nokv.state.store.printable import told_at
 from nokv.state.store.records import (
     Dentry,
     Inode,

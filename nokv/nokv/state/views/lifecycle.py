@@ -13,7 +13,7 @@ from itertools import islice
 import msgspec
 
 from nokv.errors import CrossesShard, ResultTooLarge
-from nokv.state.bodies.drops import drop_view
+from nokv.state.bodies.deletion_queue import drop_view
 from nokv.state.context import (
     JOB_ORPHAN,
     JOB_UNPIN,
@@ -29,11 +29,11 @@ from nokv.state.context import (
 from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
+from nokv.state.store.printable import told
 from nokv.state.store.records import Dentry, Inode, Nested, Pin, Snapshot, View, Writer
-from nokv.state.views.bases import end_cloned
+from nokv.state.views.merge_bases import end_cloned
 from nokv.state.views.pins import add_pin
 from nokv.state.views.snapshots import Subject
 from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT

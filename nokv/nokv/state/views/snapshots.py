@@ -18,8 +18,8 @@ from nokv.errors import (
 from nokv.state.context import JOB_UNPIN, Context
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.naming import told
 from nokv.state.store.pinned import Source
+from nokv.state.store.printable import told
 from nokv.state.store.records import (
     Nested,
     Pin,
@@ -27,8 +27,8 @@ from nokv.state.store.records import (
     decode_count,
     decode_snapshot,
 )
-from nokv.state.views.following import join_track, leave_track
 from nokv.state.views.pins import add_pin, share_of
+from nokv.state.views.snapshot_roots import join_track, leave_track
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.limits import (
     PATH_BYTES_MAX,

@@ -11,7 +11,7 @@ from typing import Final
 
 from nokv.client import ClientConfig
 from nokv.local.cluster import LocalCluster
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.testing.evidence import list_session
 from nokv.testing.harness import Harness, Sent
 

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from nokv.client.files.publish import Published
 from nokv.local.cluster import LocalCluster
-from nokv.objects.open import open_store
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
+from nokv.objects.stores.open import open_store
 from nokv.testing.commits import SerialCommits, committing
 from nokv.testing.demo.kills import Kill, KillWhileProposed, KillWhileUploading
 from nokv.testing.demo.report import Report

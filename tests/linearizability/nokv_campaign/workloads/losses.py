@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from nokv_campaign.workloads.workload import Finding, Unknown
-from nokv_model.history import Operation
+from nokv_model.linearizability.history import Operation
 
 SDK: Final = "sdk"
 DAMAGED: Final = "damaged"

@@ -17,8 +17,8 @@ import msgspec
 from nokv_campaign import histories
 from nokv_campaign.judging import judge, show
 from nokv_campaign.record import Client
-from nokv_model.checkers import Verdict
-from nokv_model.history import Operation
+from nokv_model.linearizability.checkers import Verdict
+from nokv_model.linearizability.history import Operation
 
 
 class Finding(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from nokv.agent.index import index as following
-from nokv.cli.agent import questions
+from nokv.cli.agent import find_aggregate
 from nokv.cli.main import main
 from nokv.client.sync import Client
 
@@ -64,7 +64,9 @@ def test_another_process_goes_on_with_a_long_build(
     capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[list[str]] = []
-    monkeypatch.setattr(questions.subprocess, "Popen", lambda words, **_: started.append(words))
+    monkeypatch.setattr(
+        find_aggregate.subprocess, "Popen", lambda words, **_: started.append(words)
+    )
     monkeypatch.setattr(following, "PATIENCE_S", 0.0)
     assert main(["find", "/runs", "lr > 0.1"]) != 0
     assert "ask again" in capsys.readouterr().err

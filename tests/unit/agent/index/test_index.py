@@ -15,7 +15,7 @@ from tests.unit.client.loopback import served
 
 import nokv
 from nokv.agent import Verbs
-from nokv.agent.index import folder, sets
+from nokv.agent.index import field_sets, folder
 from nokv.agent.index import index as following
 from nokv.agent.index import store as tables
 from nokv.client.sync import Client
@@ -440,7 +440,7 @@ def test_a_cluster_that_is_down_is_no_slow_build(tmp_path: Path, monkeypatch) ->
 
 
 def test_a_million_names_do_not_fill_the_index(fs: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sets, "LABELS_MAX", 50)
+    monkeypatch.setattr(field_sets, "LABELS_MAX", 50)
     many = {
         f"{n}.json": json.dumps({f"x{n}-{m}": m for m in range(10)}).encode() for n in range(20)
     }
@@ -485,7 +485,7 @@ def test_fields_of_replaced_files_are_deleted(
     fs: Client, cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "TIDY_SETS", 5)
-    monkeypatch.setattr(sets, "UNUSED_MAX", 3)
+    monkeypatch.setattr(field_sets, "UNUSED_MAX", 3)
     fs.publish("/d", {"a.json": b"{}", "b.json": b'{"m": 1}'})
     for number in range(20):
         fs.write_bytes("/d/a.json", b'{"n": %d}' % number)

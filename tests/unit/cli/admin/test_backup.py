@@ -25,12 +25,12 @@ from nokv.backup.format import (
     place,
     read_head,
 )
-from nokv.backup.gone import state_gone
+from nokv.backup.lost_clusters import state_gone
 from nokv.backup.manage import marks_of
 from nokv.cli.main import main
 from nokv.errors import BackupGone, DataDirectoryError
-from nokv.objects.local import LocalStore
-from nokv.objects.volume import claim_volume
+from nokv.objects.stores.local import LocalStore
+from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import load
 from nokv.server.datadir import read_identity
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from operator import attrgetter
 
 import pytest
-from tests.unit.cli.namespace.test_views import Shell, parsed
+from tests.unit.cli.namespace.test_clone_workspace import Shell, parsed
 from tests.unit.client.loopback import client
 
 from nokv.cli.namespace import copy, listing, names, quota

@@ -13,7 +13,7 @@ from tests.unit.cli.conftest import Done
 from tests.unit.client.loopback import client
 
 from nokv.cli.main import Parser
-from nokv.cli.namespace import diff
+from nokv.cli.namespace import diff, history_revert
 from nokv.client import AsyncClient
 
 
@@ -86,11 +86,11 @@ def test_json(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_history_and_revert(capsys: pytest.CaptureFixture[str]) -> None:
     async def test(fs: AsyncClient) -> None:
-        assert await diff._history(fs, parsed(diff.add_history, "/d/f")) == 0
+        assert await history_revert._history(fs, parsed(history_revert.add_history, "/d/f")) == 0
         now, old = capsys.readouterr().out.splitlines()
         assert now.endswith("now")
         assert old.endswith("snapshot one")
-        await diff._history(fs, parsed(diff.add_history, "/d/f", "--json"))
+        await history_revert._history(fs, parsed(history_revert.add_history, "/d/f", "--json"))
         rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
         assert [row["live"] for row in rows] == [True, False]
         assert rows[1]["held_by"] == ["snapshot one"]
@@ -98,7 +98,12 @@ def test_history_and_revert(capsys: pytest.CaptureFixture[str]) -> None:
         assert rows[1]["session"] == f"{await fs.session_id():x}"
         assert rows[1]["published_ns"] > 0
         number = str(rows[1]["generation"])
-        assert await diff._revert(fs, parsed(diff.add_revert, "/d/f", "--generation", number)) == 0
+        assert (
+            await history_revert._revert(
+                fs, parsed(history_revert.add_revert, "/d/f", "--generation", number)
+            )
+            == 0
+        )
         assert "4 B" in capsys.readouterr().out
         assert await fs.read_bytes("/d/f") == b"1234"
 

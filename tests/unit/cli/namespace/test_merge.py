@@ -10,7 +10,7 @@ import fsspec
 import pytest
 
 from nokv import Client, connect_sync
-from nokv.client.merging import merger
+from nokv.client.versions.merging import merger
 
 LINES = "one\ntwo\nthree\nfour\nfive\n"
 

@@ -10,13 +10,13 @@ from tests.unit.client.loopback import Cluster, client
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.options import Options
-from nokv.client.files.bodies import fetch_map
 from nokv.client.files.compaction import (
     CROWDED_EXTENTS,
     KEPT_INLINE_BYTES,
     fullest_block,
     inline_ranges,
 )
+from nokv.client.files.read import fetch_map
 from nokv.types.commands import Publish, PublishMode
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import At, StoredChunk, StoredExtent

@@ -31,7 +31,7 @@ from nokv.errors import (
     UploadFailed,
     UploadRefused,
 )
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 
 Test = Callable[[Cluster, AsyncClient], Awaitable[None]]

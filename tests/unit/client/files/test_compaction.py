@@ -13,7 +13,7 @@ from nokv.client import AsyncClient
 from nokv.client.files import compaction
 from nokv.errors import Immutable, ResultTooLarge
 from nokv.state.check import hold_invariants
-from nokv.state.ops import publish
+from nokv.state.ops.contents import publish
 from nokv.types.values import Caller, InodeFlag
 
 EXTENTS = 8

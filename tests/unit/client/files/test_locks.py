@@ -24,7 +24,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.state.check import lock_invariants
-from nokv.state.ops.collect import sessions_of
+from nokv.state.ops.gc.collect_objects import sessions_of
 from nokv.types.commands import Unlink
 from nokv.types.locks import CancelLock, LockConflict, LockKind, SetLock, TestLock, Unlock
 from nokv.types.values import At

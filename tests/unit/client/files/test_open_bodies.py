@@ -10,7 +10,7 @@ from tests.unit.client.loopback import Cluster, Node
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.session import Session
-from nokv.client.files import bodies
+from nokv.client.files import read as bodies
 from nokv.errors import BodyGone
 from nokv.types.commands import SessionMarks
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES

@@ -13,7 +13,7 @@ from tests.unit.objects.faults import flip_bit
 
 from nokv.client import AsyncClient, ClientConfig
 from nokv.client.cluster import command_stream
-from nokv.client.files import bundles, publish
+from nokv.client.files import publish, small_file_packs
 from nokv.client.files.publish_plan import PlannedFile
 from nokv.errors import AlreadyExists, InvalidArgument, NotFound, ObjectCorrupt, SourceChanged
 from nokv.types.commands import Atomic, Pack, Publish, PublishPacked
@@ -49,7 +49,7 @@ async def check(fs: AsyncClient, files: dict[str, bytes]) -> None:
 
 def groups_of(sizes: list[int | None]) -> list[list[int | None]]:
     files = [PlannedFile((b"%d" % n,), b"", size, 0o644) for n, size in enumerate(sizes)]
-    return [[file.size for file in group] for group in bundles.group(files, 4096)]
+    return [[file.size for file in group] for group in small_file_packs.group(files, 4096)]
 
 
 def test_files_are_grouped_with_their_neighbours() -> None:
@@ -94,7 +94,7 @@ def test_small_files_share_objects(mode: publish.Mode, state_format: int) -> Non
 def test_a_pack_is_published_by_one_command(monkeypatch: pytest.MonkeyPatch, *, late: bool) -> None:
     """A tree is staged because it looks too large, or because its command turns out to be."""
     monkeypatch.setattr(publish, "BATCH_OPS", 10)
-    monkeypatch.setattr(bundles, "PACK_FILES_MAX", 7)
+    monkeypatch.setattr(small_file_packs, "PACK_FILES_MAX", 7)
     if late:
         monkeypatch.setattr(command_stream, "COMMAND_BYTES_MAX", 12_000)
     else:

@@ -15,7 +15,7 @@ from tests.unit.client.loopback import Cluster, Fault
 
 from nokv.client import AsyncClient
 from nokv.client.cluster import command_stream
-from nokv.client.files import bundles, publish, publish_plan
+from nokv.client.files import publish, publish_plan, small_file_packs
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -29,7 +29,7 @@ from nokv.errors import (
     TooLarge,
     UploadFailed,
 )
-from nokv.objects.source import SourceLike
+from nokv.objects.transfer.upload_sources import SourceLike
 from nokv.types.commands import Atomic, Command, StageBegin, StageDrop, StageSwap
 from nokv.types.events import EventKind
 from nokv.types.limits import BLOCK_BYTES
@@ -56,7 +56,7 @@ def small_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def small_packs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two files share an object."""
-    monkeypatch.setattr(bundles, "PACK_FILES_MAX", 2)
+    monkeypatch.setattr(small_file_packs, "PACK_FILES_MAX", 2)
 
 
 FILES = {"a": b"1", "b/c": noise(10_000), "b/d/e": noise(BLOCK_BYTES + 1), "empty": b""}

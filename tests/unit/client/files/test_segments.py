@@ -12,9 +12,9 @@ import pytest
 from tests.unit.client.loopback import Cluster, client
 
 from nokv.client import AsyncClient
-from nokv.client.files import publish, segments
+from nokv.client.files import publish, segmented_upload
 from nokv.errors import AlreadyExists, GenerationMismatch, ObjectStoreError, TooLarge, UploadFailed
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.types.commands import StageDrop
 from nokv.types.limits import BLOCK_BYTES
 
@@ -23,7 +23,7 @@ DATA = random.Random(3).randbytes(3 * BLOCK_BYTES + 12_345)
 
 @pytest.fixture(autouse=True)
 def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(segments, "SEGMENT_BYTES", BLOCK_BYTES)
+    monkeypatch.setattr(segmented_upload, "SEGMENT_BYTES", BLOCK_BYTES)
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.client.loopback import Cluster, client
 
 from nokv.client import AsyncClient
-from nokv.client.files import segments
+from nokv.client.files import segmented_upload
 from nokv.types.limits import CHUNK_BYTES, SUM_BYTES
 
 MIB = 1 << 20
@@ -53,7 +53,7 @@ def test_holes(
     large: bool,
 ) -> None:
     if large:
-        monkeypatch.setattr(segments, "SEGMENT_BYTES", CHUNK_BYTES)
+        monkeypatch.setattr(segmented_upload, "SEGMENT_BYTES", CHUNK_BYTES)
     (tmp_path / "source").mkdir()
     source, copy = tmp_path / "source/f", tmp_path / "copy"
     make_sparse(source, places)

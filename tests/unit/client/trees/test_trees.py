@@ -12,7 +12,7 @@ from tests.unit.client.loopback import served
 
 from nokv import Client, connect_sync
 from nokv.client import Outcome
-from nokv.client.trees.local import attr_of
+from nokv.client.trees.local_files import attr_of
 from nokv.client.trees.outcomes import Item, Report
 from nokv.errors import NotFound, NotSupported, ObjectStoreDenied, Remedy, UploadFailed, UsageError
 

@@ -10,7 +10,7 @@ import pytest
 
 from nokv.errors import NokvError, NotFound
 from nokv.kv.lmdb_store import LmdbKV
-from nokv.server import channel
+from nokv.server import checkpoint_channel
 from nokv.server.net.rpc import Call
 from nokv.server.shard.digests import HOLD_S, Digests
 from nokv.server.shard.machine import MachinePort
@@ -44,10 +44,10 @@ class Replica:
         self.kv = LmdbKV(path)
         self.port = MachinePort(StateMachine(self.kv), self.kv)
         self.index = 0
-        mine, self.worker = channel.make_pair()
+        mine, self.worker = checkpoint_channel.make_pair()
         self.mine = mine
         self.digests = Digests(self.port, mine, lambda: self.now_s)
-        assert channel.receive(self.worker) == [channel.ShardStarted()]
+        assert checkpoint_channel.receive(self.worker) == [checkpoint_channel.ShardStarted()]
         self.port.effects = self
         self.apply(InitVolume(Volume("ab" * 16, "memory"), 1))
 
@@ -74,8 +74,8 @@ class Replica:
         applied = Applied(self.index, 1)
         (_,) = self.port.apply(applied, Times(), [payload])
 
-    def say(self, message: channel.Message) -> None:
-        channel.send(self.worker, message)
+    def say(self, message: checkpoint_channel.Message) -> None:
+        checkpoint_channel.send(self.worker, message)
         self.digests.readable()
 
     def close(self) -> None:
@@ -91,26 +91,28 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     made.close()
 
 
-def digested(number: int) -> channel.CheckpointDigested:
-    return channel.CheckpointDigested(number, {"inode": bytes(16)}, b"\x07" * 16)
+def digested(number: int) -> checkpoint_channel.CheckpointDigested:
+    return checkpoint_channel.CheckpointDigested(number, {"inode": bytes(16)}, b"\x07" * 16)
 
 
 def test_a_checkpoint_commits_at_once_and_holds_the_next_commit(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Reap(1))
     replica.apply(Checkpoint(9))
-    assert channel.receive(replica.worker) == [channel.CheckpointMade(9, replica.index, 3)]
+    assert checkpoint_channel.receive(replica.worker) == [
+        checkpoint_channel.CheckpointMade(9, replica.index, 3)
+    ]
     at = replica.index
     replica.apply(Reap(1))
     assert replica.port.commit() == at
-    replica.say(channel.CheckpointOpened(8))
+    replica.say(checkpoint_channel.CheckpointOpened(8))
     assert replica.port.commit() == at
-    replica.say(channel.CheckpointOpened(9))
+    replica.say(checkpoint_channel.CheckpointOpened(9))
     assert replica.port.commit() == at + 1
 
 
 def test_the_hold_ends_after_a_second_and_is_not_repeated_for_nobody(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     at = replica.index
     waiting = Asked()
@@ -127,44 +129,44 @@ def test_the_hold_ends_after_a_second_and_is_not_repeated_for_nobody(replica: Re
 
 
 def test_a_worker_that_was_late_once_is_waited_for_again(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     replica.now_s += HOLD_S
     replica.digests.tick()
     # Late, and of no use for that checkpoint: but it reads.
-    replica.say(channel.CheckpointMissed(9, "the store had moved on"))
+    replica.say(checkpoint_channel.CheckpointMissed(9, "the store had moved on"))
     replica.apply(Checkpoint(10))
     at = replica.index
     replica.apply(Reap(1))
     assert replica.port.commit() == at
-    replica.say(channel.CheckpointOpened(10))
+    replica.say(checkpoint_channel.CheckpointOpened(10))
     replica.say(digested(10))
     assert replica.digests.latest == 10
 
 
 def test_a_worker_that_did_not_read_for_a_while_is_waited_for_again(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.mine.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     number = 1
     replica.apply(Checkpoint(number))
     while replica.port.hold_until is not None:  # until a message does not fit
         number += 1
         replica.apply(Checkpoint(number))
-    for made in channel.receive(replica.worker):
-        assert isinstance(made, channel.CheckpointMade)
-        replica.say(channel.CheckpointMissed(made.number, "the store had moved on"))
+    for made in checkpoint_channel.receive(replica.worker):
+        assert isinstance(made, checkpoint_channel.CheckpointMade)
+        replica.say(checkpoint_channel.CheckpointMissed(made.number, "the store had moved on"))
     replica.apply(Checkpoint(number + 1))
     replica.say(digested(number + 1))
     assert replica.digests.latest == number + 1
 
 
 def test_callers_get_the_digest_now_or_when_it_is_made(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     early, latest = Asked(), Asked()
     replica.digests.answer(9, early)
     replica.apply(Checkpoint(9))
     at = replica.index
-    replica.say(channel.CheckpointOpened(9))
+    replica.say(checkpoint_channel.CheckpointOpened(9))
     assert early.open
     replica.say(digested(9))
     wanted = DigestReply(9, 2, at, {"inode": bytes(16)}, b"\x07" * 16)
@@ -177,11 +179,11 @@ def test_callers_get_the_digest_now_or_when_it_is_made(replica: Replica) -> None
 
 
 def test_what_the_worker_missed_is_told(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     waiting = Asked()
     replica.digests.answer(9, waiting)
-    replica.say(channel.CheckpointMissed(9, "busy"))
+    replica.say(checkpoint_channel.CheckpointMissed(9, "busy"))
     assert isinstance(waiting.told, NotFound)
     replica.say(digested(9))
     assert replica.digests.latest == 0
@@ -189,7 +191,7 @@ def test_what_the_worker_missed_is_told(replica: Replica) -> None:
 
 
 def test_a_hold_ends_where_nothing_is_committed_meanwhile(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     waiting = Asked()
     replica.digests.answer(9, waiting)
@@ -204,12 +206,12 @@ def test_a_hold_ends_where_nothing_is_committed_meanwhile(replica: Replica) -> N
 
 
 def test_a_worker_that_starts_anew_has_lost_what_was_open(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
-    replica.say(channel.CheckpointOpened(9))
+    replica.say(checkpoint_channel.CheckpointOpened(9))
     waiting = Asked()
     replica.digests.answer(9, waiting)
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     assert isinstance(waiting.told, NotFound)
 
 
@@ -220,19 +222,19 @@ def test_without_a_worker_nothing_is_held(replica: Replica) -> None:
 
 
 def test_a_later_checkpoint_takes_over_the_hold(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     replica.apply(Checkpoint(10))
     at = replica.index
     replica.apply(Reap(1))
-    replica.say(channel.CheckpointOpened(9))
+    replica.say(checkpoint_channel.CheckpointOpened(9))
     assert replica.port.commit() == at
-    replica.say(channel.CheckpointOpened(10))
+    replica.say(checkpoint_channel.CheckpointOpened(10))
     assert replica.port.commit() == at + 1
 
 
 def test_a_replaced_state_ends_its_checkpoints(replica: Replica) -> None:
-    replica.say(channel.WorkerReady())
+    replica.say(checkpoint_channel.WorkerReady())
     replica.apply(Checkpoint(9))
     waiting = Asked()
     replica.digests.answer(9, waiting)
@@ -243,22 +245,25 @@ def test_a_replaced_state_ends_its_checkpoints(replica: Replica) -> None:
 
 
 def test_the_channel_keeps_messages_whole_and_tells_the_end() -> None:
-    one, two = channel.make_pair()
-    assert channel.receive(one) == []
-    channel.send(two, channel.WorkerReady())
-    channel.send(two, channel.CheckpointOpened(1))
-    assert channel.receive(one) == [channel.WorkerReady(), channel.CheckpointOpened(1)]
+    one, two = checkpoint_channel.make_pair()
+    assert checkpoint_channel.receive(one) == []
+    checkpoint_channel.send(two, checkpoint_channel.WorkerReady())
+    checkpoint_channel.send(two, checkpoint_channel.CheckpointOpened(1))
+    assert checkpoint_channel.receive(one) == [
+        checkpoint_channel.WorkerReady(),
+        checkpoint_channel.CheckpointOpened(1),
+    ]
     two.close()
     with pytest.raises(EOFError):
-        channel.receive(one)
-    assert not channel.send(one, channel.WorkerReady())
+        checkpoint_channel.receive(one)
+    assert not checkpoint_channel.send(one, checkpoint_channel.WorkerReady())
     one.close()
 
 
 def test_a_worker_that_never_reads_blocks_nobody() -> None:
-    one, two = channel.make_pair()
+    one, two = checkpoint_channel.make_pair()
     one.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-    while channel.send(one, channel.CheckpointMade(1, 1, 1)):
+    while checkpoint_channel.send(one, checkpoint_channel.CheckpointMade(1, 1, 1)):
         pass
     one.close()
     two.close()

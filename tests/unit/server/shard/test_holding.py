@@ -10,13 +10,13 @@ from unittest import mock
 import pytest
 from tests.cluster.builds import released_before
 from tests.unit.rules import Rule
-from tests.unit.server.shard.test_recalls import Call as Answered
+from tests.unit.server.shard.test_delegation_recalls import Call as Answered
 from tests.unit.state.shard import ROOT, Shard, at
 
 from nokv.errors import BadRequest, Delegated, Forbidden, NokvError, NotReady
-from nokv.server.shard.order import Order, Turn
+from nokv.server.shard.command_order import Order, Turn
+from nokv.server.shard.delegation_recalls import Recalls
 from nokv.server.shard.proposals import Proposals, _Batch
-from nokv.server.shard.recalls import Recalls
 from nokv.server.shard.service import Service, Space
 from nokv.state.store.records import Position
 from nokv.types.commands import (

@@ -9,8 +9,8 @@ import pytest
 from tests.unit.server.local import VOLUME, LocalShard, S
 
 from nokv.server.config import SessionsConfig
-from nokv.server.shard.leader import LeaderDuties
-from nokv.server.shard.sessions import SessionAges
+from nokv.server.shard.leader_duties import LeaderDuties
+from nokv.server.shard.session_expiry import SessionAges
 from nokv.state.effects import SessionDead, SessionLive
 from nokv.types.commands import (
     BulkCreate,
@@ -198,7 +198,7 @@ def test_marks_that_are_old_say_nothing_or_belong_to_nobody_are_not_logged(leade
 def test_marks_over_the_size_of_a_command_go_in_several(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.server.shard.leader._MARKS_BYTES", 130)
+    monkeypatch.setattr("nokv.server.shard.leader_duties._MARKS_BYTES", 130)
     for n in range(5):
         session = leader.open_session(100 * S)
         leader.shard.lease(session, 5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from nokv.server.shard.sessions import SessionAges
+from nokv.server.shard.session_expiry import SessionAges
 
 S = 1_000_000_000
 ALL = 1_000

@@ -8,10 +8,10 @@ import pytest
 from tests.unit.server.local import VOLUME, LocalShard, S
 
 from nokv.backup.format import MANIFEST, hold_of, place_of
-from nokv.backup.gone import state_gone
+from nokv.backup.lost_clusters import state_gone
 from nokv.backup.manage import clear
 from nokv.errors import ForeignVolume
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.server.worker.backup_duties import BackupKeeper, check_own_backups, release_unneeded
 from nokv.types.commands import CreateBackup, FinishBackup, Reap
 from nokv.types.reads import BackupsReply, ListBackups

@@ -21,10 +21,10 @@ from tests.unit.state.shard import VOLUME, at
 
 from nokv.admin.fsck import _named
 from nokv.errors import NokvError, ObjectStoreError, ObjectStoreUnavailable, Unavailable
+from nokv.objects.interface import LIST_NAMES_MAX, Data, Page
 from nokv.objects.layout import ObjectName, format_name, sums_of
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import LIST_NAMES_MAX, Data, Page
-from nokv.server.worker.collector import Collector
+from nokv.objects.stores.memory import MemoryStore
+from nokv.server.worker.garbage_collector import Collector
 from nokv.state.store.families import Family
 from nokv.types.commands import (
     Atomic,

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from tests.unit.server.local import VOLUME, LocalShard, V
 
-from nokv.client.placing import adding_at
+from nokv.client.shard_placement import adding_at
 from nokv.errors import AlreadyExists, NotEmpty, NotFound, Unavailable
 from nokv.objects.layout import ObjectName, format_name
-from nokv.objects.memory import MemoryStore
+from nokv.objects.stores.memory import MemoryStore
 from nokv.server.worker.shards import ShardKeeper
 from nokv.types.commands import Create, Mkdir, Op
 from nokv.types.reads import AttrReply, Lookup, Read

@@ -16,7 +16,7 @@ from tests.unit.server.test_init import init_first
 from nokv.backup.epochs import epochs_of
 from nokv.backup.first_start import check_first_start
 from nokv.backup.format import MANIFEST, place_of
-from nokv.backup.gone import state_gone
+from nokv.backup.lost_clusters import state_gone
 from nokv.errors import (
     ForeignVolume,
     NokvError,
@@ -24,10 +24,10 @@ from nokv.errors import (
     ObjectStoreUnavailable,
     Unavailable,
 )
-from nokv.objects.memory import MemoryStore
-from nokv.objects.port import ObjectStore
+from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import Outcomes, RetryingStore, RetryPolicy
-from nokv.objects.volume import take_store
+from nokv.objects.stores.memory import MemoryStore
+from nokv.objects.volume_marker import take_store
 from nokv.server.config import load
 from nokv.server.datadir import CLAIMED_FILE
 from nokv.server.worker.main import Worker

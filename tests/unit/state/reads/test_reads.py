@@ -20,8 +20,8 @@ from nokv.errors import (
 from nokv.state.machine import StateMachine
 from nokv.state.store import keys
 from nokv.state.store.families import Family
+from nokv.state.store.kv_interface import StoreDamaged
 from nokv.state.store.memory import MemoryKV
-from nokv.state.store.port import StoreDamaged
 from nokv.types.commands import (
     BulkCreate,
     Create,

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.state.files import DAY_NS, GRACE_NS, Files, inline, stored
 from tests.unit.state.shard import at
 
-from nokv.state.ops.collect import is_safe, read_guards
+from nokv.state.ops.gc.collect_objects import is_safe, read_guards
 from nokv.state.store.families import Family
 from nokv.state.store.records import decode_drop
 from nokv.types.commands import (

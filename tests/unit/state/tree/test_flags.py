@@ -10,7 +10,8 @@ from tests.unit.state.shard import ALICE, at
 from tests.unit.state.viewing import CENTURY_NS, Views, tree
 
 from nokv.errors import Immutable, NokvError, NotFound, ResultTooLarge
-from nokv.state.ops import internal, reap
+from nokv.state.ops import maintenance
+from nokv.state.ops.gc import reap
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.tree import flags
@@ -103,7 +104,7 @@ def test_a_flag_protects_the_tree_until_it_is_cleared(way, path, value):
 @pytest.mark.parametrize("at_once", [1, 1000])
 @pytest.mark.parametrize("released", released_before(FLAGS_BELOW_FORMAT))
 def test_flags_of_a_released_format_count_from_the_upgrade_on(released, at_once, monkeypatch):
-    monkeypatch.setattr(internal, "SCAN_AT_ONCE", at_once)
+    monkeypatch.setattr(maintenance, "SCAN_AT_ONCE", at_once)
     monkeypatch.setattr(reap, "SCANNED_PER_RECORD", 2)
     shard = tree(released)
     flag(shard, "a/x")
@@ -257,7 +258,7 @@ def change(shard, rng, name):
 @pytest.mark.parametrize("seed", range(12))
 def test_the_index_finds_what_a_walk_finds(seed, monkeypatch):
     """Random programs begin under a released format, and go on during and after the scan."""
-    monkeypatch.setattr(internal, "SCAN_AT_ONCE", 3)
+    monkeypatch.setattr(maintenance, "SCAN_AT_ONCE", 3)
     monkeypatch.setattr(reap, "SCANNED_PER_RECORD", 1)
     within = flags._ends_within  # so that small trees are searched by the index too
     monkeypatch.setattr(flags, "_ends_within", lambda search, _: within(search, 10**6))

@@ -280,7 +280,7 @@ def test_ended_snapshots_go_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) ->
     assert shard.fails(ExpireSnapshots(0), session=0) is InvalidArgument
     assert shard.fails(ExpireSnapshots(65_537), session=0) is InvalidArgument
     assert shard.internal(ExpireSnapshots(2)) == Reaped(2, more=True)
-    monkeypatch.setattr("nokv.state.ops.snapshot_clone.PINS_A_STEP", 1)
+    monkeypatch.setattr("nokv.state.ops.views.snapshot_clone.PINS_A_STEP", 1)
     assert shard.internal(ExpireSnapshots(10)) == Reaped(1, more=True)
     monkeypatch.undo()
     assert shard.internal(ExpireSnapshots(10)) == Reaped(2, more=False)

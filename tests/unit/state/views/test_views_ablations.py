@@ -11,7 +11,8 @@ from tests.unit.state.views.view_world import SEEDS, World
 
 from nokv.errors import NokvError
 from nokv.state.context import Context, view_of
-from nokv.state.ops import reap_views, snapshot_clone
+from nokv.state.ops.gc import reap_views
+from nokv.state.ops.views import snapshot_clone
 from nokv.state.store.families import Family
 from nokv.state.store.records import Pin
 from nokv.state.store.txn import Txn

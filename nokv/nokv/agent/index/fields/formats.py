@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from nokv.agent.charsets import is_utf8, narrowed, whole_characters, wide_encoding
 from nokv.agent.index.fields.documents import read_json, read_toml
 from nokv.agent.index.fields.headers import (
     FIRST_BYTES,
@@ -23,7 +22,8 @@ from nokv.agent.index.fields.series import State, read_json_lines
 from nokv.agent.index.fields.tables import read_csv
 from nokv.agent.index.fields.values import FIELDS_MAX, Extracted, Fields
 from nokv.agent.index.fields.yaml_file import read_yaml
-from nokv.agent.lines import is_binary
+from nokv.agent.text.charsets import is_utf8, narrowed, whole_characters, wide_encoding
+from nokv.agent.text.lines import is_binary
 from nokv.errors import InvalidArgument
 
 DOCUMENT_BYTES_MAX: Final = 64 * 1024

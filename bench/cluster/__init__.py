@@ -1,0 +1,1 @@
+"""Benchmarks of nodes: commands, shards, watches, garbage collection and failover."""

@@ -1,0 +1,1 @@
+"""Benchmarks of file contents: trees, imports, exports, presigned URLs and fsspec."""

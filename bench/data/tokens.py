@@ -1,0 +1,124 @@
+"""Bodies with a token and signed addresses, beside the same work with the bucket's keys."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import nokv
+from bench.harness.builds import NOKV
+from bench.harness.comparison import Line, in_turns, show
+from bench.harness.run import Bench, store_on
+from bench.harness.workloads import each
+from nokv.client import AsyncClient
+from nokv.types.values import Caller
+
+KEYS: Final = "keys"
+MIB: Final = 1 << 20
+LARGE_MIB: Final = 256
+SMALL_BYTES: Final = 32 << 10
+FILES: Final = 400
+TREE_FILES: Final = 2000
+
+
+class Work(NamedTuple):
+    """What one turn does, in a new directory."""
+
+    top: str
+    large: bytes
+    small: bytes
+    files: int
+    tree: Path
+
+
+async def _write_large(fs: AsyncClient, work: Work) -> int:
+    await fs.write_bytes(f"{work.top}/large", work.large)
+    return len(work.large) // MIB
+
+
+async def _read_large(fs: AsyncClient, work: Work) -> int:
+    async with fs.open(f"{work.top}/large") as file:
+        return sum([len(data) async for data in file.chunks()]) // MIB
+
+
+async def _write_serial(fs: AsyncClient, work: Work) -> int:
+    for number in range(work.files // 4):
+        await fs.write_bytes(f"{work.top}/serial-{number}", work.small)
+    return work.files // 4
+
+
+async def _read_serial(fs: AsyncClient, work: Work) -> int:
+    for number in range(work.files // 4):
+        await fs.read_bytes(f"{work.top}/serial-{number}")
+    return work.files // 4
+
+
+async def _write_small(fs: AsyncClient, work: Work) -> int:
+    await each(range(work.files), lambda one: fs.write_bytes(f"{work.top}/{one}", work.small))
+    return work.files
+
+
+async def _read_small(fs: AsyncClient, work: Work) -> int:
+    await each(range(work.files), lambda one: fs.read_bytes(f"{work.top}/{one}"))
+    return work.files
+
+
+async def _publish_tree(fs: AsyncClient, work: Work) -> int:
+    await fs.publish_tree(work.tree, f"{work.top}/tree")
+    return len(_names(work))
+
+
+async def _read_many(fs: AsyncClient, work: Work) -> int:
+    paths = [f"{work.top}/tree/{name}" for name in _names(work)]
+    return sum([1 async for _ in fs.read_many(paths)])
+
+
+def _names(work: Work) -> list[str]:
+    return sorted(os.listdir(work.tree))  # noqa: PTH208
+
+
+STEPS: Final[dict[str, tuple[str, str, Callable[[AsyncClient, Work], Awaitable[int]]]]] = {
+    "write-large": ("write a large file", "MiB/s", _write_large),
+    "read-large": ("read it", "MiB/s", _read_large),
+    "write-serial": ("write files of 32 KiB, one at a time", "1/s", _write_serial),
+    "read-serial": ("read them, one at a time", "1/s", _read_serial),
+    "write-small": ("write files of 32 KiB, 16 at a time", "1/s", _write_small),
+    "read-small": ("read them, 16 at a time", "1/s", _read_small),
+    "publish-tree": ("publish_tree of files of 32 KiB", "1/s", _publish_tree),
+    "read-many": ("read_many of them", "1/s", _read_many),
+}
+
+
+async def run(bench: Bench) -> list[Line]:
+    """Run each step with a token and with keys in turns, on three nodes and MinIO."""
+    lines = [Line(key, label, unit) for key, (label, unit, _) in STEPS.items()]
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 3, store=store_on(bench.minio(stack)))
+        tree, small = bench.scratch(stack), os.urandom(SMALL_BYTES)
+        for number in range(bench.scaled(TREE_FILES)):
+            (tree / f"{number:06}").write_bytes(small)
+        large = os.urandom(MIB) * bench.scaled(LARGE_MIB)
+        async with nokv.connect(cluster.addresses, token=cluster.folder.token) as operator:
+            await operator.workspaces.create("/agent")
+            await operator.chown("/agent", 1000, 1000)
+            made = await operator.tokens.create("bench", write="/agent", user=1000)
+        config, user = nokv.ClientConfig(cache_bytes=0), Caller(1000, 1000)
+        async with (
+            nokv.connect(cluster.addresses, config=config, token=made.secret, cache_dir="") as ours,
+            nokv.connect(cluster.addresses, config=config, caller=user, cache_dir="") as theirs,
+        ):
+            sides = {NOKV: ours, KEYS: theirs}
+            for line in lines:
+                for turn, side in in_turns(sides, bench.repeats):
+                    top = f"/agent/{side}-{turn}"
+                    await sides[side].mkdir(top, exist_ok=True)
+                    work = Work(top, large, small, max(4, bench.scaled(FILES)), tree)
+                    start_s = time.perf_counter()
+                    done = await STEPS[line.key][2](sides[side], work)
+                    line.add(turn, side, done / (time.perf_counter() - start_s))
+    show("tokens", "A token beside the bucket's keys", bench.facts, lines)
+    return lines

@@ -1,0 +1,1 @@
+"""Start the systems that NoKV is compared with."""

@@ -1,0 +1,1 @@
+"""Benchmarks of snapshots, clones, private copies and merges."""

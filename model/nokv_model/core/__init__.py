@@ -1,0 +1,1 @@
+"""The model's state, and the rules that all operations share."""

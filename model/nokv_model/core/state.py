@@ -1,0 +1,382 @@
+"""The model's whole state, and the objects that must exist in the object store because of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+from nokv.types.commands import InitVolume
+from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.reads import Event
+from nokv.types.shards import ListedShard
+from nokv.types.sources import Source
+from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
+from nokv.types.values import ROOT_INODE, ROOT_VIEW
+from nokv_model.core.body import Content, ObjectName, objects_of
+from nokv_model.core.locks import Tables, copy_of
+from nokv_model.core.sessions import Session
+from nokv_model.core.tree import Forest, Inode, Key
+
+Pin = tuple[int, int, int]
+"""(view, version, pin id)."""
+
+BodyKey = tuple[int, int]
+"""(view, body id): a clone's bodies keep their ids and change independently."""
+
+
+@dataclass(frozen=True)
+class Shown:
+    """The content of a body from a version on; it is empty after the body was removed."""
+
+    version: int
+    cluster_ns: int
+    content: Content
+
+
+@dataclass(frozen=True)
+class View:
+    """A branch of the namespace. Its contents, and the entry that shows it, are in the forest."""
+
+    number: int
+    root: int
+    created: int
+    created_wall_ns: int
+    identity: Key
+    """A rollback requires a snapshot with the same one. A replacement inherits it."""
+    replaces: int = -1
+    origins: tuple[tuple[int, int], ...] = ()
+    """Every (view, version) from which it was copied, directly or through others."""
+    dead: int = 0
+    """Version at which it was removed; 0 while it is alive."""
+    restorer: int | None = None
+    """The user whose rollback made it."""
+    inherited: Origin | None = None
+    """Of a clone or a view below it: its origin, as long as it has no record."""
+    is_flattened: bool = False
+    """Whether flattening has begun."""
+    line: int = 0
+    """The first view that it continues, by replacements and copies of directories above."""
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A directory at a version, with every view that was grafted below it."""
+
+    number: int
+    name: str
+    path: bytes
+    root: Key
+    """The directory."""
+    identity: Key
+    version: int
+    created_wall_ns: int
+    until_cluster_ns: int
+    """End of its lease; 0: held without one."""
+    automatic: bool
+    shown: Forest
+    """Copies of the whole views."""
+    maker: int
+    """uid of the user who created it."""
+    place: Key | None
+    """The newest inode of the directory; None if it was made under state format 1."""
+    message: str = ""
+    incomplete: tuple[int, ...] | None = None
+
+    def is_over(self, cluster_ns: int) -> bool:
+        """Return whether its lease has expired."""
+        return 0 < self.until_cluster_ns <= cluster_ns
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The directory that a view was cloned from, and the base of merges between the two."""
+
+    identity: Key
+    first: int
+    """The number of its first inode."""
+    path: bytes
+    version: int
+    """Of the state that was cloned."""
+    created: int
+    root: Key
+    shown: Forest
+    """A copy of that state."""
+    command: bytes = b""
+    uid: int = 0
+    """The user who made the clone."""
+    base: int = 0
+    """The id of the snapshot that is the base; 0: the state that was cloned."""
+    moved: int = 0
+    """The id of the merge that made it the base."""
+    ignored: frozenset[tuple[bool, bytes]] = frozenset()
+    """(whether the clone was the target, pattern) for what merges have left out."""
+
+
+@dataclass(frozen=True)
+class Undo:
+    """A merge whose snapshots a later one of the same user may delete."""
+
+    uid: int
+    base: str = ""
+    """The snapshot that was the base before it."""
+
+
+@dataclass(frozen=True)
+class Discarded:
+    """An entry of a trash; its contents are in the forest."""
+
+    path: bytes
+    """Its path before it was discarded."""
+    directory: Key
+    name: bytes
+    uid: int
+    """The user who discarded it."""
+    wall_ns: int
+    cluster_ns: int
+
+
+@dataclass(frozen=True)
+class Delegation:
+    """A directory that its holders keep in memory."""
+
+    holders: frozenset[int] | None
+    """None: everybody."""
+    recalled: int = 0
+    """The version of the command that recalled it."""
+
+
+@dataclass(frozen=True)
+class Writer:
+    """The only session that changes a view."""
+
+    session: int
+    token: int
+    numbers: range
+    """The inode numbers that it may still use."""
+    batches: int = 0
+    is_wanted: bool = False
+
+
+@dataclass
+class State:
+    """Everything that a failed command restores."""
+
+    forest: Forest = field(default_factory=Forest)
+    views: dict[int, View] = field(default_factory=dict)
+    """Every view that ever existed."""
+    snapshots: dict[str, Snapshot] = field(default_factory=dict)
+    """By name, including those whose lease is over and that are not yet expired."""
+    next_inode: int = ROOT_INODE + 1
+    next_body: int = 1
+    next_session: int = 1
+    next_view: int = ROOT_VIEW + 1
+    sessions: dict[int, Session] = field(default_factory=dict)
+    pins: dict[Pin, tuple[int, Forest]] = field(default_factory=dict)
+    """Pin -> (its session, a copy of the view)."""
+    bodies: dict[BodyKey, list[Shown]] = field(default_factory=dict)
+    """Body -> every content that it ever had."""
+    objects: dict[ObjectName, tuple[int, bytes]] = field(default_factory=dict)
+    """Object -> (its length, its checksums), for everything ever published."""
+    volume: InitVolume | None = None
+    events: list[tuple[int, tuple[Event, ...]]] = field(default_factory=list)
+    """(key, events) of each log entry that caused some."""
+    first_event: int = 0
+    loosened: set[int] = field(default_factory=set)
+    """Files that lost a name with a detached tree: the reaper lowers their link counts later."""
+
+    linked: set[int] = field(default_factory=set)
+    """Files that have had several names."""
+
+    locks: Tables = field(default_factory=dict)
+
+    trash: dict[tuple[int, int], Discarded] = field(default_factory=dict)
+    """(view, id) -> an entry of the view's trash."""
+    keep_ns: int = TRASH_KEEP_NS_DEFAULT
+    """How long the trash keeps an entry."""
+    format: int = FIRST_STATE_FORMAT
+    reserved: int = 0
+    """Inode number of the reserved directory `/.nokv`; 0 before the cluster created it."""
+    shards: dict[int, ListedShard] = field(default_factory=dict)
+    """The other shards. No new entry may lead to one that is ending."""
+    newest_shard: int = 0
+    newest_tree: int = 0
+    """The highest number of an entry for which this shard, another than 0, made a tree."""
+
+    delegations: dict[Key, Delegation] = field(default_factory=dict)
+    """Oldest first."""
+    writers: dict[int, Writer] = field(default_factory=dict)
+    """By view, also of dead ones."""
+    incomplete: set[int] = field(default_factory=set)
+    """The marked views."""
+
+    origins: dict[int, Origin] = field(default_factory=dict)
+    """By the living view of a clone."""
+    undos: dict[int, Undo] = field(default_factory=dict)
+    """By the id of the merge, oldest first."""
+    appeared: dict[Key, int] = field(default_factory=dict)
+    """The version at which a view first had an inode with this number."""
+
+    kms_key: str | None = None
+    sources: dict[int, Source] = field(default_factory=dict)
+
+    def copy(self) -> State:
+        """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
+        return replace(
+            self,
+            forest=self.forest.copy(),
+            views=dict(self.views),
+            snapshots=dict(self.snapshots),
+            sessions={number: session.copy() for number, session in self.sessions.items()},
+            pins=dict(self.pins),
+            bodies={body: list(shown) for body, shown in self.bodies.items()},
+            objects=dict(self.objects),
+            events=list(self.events),
+            loosened=set(self.loosened),
+            linked=set(self.linked),
+            locks=copy_of(self.locks),
+            trash=dict(self.trash),
+            shards=dict(self.shards),
+            delegations=dict(self.delegations),
+            writers=dict(self.writers),
+            incomplete=set(self.incomplete),
+            origins=dict(self.origins),
+            undos=dict(self.undos),
+            appeared=dict(self.appeared),
+            sources=dict(self.sources),
+        )
+
+    # ------------------------------------------------------------------ views
+
+    def is_held(self, view: int) -> bool:
+        """Return whether a view is delegated to a session that has not ended."""
+        session = self.sessions.get(self.writers[view].session) if view in self.writers else None
+        return session is not None and not session.died
+
+    def marks_of(self, snapshot: Snapshot) -> tuple[int, ...]:
+        """Return the incomplete views of a snapshot. An older format has not recorded them."""
+        if snapshot.incomplete is not None:
+            return snapshot.incomplete
+        views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
+        return tuple(filter(self.is_incomplete, views))
+
+    def is_incomplete(self, view: int) -> bool:
+        """Return whether a view is marked, or its holder's session has ended."""
+        return view in self.incomplete or (view in self.writers and not self.is_held(view))
+
+    def root_of(self, view: int) -> Key:
+        """Return the key of a view's root."""
+        return view, self.views[view].root
+
+    def identity(self, directory: Inode) -> Key:
+        """Return the identity that a snapshot needs for a rollback of this directory."""
+        if directory.identity is not None:
+            return directory.identity
+        if directory.key == self.root_of(directory.view):
+            return self.views[directory.view].identity
+        return directory.key
+
+    def live_views(self) -> list[View]:
+        """Return the live views, ordered by number."""
+        return [view for view in self.views.values() if not view.dead]
+
+    def snapshot(self, name: str, cluster_ns: int) -> Snapshot | None:
+        """Return a snapshot that a command or read may use, or None if it is missing or over."""
+        found = self.snapshots.get(name)
+        return None if found is None or found.is_over(cluster_ns) else found
+
+    def renewed(self, snapshot: Snapshot, until_cluster_ns: int) -> Snapshot:
+        """Change a snapshot's lease; return the new snapshot."""
+        renewed = replace(snapshot, until_cluster_ns=until_cluster_ns)
+        self.snapshots[snapshot.name] = renewed
+        return renewed
+
+    def follow(self, old: Key, new: Key) -> None:
+        """Let the snapshots of a directory follow it to its new inode."""
+        for name, snapshot in self.snapshots.items():
+            if snapshot.place == old:
+                self.snapshots[name] = replace(snapshot, place=new)
+
+    def copies(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
+        """Yield (version, copies of views) for everything that can be read at a version."""
+        for (_, version, _), (_, forest) in self.pins.items():
+            yield version, forest
+        for snapshot in self.snapshots.values():
+            if not snapshot.is_over(cluster_ns):
+                yield snapshot.version, snapshot.shown
+
+    def forest_at(self, version: int, cluster_ns: int) -> Forest:
+        """Return all views that are pinned at a version, as of that version."""
+        merged = Forest(pinned=frozenset(), shard=self.forest.shard)
+        for at, forest in self.copies(cluster_ns):
+            if at == version:
+                assert merged.pinned is not None
+                assert forest.pinned is not None
+                merged = Forest(
+                    {**merged.inodes, **forest.inodes},
+                    {**merged.staged, **forest.staged},
+                    merged.pinned | forest.pinned,
+                    merged.shard,
+                )
+        return merged
+
+    # ------------------------------------------------------------------ bodies and objects
+
+    def show(self, body: BodyKey, version: int, cluster_ns: int, content: Content) -> None:
+        """Record the content of a body from `version` on."""
+        if body[1]:
+            self.bodies.setdefault(body, []).append(Shown(version, cluster_ns, content))
+
+    def content_at(self, body: BodyKey, version: int) -> Content:
+        """Return the content of a body at a version.
+
+        Before its view existed, that is the first content.
+        """
+        every = self.bodies.get(body, [])
+        shown = [one.content for one in every if one.version <= version]
+        return shown[-1] if shown else every[0].content if every else ()
+
+    def named_objects(self, cluster_ns: int) -> set[ObjectName]:
+        """Return the objects that must exist: they hold live, staged, pinned or leased bytes."""
+        named: set[ObjectName] = set()
+        for forest in [self.forest, *(kept for _, kept in self.copies(cluster_ns))]:
+            for inode in forest.inodes.values():
+                if forest is self.forest or forest.is_kept_by_pins(inode):
+                    named |= objects_of(inode.content)
+        return named | self.leased_objects()
+
+    def leased_objects(self) -> set[ObjectName]:
+        """Return the objects with the bytes that leases protect."""
+        named: set[ObjectName] = set()
+        for session in self.sessions.values():
+            for lease in session.leases:
+                named |= objects_of(self.content_at((lease.view, lease.body), lease.version))
+        return named
+
+    def droppable(self, cluster_ns: int, grace_ns: int) -> set[ObjectName]:
+        """Return the objects that a collector may delete.
+
+        Every hold [born, c) of such an object is safe: no pin and no lease is inside it, each
+        session's oldest read version is at or above c, and the grace has passed since c. An object
+        has the holds of all views that showed it.
+        """
+        floors = [session.floor for session in self.sessions.values() if not session.died]
+        return {
+            name
+            for name, (death, death_ns) in self.last_shown().items()
+            if all(floor >= death for floor in floors) and death_ns + grace_ns <= cluster_ns
+        } - self.named_objects(cluster_ns)
+
+    def last_shown(self) -> dict[ObjectName, tuple[int, int]]:
+        """Return object -> (version, cluster_ns) after which no current body contains it.
+
+        The result may include objects that something still needs: see `named_objects`.
+        """
+        ended: dict[ObjectName, tuple[int, int]] = {}
+        for history in self.bodies.values():
+            before: set[ObjectName] = set()
+            for shown in history:
+                now = objects_of(shown.content)
+                for name in before - now:
+                    ended[name] = max(ended.get(name, (0, 0)), (shown.version, shown.cluster_ns))
+                before = now
+        return ended

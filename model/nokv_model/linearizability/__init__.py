@@ -1,0 +1,1 @@
+"""Record histories of clients, and check whether they are linearizable."""

@@ -1,0 +1,1 @@
+"""The model's operations: one file for each group of commands."""

@@ -1,0 +1,1 @@
+"""Pure functions on text: encodings, line ranges, regular expressions, globs and edits."""

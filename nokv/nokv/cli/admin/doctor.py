@@ -1,0 +1,128 @@
+"""`nokv doctor`: check this machine, a node's configuration and a cluster."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from nokv import default_cluster
+from nokv.cli import output
+from nokv.cli.arguments import add_cluster, add_flag
+from nokv.cli.connection import node_token, use_certificate
+from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.errors import NokvError
+
+if TYPE_CHECKING:
+    from nokv.cli.admin.doctor_local import Finding
+    from nokv.server.config import NodeConfig
+
+MARKS: Final = {"ok": "ok  ", "warning": "WARN", "failure": "FAIL"}
+
+
+def add_doctor(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv doctor`."""
+    add_cluster(parser)
+    parser.add_argument(
+        "--config",
+        type=Path,
+        metavar="FILE",
+        help="also check the settings of this node, and its cluster if none is named",
+    )
+    parser.add_argument(
+        "--dir", type=Path, metavar="DIR", help="measure the disk of this directory"
+    )
+    add_flag(parser, "--json", "print one JSON object per finding")
+    parser.set_defaults(run=_doctor)
+
+
+def _doctor(options: argparse.Namespace) -> int:
+    findings: list[Finding] = []
+
+    def tell(finding: Finding) -> None:
+        findings.append(finding)
+        if options.json:
+            output.line(finding._asdict())
+            return
+        print(f"{MARKS[finding.level]}  {finding.subject}: {finding.text}")
+        if finding.advice:
+            print(f"      {finding.advice}")
+        sys.stdout.flush()
+
+    from nokv.cli.admin import doctor_cluster, doctor_local
+
+    for finding in doctor_local.machine():
+        tell(finding)
+    if sys.platform == "linux":
+        for finding in doctor_local.mounts():
+            tell(finding)
+    directory: Path | None = options.dir
+    config = None
+    if options.config is not None:
+        for finding in doctor_local.configuration(options.config):
+            tell(finding)
+        config = doctor_local.settings(options.config)
+    if directory is None and config is not None:
+        directory = Path(config.data_dir)
+    try:
+        for finding in doctor_local.disk(directory or Path.cwd(), named=directory is not None):
+            tell(finding)
+    except FileNotFoundError:
+        text = "not checked: the working directory was removed"
+        tell(doctor_local.Finding("warning", "disk", text, "name a directory with --dir"))
+    for finding in doctor_local.client_certificate():
+        tell(finding)
+    if config is not None:
+        use_certificate(config.tls)
+    named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
+    if named:
+        every_ms, own = (config.backup.every_ms, _cluster_id(config)) if config else (0, "")
+        token = node_token(config) if config else ""
+        doctor_cluster.run(named, tell, cluster_id=own, backup_every_ms=every_ms, token=token)
+    elif options.config is None:
+        _check_default_cluster(tell)
+    elif config is not None:
+        _check_cluster_of(config, tell)
+    return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
+
+
+def _cluster_id(config: NodeConfig) -> str:
+    """Return the id of a node's cluster; empty if another check reports why it has none."""
+    from nokv.server.datadir import read_identity
+
+    try:
+        return read_identity(Path(config.data_dir)).cluster.cluster
+    except (NokvError, OSError):
+        return ""
+
+
+def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> None:
+    """Check the cluster of a node, if the node runs."""
+    from nokv.cli.admin import doctor_cluster
+    from nokv.cli.admin.doctor_local import Finding
+
+    if not default_cluster.is_locked(Path(config.data_dir) / "lock"):
+        advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
+        tell(Finding("ok", "cluster", "not checked: this node does not run", advice))
+    else:
+        every_ms, token = config.backup.every_ms, node_token(config)
+        doctor_cluster.run(config.rpc.address, tell, backup_every_ms=every_ms, token=token)
+
+
+def _check_default_cluster(tell: Callable[[Finding], None]) -> None:
+    """Check the cluster started by `nokv up`, if it runs."""
+    from nokv.cli.admin import doctor_cluster
+    from nokv.cli.admin.doctor_local import Finding
+
+    local = default_cluster.find()
+    if local is None:
+        advice = "set NOKV_CLUSTER, or start a local cluster: nokv up"
+        tell(Finding("ok", "cluster", "not checked: no cluster is named", advice))
+    elif not local.running:
+        error = default_cluster.stopped()
+        tell(Finding("warning", "cluster", error.message, error.hint))
+    else:
+        doctor_cluster.run(local.addresses, tell, cluster_id=local.cluster_id)

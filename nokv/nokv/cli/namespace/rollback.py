@@ -1,0 +1,121 @@
+"""`nokv rollback`: restore a directory from a snapshot."""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from nokv.cli import mount_paths, output
+from nokv.cli.arguments import add_flag, duration_ns, set_command
+from nokv.cli.connection import explaining_links, with_client
+from nokv.cli.namespace.outcomes import Failures
+from nokv.cli.paths import CHANGE, add_path
+from nokv.errors import (
+    InvalidArgument,
+    NokvError,
+    NotADirectory,
+    NotFound,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from nokv.client.fs import AsyncClient
+    from nokv.types.values import Attr
+
+
+def add_rollback(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv rollback`."""
+    parser.epilog = (
+        "The directory gets the owner and mode that it had then, and keeps its present quota."
+        " Directories below it get the quotas that they had"
+        " when the snapshot was made; to change them, use `nokv quota set`."
+    )
+    add_path(parser, "path", CHANGE.but(follows=True), "the directory to restore")
+    parser.add_argument("snapshot", metavar="SNAPSHOT", help="a snapshot of this directory")
+    parser.add_argument(
+        "--keep", type=duration_ns, default=duration_ns("7d"), metavar="TIME",
+        help="how long to keep the replaced state, as an automatic snapshot (default: 7d)",
+    )  # fmt: skip
+    how = parser.add_mutually_exclusive_group()
+    add_flag(
+        how, "--copy",
+        "restore a removed path or a part of the snapshot, file by file; what is there now"
+        " goes to the trash",
+    )  # fmt: skip
+    add_flag(how, "--json", "print one JSON object")
+    set_command(parser, _run_rollback)
+
+
+def _run_rollback(options: argparse.Namespace) -> int:
+    if "/" in options.snapshot:
+        message = f"{options.snapshot} is a path, not the name of a snapshot"
+        raise UsageError(message, hint="the directory comes first: nokv rollback PATH SNAPSHOT")
+    if options.copy:  # a pattern would match the present names, and miss the removed ones
+        options.path = CHANGE.but(follows=True, matches=False)(options.path)
+    return with_client(explaining_links(_rollback))(options)
+
+
+async def _rollback(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.shell.snapshots import restore_part
+    from nokv.client.trees.walk import look_up
+
+    keep_s = options.keep / 1e9
+    if not options.path.strip("/"):
+        copy = output.command(options, "cp", "-a", "--at", options.snapshot, "/NAME", "/")
+        raise InvalidArgument("the root cannot be rolled back", hint=f"copy its entries: {copy}")
+    if options.copy:
+        await restore_part(fs, options.path, options.snapshot, failures := Failures())
+        if not (code := failures.finish()):
+            print(f"{output.shown(options.path)} is restored from snapshot {options.snapshot}")
+            listing = output.command(options, "trash", "list")
+            print(f"anything that was there is in the trash: {listing}")
+        return code
+    before = await look_up(fs, options.path)
+    try:
+        async with mount_paths.awaiting_change(options.path) as is_shown:
+            undo = await fs.rollback(options.path, options.snapshot, keep_s=keep_s)
+    except (NotADirectory, InvalidArgument, NotFound) as error:
+        with suppress(NokvError):
+            error.hint = await _other_way(fs, options) or error.hint
+        raise
+    after = await look_up(fs, options.path)
+    if before and after and _rights(before) != _rights(after):
+        text = f"it has its rights of that time again: {_rights(after)}, was {_rights(before)}"
+        is_lost = fs.core.caller.uid not in {0, after.uid}
+        output.note(text, f"only uid {after.uid} or root can undo this" if is_lost else "")
+    if options.json:
+        fields = {"snapshot": options.snapshot, "before": undo, "keep_s": keep_s}
+        output.line(output.named("path", options.path) | fields)
+        return 0
+    path = output.shown(options.path)
+    print(f"{path} is restored from snapshot {options.snapshot}")
+    undoing = output.command(options, "rollback", options.path, undo)
+    print(f"to undo it, within {output.duration(keep_s)}: {undoing}")
+    if is_shown:
+        print("programs that work in it must enter it again: cd .")
+    return 0
+
+
+def _rights(attr: Attr) -> str:
+    return f"mode {attr.mode & 0o7777:o} of {attr.uid}:{attr.gid}"
+
+
+async def _other_way(fs: AsyncClient, options: argparse.Namespace) -> str:
+    """Return how to restore what a rollback refuses: a part of the snapshot, or a removed path."""
+    from nokv.client.shell.snapshots import path_in
+
+    path, snapshot, past = options.path.rstrip("/"), options.snapshot, fs.at(options.snapshot)
+    shown = await past.info()
+    was, exists = await path_in(fs, shown, path), await fs.exists(path)
+    if exists and was in {None, shown.path_text}:
+        return ""
+    if was is None:
+        copy = output.command(options, "clone", "--at", snapshot, shown.path_text, path)
+        return f"{snapshot} has the directory {shown.path_text}; to copy all of it there: {copy}"
+    if not await past.exists(was) and not await past.is_symlink(was):
+        return f"{snapshot} does not have {was}"
+    restore = output.command(options, "rollback", "--copy", path, snapshot)
+    return (
+        f"{'to restore only this part' if exists else 'if it was removed, restore it'}: {restore}"
+    )

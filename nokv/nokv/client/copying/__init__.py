@@ -1,0 +1,1 @@
+"""Copy and move files within a shard, without transferring their data."""

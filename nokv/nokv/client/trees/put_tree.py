@@ -1,0 +1,173 @@
+"""`put_tree`: copy from this machine to the namespace."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
+from operator import attrgetter
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from nokv.client.files import local_tree, small_file_packs
+from nokv.client.files.publish_plan import BATCH_LEVELS
+from nokv.client.paths import Components, child, decode_name
+from nokv.client.trees.local_files import LocalFiles, attr_of
+from nokv.client.trees.namespace_target import PARALLEL, IntoNamespace, Writer
+from nokv.client.trees.outcomes import CONCERNS_ALL, Item, Outcome, Report
+from nokv.client.trees.overwrite_rules import Rules, refuse_same_names
+from nokv.client.trees.walk import OnStart, look_up
+from nokv.errors import (
+    DeadlineExceeded,
+    NotFound,
+    NotSupported,
+    OutcomeUnknown,
+    Remedy,
+    UploadFailed,
+    quoted,
+)
+from nokv.objects.transfer.upload import Progress
+from nokv.types.values import FileType
+
+Locals: TypeAlias = "str | os.PathLike[str] | list[str] | list[Path]"
+"""One local path, or several."""
+
+UNDECIDED: Final = (*CONCERNS_ALL, DeadlineExceeded, OutcomeUnknown, UploadFailed)
+"""Errors after which files must not be sent again at once."""
+
+LOOKUPS: Final = 64
+"""Targets looked up in parallel."""
+
+_TARGET: Final = attrgetter("target")
+
+
+class PutTree(IntoNamespace):
+    """Uploads trees. Small files share a pack and one change."""
+
+    directory_hint = Remedy.RECURSE_OR_PUBLISH
+
+    def __init__(
+        self,
+        fs: Writer,
+        rules: Rules,
+        report: Report,
+        progress: Progress | None,
+        *,
+        keep_times: bool,
+    ) -> None:
+        super().__init__(LocalFiles(), fs, rules, report)
+        self._progress = progress
+        # With the time of its upload, a copy would look newer than a file that was replaced since.
+        self._how = {"if_absent": not rules.replace, "keep_times": keep_times or rules.update}
+
+    async def run(
+        self, sources: list[str], target: str, on_start: OnStart | None, *, parents: bool
+    ) -> None:
+        """Copy local paths to a new path, or into a directory."""
+        refuse_same_names(sources)
+        tree = self.rules.recursive and Path(sources[0]).is_dir()  # noqa: ASYNC240 - quick
+        above = (target.rstrip("/") if tree else target).rpartition("/")[0]
+        if parents and (parent := target if len(sources) > 1 else above):
+            await self.fs.mkdir(parent, parents=True, exist_ok=True)
+        await self.plan_at(sources, target, tree=tree)
+        if self.rules.update or not self.rules.replace:
+            needed: set[str] = set()
+
+            async def check(item: Item) -> None:
+                if await self.is_needed(item, follow=True):
+                    needed.add(item.target)
+
+            await self.report.each(self.files, check, _TARGET, LOOKUPS)
+            self.files = [item for item in self.files if item.target in needed]
+        self.start(on_start)
+        await self.report.each_batch(_batches(self.files), self._store, _TARGET, PARALLEL)
+
+    async def items(self, top: Item) -> AsyncIterator[Item]:
+        """List everything first: through a mount, the copy may lie inside its source."""
+        unread: list[tuple[Components, OSError]] = []
+        found = await asyncio.to_thread(list, local_tree.walk(top.source, unread.append))
+
+        def paths(below: Components) -> tuple[str, str]:
+            path = b"/".join(below)
+            return child(top.source, os.fsdecode(path)), child(top.target, decode_name(path))
+
+        for below, error in unread:
+            self.report.on_outcome(Outcome(*paths(below), FileType.DIRECTORY, "failed", error))
+        yield top
+        for below, status in found:
+            yield Item(*paths(below), attr_of(status))
+
+    async def make_directory(self, item: Item) -> None:
+        """Explain a missing parent."""
+        with _needing_parents():
+            await super().make_directory(item)
+
+    async def add_file(self, item: Item) -> None:
+        """Accept special files too, which `_store_one` refuses with its own advice."""
+        self.files.append(item._replace(source=str(Path(item.source))))
+
+    async def _store(self, batch: Sequence[Item]) -> None:
+        if len(batch) == 1:
+            await self._store_one(batch[0])
+            return
+        try:
+            await self.fs.put_files([(item.source, item.target) for item in batch], **self._how)
+        except UNDECIDED:
+            raise
+        except OSError:  # nothing was stored: find out which files are refused
+            await self.report.each(batch, self._store_one, _TARGET, PARALLEL)
+            return
+        if self._progress is not None:
+            self._progress(sum(item.attr.size for item in batch))
+        for item in batch:
+            self.report.add(item, "done")
+
+    async def _store_one(self, item: Item) -> None:
+        if item.file_type != FileType.REGULAR:
+            hint = f"to store what a command writes: COMMAND | nokv put - {quoted(item.target)}"
+            message = f"{item.source} is not a regular file"
+            raise NotSupported(message, hint=hint if item.is_named else "it was skipped")
+        # Unlike `put_files`, `put_file` would follow a link.
+        if (
+            not item.is_named
+            and self.rules.replace
+            and not await self.is_needed(item, follow=False)
+        ):
+            return
+        try:
+            with _needing_parents():
+                await self.fs.put_file(
+                    item.source, item.target, progress=self._progress, **self._how
+                )
+        except NotFound as error:
+            if await look_up(self.fs, item.target, follow=False):
+                error.hint = "it is a symbolic link to nothing: remove it, or put to its target"
+            raise
+        self.report.add(item, "done")
+
+
+@contextmanager
+def _needing_parents() -> Iterator[None]:
+    try:
+        yield
+    except NotFound as error:
+        error.hint = error.hint or Remedy.PUT_PARENTS
+        raise
+
+
+def _batches(files: list[Item]) -> list[list[Item]]:
+    """Return the files that are stored together: those of a pack, or one."""
+    batches: list[list[Item]] = []
+    small: list[Item] = []
+    for item in files:
+        if (
+            item.file_type == FileType.REGULAR
+            and item.attr.size <= small_file_packs.PACKED_BYTES_MAX
+        ):
+            small.append(item)
+        else:
+            batches.append([item])
+    depth = max((item.target.count("/") for item in small), default=0)
+    count = min(small_file_packs.PACK_FILES_MAX, BATCH_LEVELS // (depth + 1) or 1)
+    return [small[at : at + count] for at in range(0, len(small), count)] + batches

@@ -1,0 +1,1 @@
+"""Versions of a directory: snapshots, clones, private copies, diffs, logs and merges."""

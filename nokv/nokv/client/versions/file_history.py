@@ -1,0 +1,159 @@
+"""`fs.history`: the generations of a file that can still be read."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from nokv.client.cluster.calls import ask, snapshot_address
+from nokv.client.cluster.confine import CONFINED_FORMAT
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.entries import file_type
+from nokv.client.paths import AnyPath, at, components
+from nokv.client.versions.clones_workspaces import followed
+from nokv.client.versions.snapshots import snapshot_pages
+from nokv.errors import (
+    CrossesShard,
+    NotADirectory,
+    NotFound,
+    PermissionDenied,
+    TooManyLinks,
+    VersionNotPinned,
+)
+from nokv.types.diffs import (
+    History,
+    HistoryReply,
+    Holder,
+    HolderKind,
+    Showing,
+)
+from nokv.types.reads import (
+    Access,
+    AttrReply,
+    GetAttr,
+)
+from nokv.types.shards import shard_of
+from nokv.types.values import FileType
+from nokv.types.views import SnapshotReply
+
+_NOT_SHOWN: Final = (
+    CrossesShard,
+    NotADirectory,
+    NotFound,
+    PermissionDenied,
+    TooManyLinks,
+    VersionNotPinned,
+)
+"""Errors of a path that a snapshot does not show to the caller."""
+
+
+class Generation(NamedTuple):
+    """One generation of a file's contents."""
+
+    generation: int
+    """The version that published it; 0: the file was created empty."""
+    live: bool
+    """Whether it is the current one."""
+    size: int
+    mtime_ns: int
+    uid: int
+    """The file's owner at that time."""
+    gid: int
+    session: int
+    """The session that published it; 0: no longer known."""
+    published_ns: int
+    """When it was published, in ns since 1970; 0: no longer known."""
+    sha256: bytes
+    holders: tuple[Holder, ...]
+    """The snapshots, clones, sessions and backups that retain it."""
+    where: tuple[int, int, int]
+    """(view, inode, version) at which it can be read; version 0: the present."""
+
+    @property
+    def revertible(self) -> bool:
+        """Whether `revert` can restore it.
+
+        A generation that only an open file retains is not revertible: only the session that has it
+        open can read it.
+        """
+        return self.live or any(holder.kind != HolderKind.LEASE for holder in self.holders)
+
+
+async def history(core: Core, options: Options, path: AnyPath) -> list[Generation]:
+    """Return the generations of a file; see `AsyncClient.history`."""
+    rows: dict[tuple[int, int], Showing] = {}
+    more, after = True, b""
+    while more:
+        page = await ask(core, options, History(at(path), after), HistoryReply)
+        for row in page.rows:
+            key = row.generation, row.inode
+            known = rows.get(key)
+            rows[key] = row if known is None else _both(known, row)
+        more, after = page.more, page.after
+    async for row in _at_same_path(core, options, path, list(rows.values())):
+        key = row.generation, row.inode
+        rows[key] = _both(rows[key], row) if key in rows else row
+    found = [_generation(row) for row in rows.values()]
+    return sorted(found, key=lambda one: (one.live, one.generation), reverse=True)
+
+
+def _both(known: Showing, row: Showing) -> Showing:
+    """Merge two rows of the same generation. Prefer a location that more than a lease retains."""
+    leased = all(holder.kind == HolderKind.LEASE for holder in known.holders)
+    holders = dict.fromkeys(known.holders + row.holders)
+    return structs.replace(row if leased else known, holders=tuple(holders))
+
+
+def _generation(row: Showing) -> Generation:
+    return Generation(
+        row.generation,
+        any(holder.kind == HolderKind.LIVE for holder in row.holders),
+        row.size,
+        row.mtime_ns,
+        row.uid,
+        row.gid,
+        row.session,
+        row.wall_ns,
+        row.sha256,
+        tuple(holder for holder in row.holders if holder.kind != HolderKind.LIVE),
+        (row.view, row.inode, row.version),
+    )
+
+
+async def _at_same_path(
+    core: Core, options: Options, path: AnyPath, known: list[Showing]
+) -> AsyncIterator[Showing]:
+    """Yield what further snapshots show at a file's path, in directories that were replaced."""
+    home = await core.shards.core(shard_of(known[0].view, known[0].inode))
+    if not await home.speaks(CONFINED_FORMAT):
+        return
+    listed = {holder for row in known for holder in row.holders}
+    above, last = await followed(core, options, path)
+    parts = (*above, last)
+
+    async def shown(snapshot: SnapshotReply) -> Showing | None:
+        holder, base = Holder(HolderKind.SNAPSHOT, snapshot.name), components(snapshot.path)
+        if holder in listed or parts[: len(base)] != base:
+            return None
+        with suppress(*_NOT_SHOWN):
+            there = snapshot_address(core, snapshot, parts[len(base) :], follow=False)
+            there = structs.replace(there, top=max(there.top, 0))  # root could leave it
+            attr = (await ask(core, options, GetAttr(there, snapshot.version), AttrReply)).attr
+            await ask(core, options, Access(there, os.R_OK, snapshot.version), object)
+            if file_type(attr) == FileType.REGULAR:
+                return Showing(
+                    attr.view, attr.inode, snapshot.version, attr.generation, attr.size,
+                    attr.mtime_ns, attr.ctime_ns, attr.uid, attr.gid, attr.sha256, attr.body,
+                    (holder,),
+                )  # fmt: skip
+        return None
+
+    async for page in snapshot_pages(home, options):
+        for row in filter(None, await asyncio.gather(*map(shown, page))):
+            yield row

@@ -1,0 +1,163 @@
+"""Compare and merge the contents of files. The methods raise Missing."""
+
+from __future__ import annotations
+
+import asyncio
+import stat
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from nokv.client.files.read import fetch_map, read_at
+from nokv.client.versions.merging.loading import Loader
+from nokv.client.versions.merging.states import Item
+from nokv.errors import (
+    ImportedObjectChanged,
+    NotSupported,
+    ObjectUnreadable,
+    PermissionDenied,
+    ResultTooLarge,
+)
+from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
+from nokv.types.merges import CompareFiles, FilesCompared
+from nokv.types.reads import BytesReply, GetXattr
+
+TEXT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Larger files are not merged by lines."""
+
+TEXTS_BYTES_MAX: Final = 1024 * 1024 * 1024
+"""All files that one merge makes by lines. They are kept in memory."""
+
+MAP_BYTES: Final = 256 * CHUNK_BYTES
+"""The part of a file whose map is compared at a time."""
+
+
+class Contents:
+    """The contents of the files of one merge."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+        self._text_bytes = 0
+
+    def are_equal(self, one: Item, other: Item) -> bool:
+        """Whether two inodes have the same type and contents. All directories count as equal."""
+        a, b = one.node, other.node
+        if stat.S_IFMT(a.mode) != stat.S_IFMT(b.mode):
+            return False
+        if not stat.S_ISREG(a.mode):
+            return (a.target, a.rdev) == (b.target, b.rdev)
+        if a.size != b.size:
+            return False
+        if not a.size or (a.inode, a.generation) == (b.inode, b.generation):
+            return True
+        if a.sha256 and b.sha256:
+            return a.sha256 == b.sha256
+        if a.imported and b.imported:  # an older object may be gone, so its bytes are not read
+            return a.imported == b.imported
+        key = frozenset({(a.inode, a.generation), (b.inode, b.generation)})
+        return self._loader.fact(key, lambda: self._have_same_bytes(one, other))
+
+    async def _have_same_bytes(self, one: Item, other: Item) -> bool:
+        """Compare files of one size. A merge shares objects, so equal chunks need no reading."""
+        size = one.node.size
+        try:
+            for first in range(0, size, MAP_BYTES):
+                left, right = await self._chunks(one, first), await self._chunks(other, first)
+                for index in sorted(left.keys() | right.keys()):
+                    start = index * CHUNK_BYTES
+                    is_shared = left.get(index) == right.get(index)
+                    end = start if is_shared else min(size, start + CHUNK_BYTES)
+                    for at in range(start, end, BLOCK_BYTES):
+                        if await self._read(one, at) != await self._read(other, at):
+                            return False
+        except PermissionDenied:
+            return await self._have_same_maps(one, other)
+        except (ImportedObjectChanged, ObjectUnreadable):  # at worst, a conflict
+            return False
+        return True
+
+    async def _have_same_maps(self, one: Item, other: Item) -> bool:
+        """Let a node compare files that the caller may not read. An update may have copied one."""
+        if not await self._loader.core.speaks(SAFE_MERGE_FORMAT):
+            return False
+        first = 0
+        while True:
+            read = CompareFiles(one.at, one.version, other.at, other.version, first)
+            try:
+                page = await self._loader.ask(read, one.version, FilesCompared)
+            except PermissionDenied:
+                return False
+            if not (first := page.next_chunk):
+                return page.is_same
+
+    async def _chunks(self, item: Item, offset: int) -> dict[int, object]:
+        options = self._loader.options(item.version)
+        found = await fetch_map(self._loader.core, options, item.at, offset, MAP_BYTES)
+        return {index: chunk.layout for index, chunk in found.chunks.items()}
+
+    async def _read(self, item: Item, offset: int, length: int = BLOCK_BYTES) -> bytes:
+        options = self._loader.options(item.version)
+        return (await read_at(self._loader.core, options, item.at, offset, length))[1]
+
+    def beginning(self, item: Item, length: int) -> bytes:
+        """Return the first bytes of a file; nothing if they cannot be read."""
+
+        async def read() -> bytes:
+            try:
+                return await self._read(item, 0, length)
+            except (PermissionDenied, ImportedObjectChanged, ObjectUnreadable):
+                return b""
+
+        return self._loader.fact((item.at, item.version, length), read)
+
+    def xattr(self, item: Item, name: bytes) -> bytes:
+        """Return the value of an extended attribute."""
+        read = GetXattr(item.at, name, item.version)
+        return self._loader.fact(
+            read, lambda: self._loader.ask(read, item.version, BytesReply)
+        ).data
+
+    def merged_lines(self, base: Item, source: Item, target: Item) -> bytes | None:
+        """Return a text with the changes of both sides; None if they overlap or it is no text."""
+        items = target, base, source
+        if not all(
+            stat.S_ISREG(one.node.mode) and one.node.size <= TEXT_BYTES_MAX for one in items
+        ):
+            return None
+        return self._loader.fact((target.key, base.key, source.key), lambda: self._merge(items))
+
+    async def _merge(self, items: tuple[Item, ...]) -> bytes | None:
+        texts = [await self._read(one, 0, TEXT_BYTES_MAX) for one in items]
+        if any(b"\0" in text for text in texts):
+            return None
+        merged = await _merge_file(texts)
+        self._text_bytes += len(merged or b"")
+        if self._text_bytes > TEXTS_BYTES_MAX:
+            message = f"the files to merge by lines have over {TEXTS_BYTES_MAX} bytes"
+            raise ResultTooLarge(message, hint="leave some out with --ignore")
+        return merged
+
+
+async def _merge_file(texts: list[bytes]) -> bytes | None:
+    """Return what `git merge-file` makes of target, base and source; None for a conflict."""
+    names = "target", "base", "source"
+    with tempfile.TemporaryDirectory(prefix="nokv-merge-") as directory:
+        for name, text in zip(names, texts, strict=True):
+            Path(directory, name).write_bytes(text)  # noqa: ASYNC240 - small, and no sync
+        try:
+            git = await asyncio.create_subprocess_exec(
+                *("git", "merge-file", "--stdout", *names),
+                cwd=directory,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
+            )
+        except FileNotFoundError:
+            message = "merging text by lines needs the program git"
+            raise NotSupported(message, hint="install git") from None
+        merged, errors = await git.communicate()
+    if git.returncode not in range(128):  # up to 127, it counts conflicts
+        message = f"git merge-file failed: {errors.decode(errors='replace').strip()}"
+        raise NotSupported(message)
+    return None if git.returncode else merged

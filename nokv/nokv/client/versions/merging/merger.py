@@ -1,0 +1,401 @@
+"""Run a merge: pin the states, plan, and apply the plan; again if the target has changed."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import stat
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack, suppress
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.client import reserved
+from nokv.client.arguments import Globs
+from nokv.client.cluster.calls import query
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.files.stage import Stage, staged
+from nokv.client.files.upload import uploading
+from nokv.client.incomplete_mark import incomplete
+from nokv.client.paths import AnyPath, components, decode_name, plain_path
+from nokv.client.paths import at as address
+from nokv.client.reads import Part
+from nokv.client.versions import diff
+from nokv.client.versions.merging.contents import Contents
+from nokv.client.versions.merging.database_journals import Databases
+from nokv.client.versions.merging.file_conflicts import Comparison
+from nokv.client.versions.merging.identity import Thing, Things, path_of
+from nokv.client.versions.merging.loading import Loader
+from nokv.client.versions.merging.mtimes import Times
+from nokv.client.versions.merging.patterns import Patterns, relative
+from nokv.client.versions.merging.report import changes_of
+from nokv.client.versions.merging.resolution import Conflicts
+from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.merging.staging import Planned, split
+from nokv.client.versions.merging.states import States
+from nokv.client.versions.merging.steps import Steps, new_xattrs
+from nokv.client.versions.merging.tree_conflicts import Shaping
+from nokv.client.versions.merging.view_matching import SOURCE, match_parts
+from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
+from nokv.errors import (
+    CopyTooLarge,
+    DeadlineExceeded,
+    DryRunPassed,
+    InvalidArgument,
+    LockHeld,
+    NokvError,
+    NotADirectory,
+    NotFound,
+    NotSupported,
+    PredicateFailed,
+    ResultTooLarge,
+    Stale,
+    TooLarge,
+    Unavailable,
+    VersionNotPinned,
+)
+from nokv.types.commands import Merge, MergeSteps, Op, PublishMode, RemoveTree, StageBegin
+from nokv.types.formats import MERGE_FORMAT, SAFE_MERGE_FORMAT
+from nokv.types.limits import (
+    BLOCK_BYTES,
+    MERGE_CHECKS_MAX,
+    MERGE_HOLDS_MAX,
+    MERGE_STEPS_MAX,
+    STAGED_RANGES_MAX,
+)
+from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, BringStaged, GetSides, Merged, SidesReply
+from nokv.types.reads import AttrReply, GetAttr
+from nokv.types.results import Result
+from nokv.types.shards import shard_of
+from nokv.types.values import At, Caller
+from nokv.types.views import Clone, SnapshotDelete, SnapshotMade, ViewMade
+from nokv.wire.codec import checked, expect
+from nokv.wire.rpc import Consistency
+
+TRIES: Final = 16
+"""Attempts to merge while the target changes where the merge depends on it."""
+
+REPLACING_TRIES: Final = 3
+"""Attempts to replace a target. Each one takes seconds, and any change of the target undoes it."""
+
+WORK_S: Final = 3600.0
+"""Lease of the snapshots that a merge needs while it works."""
+
+BATCH: Final = 1024
+"""Steps in each command that prepares a replacement or new directories."""
+
+
+class Directory(NamedTuple):
+    """One of the two directories of a merge."""
+
+    at: At
+    path: bytes
+
+    @classmethod
+    def of(cls, path: AnyPath) -> Directory:
+        """Return the directory at a path."""
+        return cls(address(path), plain_path(path))
+
+
+class Wishes(NamedTuple):
+    """The options of a merge; see `AsyncClient.merge`."""
+
+    dry_run: bool
+    ours: Globs
+    theirs: Globs
+    ignore: Globs
+    text: bool
+    replace: bool
+    message: str
+    keep_s: float
+    force: bool = False
+    keeps_own: bool = False
+    """What the target has removed remains removed, and its entries remain in a directory that the
+    source has removed. This is for a refresh, whose bucket loses nothing by it."""
+
+
+async def merge(
+    core: Core,
+    options: Options,
+    source: Directory | int,
+    target: Directory,
+    wishes: Wishes,
+) -> MergeResult:
+    """Merge a directory into the target, or undo the merge with this id.
+
+    Raises as `AsyncClient.merge`.
+    """
+    if not await core.speaks(MERGE_FORMAT):
+        message = "this cluster is too old for merges"
+        raise NotSupported(message, hint="upgrade all nodes")
+    options = options._replace(consistency=Consistency.LINEARIZABLE)
+    for count in itertools.count(1):
+        async with AsyncExitStack() as stack:
+            attempt = _Attempt(core, options, wishes, stack)
+            try:
+                return await attempt.run(source, target)
+            except (PredicateFailed, Stale, VersionNotPinned) as error:
+                hint = "try again when it is quieter, or leave out what changes with --ignore"
+                if attempt.is_replacing:
+                    hint = (
+                        "stop the programs that write to it: a replacement would lose their writes"
+                    )
+                if count >= (REPLACING_TRIES if attempt.is_replacing else TRIES):
+                    raise error.reworded(
+                        f"{error.message}, {count} times in a row", hint=hint
+                    ) from None
+    raise AssertionError("the last attempt returns or raises")
+
+
+class _Attempt(Part):
+    """One attempt, with the snapshots that it has taken."""
+
+    def __init__(self, core: Core, options: Options, wishes: Wishes, stack: AsyncExitStack) -> None:
+        super().__init__(core, options)
+        self.is_replacing = False
+        self._wishes, self._stack = wishes, stack
+        self._home = core
+        """The part of the client for the shard that has both directories."""
+        self._is_safe = False
+        """Whether that shard has SAFE_MERGE_FORMAT."""
+        self._things: list[Thing] = []
+        self._contents: Contents
+
+    async def run(self, source: Directory | int, target: Directory) -> MergeResult:
+        wishes = self._wishes
+        keep_ns = lease_ns(wishes.keep_s, hold=False)
+        paths = [one.path for one in (source, target) if isinstance(one, Directory)]
+        tops = [decode_name(path) for path in reversed(paths)]
+        given, undoes = ("", source) if isinstance(source, int) else (await self._pin(source), 0)
+        there, seen = self._home, await self._pin(target)
+        if given and there is not self._home:
+            message = "neither of {} and {} is a clone of the other: they lie on different shards"
+            raise InvalidArgument(message, *reversed(tops))
+        copy = next(filter(None, map(reserved.copy_at, paths)), None)
+        start = reserved.snapshot_of(*copy) if copy else ""
+        read = GetSides(seen, given, start, undoes)
+        sides = await query(self._home, self._options, read, SidesReply)
+        if sides.is_incomplete and not wishes.force:  # also if it has lost all its changes
+            raise incomplete(tops[-1], "merge it with --force")
+        self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
+        ours, theirs, ignore = await self._patterns(sides, tops)
+        is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
+        conflicts.raise_remaining(tops[0])
+        rights = Caller() if sides.is_update else self._core.caller
+        plan = Steps(self._things, self._contents, rights, At(), {})
+        ways, changes = self._ways_in_place(plan), changes_of(self._things)
+        result = MergeResult(
+            *(0, changes, conflicts.found(resolved=True), not ways),
+            moved_base=False,
+            ignored=ignore.inherited,
+            left_out=left_out,
+        )
+        if not ways and not wishes.replace:
+            raise _too_large(f"it has {len(changes)} changes")
+        if (is_empty and not undoes) or (wishes.dry_run and not self._is_safe):
+            return result
+        op = Merge(seen, given, (), (), keep_ns, wishes.message, undoes, force=wishes.force)
+        start = start if sides.is_update else ""
+        op = replace(op, ignored=ignore.stored, dry_run=wishes.dry_run, start=start)
+        if texts := await self._staged_texts(sides.target[0].view):
+            plan = Steps(self._things, self._contents, rights, texts, {})
+        try:
+            done = await self._in_place(op, plan, ways)
+            done = done or await self._replace(op, texts or At(), sides, target)
+        except DryRunPassed:
+            done = Merged(0, moved_base=False)
+        except LockHeld as error:
+            raise conflicts.of_locks(tops[0], error.paths, self._things) from None
+        return result._replace(
+            id=done.merge, moved_base=done.moved_base, is_replaced=self.is_replacing
+        )
+
+    async def _pin(self, directory: Directory, name: str = "") -> str:
+        """Take a snapshot that ends with this attempt, and return its name."""
+        name = name or f"merging-{os.urandom(8).hex()}"
+        op = temporary_snapshot(directory.at, name, directory.path, WORK_S)
+        made = expect((await self._do(op)).value, SnapshotMade)
+        self._home = await self._core.shards.core(shard_of(made.version))
+        self._stack.push_async_callback(self._clean_up, self._home, SnapshotDelete(name))
+        return name
+
+    async def _clean_up(self, core: Core, op: Op) -> None:
+        with suppress(DeadlineExceeded, NotFound, Unavailable):  # it became the base, or expires
+            await core.propose(op, (), self._options.deadline_s)
+
+    def _send(self, op: Op) -> Awaitable[Result]:
+        return self._home.propose(op, (), self._options.deadline_s, local=True)
+
+    # ------------------------------------------------------------ planning
+
+    async def _patterns(self, sides: SidesReply, tops: list[str]) -> list[Patterns]:
+        """Return the patterns of `ours`, `theirs` and `ignore`. Raises InvalidArgument."""
+
+        async def exists(path: str) -> bool:
+            for top in (sides.source[0], sides.target[0]):
+                read = GetAttr(At(top.view, top.inode, components(path), follow=False), top.version)
+                with suppress(NotFound, NotADirectory):
+                    await query(self._home, self._options, read, AttrReply)
+                    return True
+            return False
+
+        async def texts(some: Globs, *, ignores: bool = False) -> list[str]:
+            every = [some] if isinstance(some, str) else list(some)
+            # Blank lines of a file mean nothing. Alone, one is probably a variable without a value.
+            every = [one for one in every if one.strip("\ufeff \r\n")] or every
+            return [await relative(one, tops, exists, ignores=ignores) for one in every]
+
+        wishes, stored = self._wishes, map(decode_name, sides.ignored)
+        ignore = Patterns(await texts(wishes.ignore, ignores=True), stored)
+        return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
+
+    async def _plan(
+        self, sides: SidesReply, ours: Patterns, theirs: Patterns, ignore: Patterns
+    ) -> tuple[bool, Conflicts, tuple[str, ...]]:
+        """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
+        loader = Loader(self._home, self._options)
+        states = States(loader, await match_parts(loader, sides), ignore)
+        things = Things(states)
+        conflicts = Conflicts(states, ours, theirs, keeps_own=self._wishes.keeps_own)
+        self._things, self._contents = things.all, Contents(loader)
+        comparison = Comparison(things, self._contents, conflicts, text=self._wishes.text)
+        await comparison.run()
+        await Shaping(things, self._contents, conflicts, comparison.unlisted).run()
+        if not conflicts.found(resolved=False):
+            await Times(things, self._contents).run()
+            await Databases(things, self._contents, conflicts).run()
+        await loader.each(things.all, lambda thing: new_xattrs(thing, self._contents))
+        return comparison.is_empty, conflicts, states.left_out()
+
+    def _ways_in_place(self, plan: Steps) -> list[bool]:
+        """Return for each way that may fit into one command whether it stages new directories."""
+        if len(plan.checks) > MERGE_CHECKS_MAX:
+            return []
+        whole = Planned(plan.steps, plan.subjects)
+        early, late = split(whole, {}, self._core.caller.uid)
+        can_stage = self._is_safe and bool(early.steps) and not _is_large(late)
+        return [False] * (not _is_large(whole)) + [True] * can_stage
+
+    # ------------------------------------------------------------ applying
+
+    async def _stage(self, view: int) -> Stage:
+        """Return a new staged directory, which ends with this attempt."""
+        deadline_s = self._options.deadline_s
+        session, begin = (
+            await self._home.session(deadline_s),
+            StageBegin(view, stat.S_IFDIR | 0o700),
+        )
+        return await self._stack.enter_async_context(staged(self._home, session, begin, deadline_s))
+
+    async def _staged_texts(self, view: int) -> At | None:
+        """Store the texts that were merged by lines in a staged directory; return it or None."""
+        things = [one for one in self._things if one.text is not None]
+        if not things:
+            return None
+        stage = await self._stage(view)
+        for thing in things:
+            async with uploading(self._home, self._options, stage.session) as upload:
+                await upload.upload(thing.text or b"")
+                op = upload.op(stage.root, b"%d" % thing.number, PublishMode.CREATE)
+                checked(await upload.publish(op))
+        return stage.root
+
+    async def _in_place(self, op: Merge, plan: Steps, ways: list[bool]) -> Merged | None:
+        """Apply a plan in the first way that works. Return None if it needs a replacement."""
+        for is_staged in ways:
+            last, ranges = Planned(plan.steps, plan.subjects), list[tuple[int, int]]()
+            try:
+                if is_staged:
+                    last, ranges = await self._stage_directories(op, last)
+                steps = (*last.steps, *plan.touches.steps)[:MERGE_STEPS_MAX]
+                whole = replace(op, checks=plan.checks, steps=steps, staged=tuple(ranges))
+                done = await self._send_steps(whole, last.subjects + plan.touches.subjects)
+                return expect(done.value, Merged)
+            except (CopyTooLarge, TooLarge) as error:
+                if is_staged == ways[-1] and not self._wishes.replace:
+                    raise _too_large(error.message) from None
+        return None
+
+    async def _stage_directories(
+        self, op: Merge, plan: Planned
+    ) -> tuple[Planned, list[tuple[int, int]]]:
+        """Build the new directories out of sight. Return the other steps, and `Merge.staged`."""
+        uid = self._core.caller.uid
+        steps = split(plan, {}, uid)[1].steps
+        views = {step.parent.view for step in steps if isinstance(step, BringStaged)}
+        early, late = split(plan, {view: (await self._stage(view)).root for view in views}, uid)
+        return late, (await self._prepare(op, early))[:STAGED_RANGES_MAX]
+
+    async def _prepare(self, op: Merge, plan: Planned) -> list[tuple[int, int]]:
+        """Apply steps in batches, and return the first and last version of each."""
+        source = op.source or f"{UNDO_PREFIX}{op.undoes}{BEFORE_SUFFIX}"
+        done, count, ranges = 0, BATCH, []
+        while done < len(plan.steps):
+            some = MergeSteps(source, tuple(plan.steps[done : done + count]), op.dry_run)
+            try:
+                last = (await self._send_steps(some, plan.subjects[done : done + count])).version
+            except (CopyTooLarge, TooLarge):
+                if count == 1:
+                    raise
+                count //= 2
+            else:
+                done, count = done + count, min(BATCH, 2 * count)
+                ranges.append((last - len(some.steps) + 1, last))
+        return ranges
+
+    async def _send_steps(self, op: Merge | MergeSteps, subjects: list[Thing]) -> Result:
+        """Run a command. The error of a step names its path."""
+        try:
+            return await self._send(op)
+        except NokvError as error:
+            if error.operation is None:
+                raise
+            path, reason = path_of(subjects[error.operation]), error.message
+            reason = re.sub(r"^operation \d+: ", "", reason)
+            error.operation = None
+            raise error.reworded(f"cannot merge {path or '.'}: {reason}") from None
+
+    async def _replace(self, op: Merge, texts: At, sides: SidesReply, target: Directory) -> Merged:
+        """Apply the steps to a private copy of the target, which the target then accepts."""
+        top, self.is_replacing = sides.target[0], True
+        copy, made = await self._copy(op.seen, At(top.view, top.inode), target.path)
+        views = {one.view: made.view + at for at, one in enumerate(sides.target)}
+        plan = Steps(self._things, self._contents, self._core.caller, texts, views)
+        await self._prepare(op, Planned(plan.steps, plan.subjects))
+        await self._prepare(op, plan.touches)
+        op = replace(op, replacement=await self._pin(copy))
+        now = await self._pin(target)  # so that changes elsewhere in its view do not count
+        if await differs(self._home, self._options, op.seen, now):
+            changes = diff.Comparison(self._core, self._options).diff(op.seen, now, expand=False)
+            names = [one.path async for one in changes][:1]
+            path = "/".join([decode_name(target.path), *names])
+            raise PredicateFailed("{} has changed during the merge", path)
+        return expect((await self._send(replace(op, seen=now))).value, Merged)
+
+    async def _copy(self, snapshot: str, at: At, path: bytes) -> tuple[Directory, ViewMade]:
+        """Make a private copy of a snapshot. The cluster removes it if this client dies."""
+        name, shard = f"merging-{os.urandom(8).hex()}", self._home.shard
+        parent = await reserved.prepare(self._core, reserved.RUN, shard)
+        made = await self._do(Clone(at, parent, name.encode(), snapshot))
+        copy = Directory(reserved.own(self._core, reserved.RUN, name.encode(), shard=shard), path)
+        await self._pin(copy, reserved.snapshot_of(reserved.owner_of(self._core.caller), name))
+        self._stack.push_async_callback(
+            self._clean_up, self._home, RemoveTree(parent, name.encode())
+        )
+        return copy, expect(made.value, ViewMade)
+
+
+def _is_large(plan: Planned) -> bool:
+    """Whether a merge is certainly too large for one command."""
+    files = [one for one in dict.fromkeys(plan.subjects) if one.is_brought or one.is_refilled]
+    sources = [item.node for one in files if one.exists and (item := one.items[SOURCE])]
+    blocks = sum(one.size // BLOCK_BYTES for one in sources if one.sha256)
+    return len(plan.steps) > MERGE_STEPS_MAX or blocks > MERGE_HOLDS_MAX
+
+
+def _too_large(reason: str) -> ResultTooLarge:
+    hint = "leave out caches with --ignore; or add --replace, and programs must enter it again"
+    return ResultTooLarge(f"the merge is too large for one command: {reason}", hint=hint)

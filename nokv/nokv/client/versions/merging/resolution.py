@@ -1,0 +1,119 @@
+"""Collect the conflicts of a merge, and choose the side that wins each one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from nokv.client.paths import Components, decode_name
+from nokv.client.versions.merging.identity import Thing, slot_path
+from nokv.client.versions.merging.patterns import GIT, Patterns
+from nokv.client.versions.merging.results import (
+    DATABASE_AND_JOURNAL,
+    LOCKED,
+    REMOVED_AND_CHANGED,
+    Conflict,
+)
+from nokv.client.versions.merging.states import States
+from nokv.client.versions.merging.view_matching import BASE, SIDES, SOURCE, TARGET
+from nokv.errors import MergeConflict
+
+_RESOLUTIONS: Final = {None: "", SOURCE: "theirs", TARGET: "ours"}
+
+_HINTS: Final = {
+    LOCKED: "stop the program that holds the lock, or ignore the file with its journals",
+    DATABASE_AND_JOURNAL: "stop the programs that use the database, and open and close it once on"
+    " each side; or ignore it with its journals",
+}
+"""For the conflicts that no side can win."""
+
+
+class Conflicts:
+    """The conflicts that were found. The things must have their names."""
+
+    def __init__(
+        self, states: States, ours: Patterns, theirs: Patterns, *, keeps_own: bool
+    ) -> None:
+        self.default_winner: Final = TARGET if keeps_own else None
+        """Wins the conflicts that `Wishes.keeps_own` describes, unless a pattern matches."""
+        self._states = states
+        self._patterns = ours, theirs
+        self._found: dict[tuple[str, Thing, Thing], Conflict] = {}
+
+    def found(self, *, resolved: bool) -> tuple[Conflict, ...]:
+        """Return the resolved conflicts or the others, ordered by path."""
+        some = (one for one in self._found.values() if bool(one.resolution) == resolved)
+        return tuple(sorted(some, key=lambda one: (one.path, one.kind)))
+
+    def raise_remaining(self, target: str) -> None:
+        """Raise MergeConflict if any conflict is not resolved."""
+        if remaining := self.found(resolved=False):
+            raise _error(target, remaining)
+
+    def of_locks(self, target: str, paths: Iterable[str], things: list[Thing]) -> MergeConflict:
+        """Return the error for locked paths of the target, in the form of `LockHeld.paths`."""
+        known = {slot_path(slot, is_old=True): one for one in things for slot in one.names[TARGET]}
+        rows = []
+        for path in (one.removeprefix("./") or "." for one in paths):
+            ours, theirs = _generations(known[path], known[path]) if path in known else (0, 0)
+            rows.append(Conflict(LOCKED, path, None if theirs is None else path, ours, theirs))
+        return _error(target, tuple(rows) or (Conflict(LOCKED, ".", ".", 0, 0),))
+
+    def winner(self, *things: Thing) -> int | None:
+        """Return the side with the longest pattern that matches any path of the things, or None."""
+        paths = [(one, path) for one in things for side in SIDES for path in self._paths(one, side)]
+        is_of_git = any(GIT.encode() in path for _, path in paths)
+        ours, theirs = (
+            max(
+                rules.longest(path, is_directory=one.item.is_directory, is_of_git=is_of_git)
+                for one, path in paths
+            )
+            for rules in self._patterns
+        )
+        return SOURCE if theirs > ours else TARGET if ours else None
+
+    def resolve(self, kind: str, thing: Thing) -> int | None:
+        """Record a conflict of one thing, and return the side that wins it, or None."""
+        side = self.winner(thing)
+        if side is None and kind == REMOVED_AND_CHANGED and thing.items[TARGET] is None:
+            side = self.default_winner
+        self.add(kind, thing, side)
+        return side
+
+    def add(self, kind: str, thing: Thing, side: int | None, theirs: Thing | None = None) -> None:
+        """Record a conflict that a side has won, or none. `theirs`: the source's other thing."""
+        self._add(kind, thing, theirs or thing, _RESOLUTIONS[side])
+        if side is None:
+            thing.has_conflict = (theirs or thing).has_conflict = True
+
+    def add_merged_text(self, kind: str, ours: Thing, theirs: Thing) -> None:
+        """Record a conflict that merging by lines has resolved."""
+        self._add(kind, ours, theirs, "text")
+
+    def _add(self, kind: str, ours: Thing, theirs: Thing, resolution: str) -> None:
+        here, there = self._text(ours, TARGET), self._text(theirs, SOURCE)
+        path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
+        one, other = _generations(ours, theirs)
+        self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
+
+    def _paths(self, thing: Thing, side: int) -> list[Components]:
+        item = thing.items[side]
+        return [] if item is None else sorted(self._states.paths(side, item))
+
+    def _text(self, thing: Thing, side: int) -> str | None:
+        paths = self._paths(thing, side)
+        return decode_name(b"/".join(paths[0])) or "." if paths else None
+
+
+def _generations(ours: Thing, theirs: Thing) -> list[int | None]:
+    items = ours.items[TARGET], theirs.items[SOURCE]
+    return [None if item is None else item.node.generation for item in items]
+
+
+def _error(target: str, conflicts: tuple[Conflict, ...]) -> MergeConflict:
+    first, more = conflicts[0], len(conflicts) - 1
+    text = f"{first.path!r}: {first.kind}" + (f", and {more} more" if more else "")
+    hint = _HINTS.get(first.kind, "")
+    error = MergeConflict("the merge into {} has conflicts: {}", target, text, hint=hint)
+    error.conflicts = conflicts
+    return error

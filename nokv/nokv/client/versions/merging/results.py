@@ -1,0 +1,52 @@
+"""What a merge returns, and its conflicts."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from nokv.client.versions.diff import Difference
+
+CHANGED_TWICE: Final = "changed twice"
+MOVED_TWICE: Final = "moved twice"
+REMOVED_AND_CHANGED: Final = "removed and changed"
+REMOVED_AROUND_IT: Final = "removed around it"
+ONE_NAME: Final = "one name"
+MOVED_INTO_EACH_OTHER: Final = "moved into each other"
+LOCKED: Final = "locked"
+DATABASE_AND_JOURNAL: Final = "database and journal"
+
+
+class Conflict(NamedTuple):
+    """Two changes that cannot both be kept."""
+
+    kind: str
+    """`changed twice`, `moved twice`, `removed and changed`, `removed around it`, `one name`,
+    `moved into each other`, `locked` or `database and journal`."""
+    path: str
+    """Relative path in the target; in the source if the target lacks it."""
+    their_path: str | None
+    """Relative path in the source; None if the source lacks it."""
+    ours: int | None
+    """Generation in the target; 0 for directories and links; None if the target lacks it."""
+    theirs: int | None
+    """Generation in the source, likewise."""
+    resolution: str = ""
+    """`ours`, `theirs` or `text`; empty if it is not resolved."""
+
+
+class MergeResult(NamedTuple):
+    """A merge that was applied, or that a dry run found possible."""
+
+    id: int
+    """For `undo_merge`, and its id in the log; 0 for a dry run, or if there was nothing new."""
+    changes: tuple[Difference, ...]
+    """The changes of the target, ordered by path. A removed directory is one row."""
+    resolved: tuple[Conflict, ...]
+    is_replaced: bool
+    """It was too large for one command, so the directory was replaced as by an accept."""
+    moved_base: bool
+    """Whether the clone has another base now. An undo cannot restore it after a later merge."""
+    ignored: tuple[str, ...] = ()
+    """Patterns that applied too, because merges in the other direction have used them."""
+    left_out: tuple[str, ...] = ()
+    """The ignored paths at or below which the source has changes."""

@@ -1,0 +1,245 @@
+"""Base, source and target as trees in which one key means one inode. All methods raise Missing."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from nokv.client.paths import Components, decode_name
+from nokv.client.versions.merging.loading import Loader, Missing
+from nokv.client.versions.merging.patterns import Patterns
+from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET, Area, Part, Place
+from nokv.errors import NotFound, PermissionDenied
+from nokv.types.merges import Node
+from nokv.types.values import At
+
+Key = tuple[int, int]
+"""(part, inode); the top directory of a part is its inode 0."""
+
+TOP: Final = (0, 0)
+
+
+class Item(NamedTuple):
+    """An inode as one side has it."""
+
+    key: Key
+    node: Node
+    names: tuple[tuple[Key, bytes], ...]
+    """(directory, name), without the ignored ones."""
+    view: int
+    version: int
+    is_view: bool
+    """Whether it is the root of a nested view."""
+
+    @property
+    def at(self) -> At:
+        """Its address."""
+        return At(self.view, self.node.inode)
+
+    @property
+    def is_directory(self) -> bool:
+        """Whether it is a directory."""
+        return stat.S_ISDIR(self.node.mode)
+
+
+class States:
+    """The three states. Base and source lack the ignored names; the target has all."""
+
+    def __init__(self, loader: Loader, parts: list[Part], ignored: Patterns) -> None:
+        self.loader = loader
+        self.ignored = ignored
+        self._parts = parts
+        self._items: dict[tuple[int, Key], Item | None] = {}
+        self._paths: dict[tuple[int, Key], tuple[Components, bool]] = {}
+        """Directory -> its path, and whether it is ignored."""
+        self._hidden: list[tuple[int, Key, bytes]] = []
+
+    # ------------------------------------------------------------ what the source has changed
+
+    async def changed(self) -> list[Key]:
+        """Return what may differ between base and source, except below one-sided directories.
+
+        Raises:
+            NotFound: a part of the base is gone.
+            PermissionDenied: the caller may not read some of the changes.
+        """
+        keys: list[Key] = []
+        await self.loader.each(range(len(self._parts)), lambda one: keys.extend(self._changed(one)))
+        return keys
+
+    def _changed(self, number: int) -> list[Key]:
+        base, source, _ = self._parts[number]
+        if base is None or source is None:
+            above = self._above(base or source)
+            return [(number, 0)] if above is not None and all(above[:TARGET]) else []
+        if base.area.reader.is_gone:
+            message = f"{self.text(SOURCE, (number, 0))} was flattened, so its base is gone"
+            raise NotFound(message, hint="next time use nokv clone --keep-base")
+        if base.top != source.top:
+            return [(number, 0)]
+        left, right = base.area.reader.region, source.area.reader.region
+        sides = At(left.view, base.top), left.version, At(right.view, base.top), right.version
+        found = self.loader.fact(sides, lambda: self.loader.changes(*sides))
+        for side in (BASE, SOURCE):
+            for ino in found.closed:
+                key = number, 0 if ino == base.top else ino
+                if self.item(side, key) is not None:
+                    message = f"{self.text(side, key)} has changes that you may not read"
+                    raise PermissionDenied(message, hint="leave it out with --ignore")
+        is_moved = (base.directory, base.name) != (source.directory, source.name)
+        inodes = [0 if ino == base.top else ino for ino in found.inodes] + [0] * is_moved
+        return [(number, ino) for ino in inodes]
+
+    def _above(self, place: Place | None) -> Part | None:
+        if place is None or place.above is None:
+            return None
+        return self._parts[place.above.tops[place.above.top_of(place.directory)]]
+
+    def is_same_tree(self, left: Item, right: Item) -> bool:
+        """Whether two states of a directory without views below certainly have the same tree."""
+        if left.node.inode != right.node.inode or left.node.grafts or right.node.grafts:
+            return False
+        sides = left.at, left.version, right.at, right.version
+        found = self.loader.fact(sides, lambda: self.loader.changes(*sides))
+        return not found.inodes and not found.closed
+
+    # ------------------------------------------------------------ inodes
+
+    def item(self, side: int, key: Key) -> Item | None:
+        """Return an inode, or None if the side lacks it."""
+        if (side, key) not in self._items:
+            item = self._whole(side, key)
+            if item is not None and item.names and self.ignored and side != TARGET:
+                names = tuple(one for one in item.names if not self.is_ignored(side, *one, item))
+                self._hidden += [(side, *one) for one in item.names if one not in names]
+                item = item._replace(names=names) if names else None
+            self._items[side, key] = item
+        return self._items[side, key]
+
+    def _whole(self, side: int, key: Key) -> Item | None:
+        """Return an inode with all its names in its part."""
+        number, ino = key
+        place = self._parts[number][side]
+        if place is None or ino in place.area.tops:
+            return None
+        area = place.area
+        try:
+            node = area.reader.node(ino or place.top)
+        except Missing:
+            for other in filter(None, self._parts[number]):  # they are asked next
+                other.area.reader.prefetch(ino or other.top)
+            raise
+        if node is None:
+            return None
+        if ino:
+            names = [(self._key(area, directory), name) for directory, name in node.names]
+            names = [one for one in names if one[0][0] == number]
+            if not names:
+                return None
+        elif place.name.startswith(b"\0"):
+            message = "a workspace has changed in a directory that you may not read"
+            raise PermissionDenied(message)
+        else:
+            above = place.above
+            names = [] if above is None else [(self._key(above, place.directory), place.name)]
+        region, is_view = area.reader.region, not ino and place.above not in (None, area)
+        return Item(key, node, tuple(names), region.view, region.version, is_view)
+
+    @staticmethod
+    def _key(area: Area, directory: int) -> Key:
+        top = area.top_of(directory)
+        return area.tops[top], 0 if directory == top else directory
+
+    def entry(self, side: int, directory: Item, name: bytes) -> Item | None:
+        """Return the inode that has a name in a directory, or None."""
+        area, number = self._area(side, directory), directory.key[0]
+        part = area.borders.get(directory.node.inode, {}).get(name)
+        ino = 0 if part else area.reader.entry(directory.node.inode, name)
+        item = self.item(side, (part or number, ino)) if part or ino else None
+        return item if item is not None and (directory.key, name) in item.names else None
+
+    def ignored_file(self, side: int, directory: Key, name: bytes) -> Item | None:
+        """Return the inode that has an ignored name in a directory, or None."""
+        above = self._whole(side, directory)
+        assert above is not None, f"directory {directory} is not there"
+        ino = self._area(side, above).reader.entry(above.node.inode, name)
+        item = self._whole(side, (directory[0], ino)) if ino else None
+        return item if item and self.is_ignored(side, directory, name, item) else None
+
+    def listing(self, side: int, directory: Item) -> list[Key]:
+        """Return the keys of a directory's entries, including ignored ones."""
+        area, ino = self._area(side, directory), directory.node.inode
+        plain = [
+            (directory.key[0], one) for one in area.reader.listing(ino) if one not in area.tops
+        ]
+        return plain + [(part, 0) for part in area.borders.get(ino, {}).values()]
+
+    def _area(self, side: int, item: Item) -> Area:
+        place = self._parts[item.key[0]][side]
+        assert place is not None, "an item of a side that lacks its part"
+        return place.area
+
+    # ------------------------------------------------------------ paths
+
+    def paths(self, side: int, item: Item) -> Iterator[Components]:
+        """Yield the path of each name of an inode."""
+        if not item.names:
+            yield ()
+        for directory, name in item.names:
+            yield (*self._path(side, directory)[0], name)
+
+    def text(self, side: int, key: Key) -> str:
+        """Return the path of a directory for a message."""
+        return decode_name(b"/".join(self._path(side, key)[0])) or "."
+
+    def is_ignored(self, side: int, directory: Key, name: bytes, item: Item) -> bool:
+        """Whether a name of an inode is ignored.
+
+        Base and source must agree on it, even if its directory has moved. Otherwise it would look
+        as if the source had removed it.
+        """
+        if not self.ignored:
+            return False
+        path, is_ignored = self._path(side, directory)
+        if is_ignored or self.ignored.covers((*path, name), is_directory=item.is_directory):
+            return True
+        other = BASE + SOURCE - side
+        if side == TARGET or self._whole(other, directory) is None:
+            return False
+        there = self._plain_path(other, directory)
+        if self.ignored.covers(there, is_directory=True):
+            return False
+        return self.ignored.covers((*there, name), is_directory=item.is_directory)
+
+    def left_out(self) -> tuple[str, ...]:
+        """Return the ignored paths at or below which the source has changes, as far as seen."""
+        found = set()
+        for side, directory, name in set(self._hidden):
+            while self._paths[side, directory][1]:
+                item = self._whole(side, directory)
+                assert item is not None, f"directory {directory} has a path and is not there"
+                ((directory, name),) = item.names  # noqa: PLW2901
+            found.add(decode_name(b"/".join((*self._paths[side, directory][0], name))))
+        return tuple(sorted(found))
+
+    def _path(self, side: int, directory: Key) -> tuple[Components, bool]:
+        for item in reversed(self._way(side, directory, known=True)):
+            ((above, name),) = item.names
+            path = (*self._paths[side, above][0], name)
+            self._paths[side, item.key] = path, self.is_ignored(side, above, name, item)
+        return self._paths[side, directory]
+
+    def _plain_path(self, side: int, directory: Key) -> Components:
+        return tuple(one.names[0][1] for one in reversed(self._way(side, directory, known=False)))
+
+    def _way(self, side: int, key: Key, *, known: bool) -> list[Item]:
+        """Return a directory and its ancestors below the top; with `known`, below a known one."""
+        self._paths.setdefault((side, TOP), ((), False))
+        way = []
+        while key != TOP and not (known and (side, key) in self._paths):
+            item = self._whole(side, key)
+            assert item is not None, f"directory {key} has an entry and is not there"
+            way.append(item)
+            ((key, _),) = item.names
+        return way

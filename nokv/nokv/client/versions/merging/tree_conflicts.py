@@ -1,0 +1,174 @@
+"""Make a tree of the decisions about single things, or find the conflicts that prevent it."""
+
+from __future__ import annotations
+
+from nokv.client.versions.merging.contents import Contents
+from nokv.client.versions.merging.file_conflicts import attributes_of, force, without_owner
+from nokv.client.versions.merging.identity import Slot, Thing, Things, in_order
+from nokv.client.versions.merging.resolution import Conflicts
+from nokv.client.versions.merging.results import MOVED_INTO_EACH_OTHER, ONE_NAME, REMOVED_AROUND_IT
+from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
+
+
+class Shaping:
+    """Checks that each name has one thing and a directory, and that there is no cycle.
+
+    Resolving a conflict moves things, which can cause another one. Each thing is forced only once,
+    so this ends.
+    """
+
+    def __init__(
+        self, things: Things, contents: Contents, conflicts: Conflicts, unlisted: set[Thing]
+    ) -> None:
+        self._things = things
+        self._states = things.states
+        self._contents = contents
+        self._conflicts = conflicts
+        self._listed = set(unlisted)
+        self._joined: dict[Thing, Thing] = {}
+        """New directory -> the one with the same name that takes its entries."""
+        self._kept: set[Thing] = set()
+        """Removed directories that remain for the ignored things in them."""
+        self._has_moved = False
+
+    async def run(self) -> None:
+        """Change the final names of things until they form a tree, or only conflicts are left."""
+        each, things = self._states.loader.each, self._things.all
+        while True:
+            self._has_moved = False
+            await each(things, self._load_around)
+            await self._things.load_names()
+            for thing in things if self._joined else ():
+                slots = frozenset((self._joined.get(one, one), name) for one, name in thing.final)
+                self._has_moved |= slots != thing.final
+                thing.final = slots
+            if not self._has_moved:
+                await each(things, self._need_directories)
+            if not self._has_moved:
+                await each(self._collisions(), lambda found: self._need_one(*found))
+            if not self._has_moved:
+                self._need_no_cycles()
+            if not self._has_moved:
+                return
+
+    def _load_around(self, thing: Thing) -> None:
+        """Add the target's things that have a wanted name, or lie in a directory to remove."""
+        for slot in thing.final - thing.names[TARGET]:
+            self._things.at(TARGET, slot)
+        item = thing.items[TARGET]
+        if item and item.is_directory and not thing.exists and thing not in self._listed:
+            self._things.below(TARGET, item)
+            self._listed.add(thing)
+
+    def _settle(self, kind: str, side: int | None, loser: Thing, *things: Thing) -> None:
+        """Give `loser` its names on the winning side, or record that the conflict remains.
+
+        `things` are the target's one, and perhaps another one of the source.
+        """
+        is_inherited = kind != ONE_NAME and any(one.forced is not None for one in (loser, *things))
+        is_resolved = side is not None and force(loser, side)
+        self._has_moved |= is_resolved
+        if not (is_resolved and is_inherited):
+            self._conflicts.add(kind, things[0], side if is_resolved else None, *things[1:])
+
+    def _winner(self, *things: Thing) -> int | None:
+        """Return the side that has won an earlier conflict of the things, or else by patterns."""
+        earlier = next((one.forced for one in things if one.forced is not None), None)
+        return self._conflicts.winner(*things) if earlier is None else earlier
+
+    # ------------------------------------------------------------ removed directories
+
+    def _need_directories(self, thing: Thing) -> None:
+        for directory, name in () if thing.has_conflict else in_order(thing.final):
+            stays = directory.exists and (
+                directory not in self._kept or directory.forced is not None
+            )
+            is_fine = stays or directory.has_conflict or directory in self._joined
+            if is_fine or (directory, name) not in thing.final:
+                continue
+            there = directory.items[TARGET]
+            is_theirs = (directory, name) not in thing.names[TARGET]
+            if not (there is None or is_theirs or directory.forced is not None) and (
+                thing in self._kept or self._states.is_ignored(TARGET, there.key, name, thing.item)
+            ):
+                if not directory.exists:
+                    directory.final, self._has_moved = directory.names[TARGET], True
+                    self._kept.add(directory)
+                continue
+            is_decided = directory.forced is not None
+            side = directory.forced if is_decided else self._winner(thing)
+            side = self._conflicts.default_winner if side is None else side
+            comes_back = side is not None and directory.items[side] is not None
+            if is_decided and not comes_back and side is not None and force(thing, side):
+                self._has_moved = True
+            else:
+                self._settle(REMOVED_AROUND_IT, side, directory if comes_back else thing, thing)
+
+    # ------------------------------------------------------------ two things under one name
+
+    def _collisions(self) -> list[tuple[Thing, Thing]]:
+        """Return the target's and the source's thing for each name that both want."""
+        first: dict[Slot, Thing] = {}
+        found = []
+        for thing in self._things.all:
+            for slot in in_order(thing.final):
+                other = first.setdefault(slot, thing)
+                if other is not thing:
+                    is_theirs = self._has(thing, SOURCE, slot) or self._has(other, TARGET, slot)
+                    found.append((other, thing) if is_theirs else (thing, other))
+        return found
+
+    def _has(self, thing: Thing, side: int, slot: Slot) -> bool:
+        return any((self._joined.get(one, one), name) == slot for one, name in thing.names[side])
+
+    def _need_one(self, ours: Thing, theirs: Thing) -> None:
+        if ours.has_conflict or theirs.has_conflict or not ours.final & theirs.final:
+            return
+        if not self._join(ours, theirs):
+            # A resolution may have moved one of them here. Its pattern must not remove the other.
+            free = [one for one in (ours, theirs) if one.forced is None]
+            side = self._conflicts.winner(*free) if free else None
+            self._settle(ONE_NAME, side, ours if side == SOURCE else theirs, ours, theirs)
+
+    def _join(self, ours: Thing, theirs: Thing) -> bool:
+        """Make one of two directories, or of two equal files, if one of them is new."""
+        if ours.items[BASE] and theirs.items[BASE]:
+            return False
+        pair = ours, theirs
+        one, other = (without_owner(one.attributes or attributes_of(one.item)) for one in pair)
+        if one != other or ours.final != theirs.final:
+            return False
+        if any(one.text is not None or one.item.is_view or one.forced is not None for one in pair):
+            return False
+        left, right = (one.items[SOURCE] if one.is_refilled else one.item for one in pair)
+        if left is None or right is None or not self._contents.are_equal(left, right):
+            return False
+        if left.is_directory:
+            stays, ends = (theirs, ours) if theirs.items[BASE] else (ours, theirs)
+            self._joined = {new: stays if to is ends else to for new, to in self._joined.items()}
+            self._joined[ends] = stays
+        else:
+            ends = theirs
+        ends.final, self._has_moved = frozenset(), True
+        return True
+
+    # ------------------------------------------------------------ cycles
+
+    def _need_no_cycles(self) -> None:
+        done: set[Thing] = set()
+        for thing in self._things.all:
+            way: dict[Thing, None] = {}
+            above: Thing | None = thing if thing.item.is_directory else None
+            while above is not None and above not in done and above not in way:
+                way[above] = None
+                above = next((directory for directory, _ in above.final), None)
+            done.update(way)
+            if above in way:
+                self._break([*way][[*way].index(above) :])
+
+    def _break(self, cycle: list[Thing]) -> None:
+        if any(one.has_conflict for one in cycle):
+            return
+        side = self._winner(*cycle)
+        for thing in [one for one in cycle if one.final != one.names[side or TARGET]] or cycle:
+            self._settle(MOVED_INTO_EACH_OTHER, side, thing, thing)

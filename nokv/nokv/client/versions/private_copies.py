@@ -1,0 +1,466 @@
+"""Private copies of a directory, whose changes the original accepts or not: `fs.runs`.
+
+A copy is in the caller's own directory in `/.nokv`. A snapshot of it, made at once, shows what it
+began with, and has the original's path. When this snapshot expires, the cluster removes the copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from nokv.client import reserved
+from nokv.client.arguments import Globs, Words, checked_methods
+from nokv.client.cluster.calls import find_snapshot
+from nokv.client.cluster.confine import inside
+from nokv.client.entries import file_type
+from nokv.client.files.locks import AsyncLock
+from nokv.client.incomplete_mark import write_back_of
+from nokv.client.paths import (
+    AnyPath,
+    Components,
+    components,
+    decode_name,
+    join,
+    plain_path,
+    shown_path,
+)
+from nokv.client.paths import at as address
+from nokv.client.reads import Part, ReadHandle
+from nokv.client.versions.clones_workspaces import clone_to, replace_contents
+from nokv.client.versions.diff import Comparison, Difference
+from nokv.client.versions.merging.merger import Directory, Wishes, merge
+from nokv.client.versions.merging.results import MergeResult
+from nokv.client.versions.snapshots import (
+    LEASE_S,
+    Snapshots,
+    claiming,
+    differs,
+    lease_ns,
+    send_snapshot,
+    temporary_snapshot,
+)
+from nokv.errors import (
+    AlreadyExists,
+    DeadlineExceeded,
+    InvalidArgument,
+    LockHeld,
+    NotFound,
+    NotPermitted,
+    NotSupported,
+    PermissionDenied,
+    PredicateFailed,
+    Remedy,
+    Stale,
+    Unavailable,
+    quoted,
+)
+from nokv.types.commands import Op, RemoveTree
+from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.limits import MESSAGE_BYTES_MAX
+from nokv.types.reads import DirPage, ReadDir
+from nokv.types.shards import shard_of
+from nokv.types.values import At, Attr, FileType
+from nokv.types.views import (
+    Accept,
+    SnapshotCreate,
+    SnapshotMade,
+    SnapshotReply,
+)
+
+USE: Final = reserved.RUN
+"""The use of the directory in `/.nokv` that has the copies."""
+
+RUNS_FORMAT: Final = 6
+"""First state format that can accept a copy."""
+
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,49}")
+
+ACCEPT_S: Final = 600.0
+"""Lease of the snapshots that `accept` needs for itself."""
+
+TRIES: Final = 16
+"""Attempts to accept a copy while other parts of the volume change a lot."""
+
+
+class Run(NamedTuple):
+    """A private copy."""
+
+    name: str
+    path: str
+    """The original."""
+    copy: str
+    """The copy."""
+    snapshot: str
+    """The snapshot with the state that the copy began with."""
+    created_ns: int
+    """When it was made, in ns since 1970."""
+    left_s: float | None
+    """Seconds until the cluster removes it; None: its snapshot is held."""
+
+
+@checked_methods
+class Runs(Part):
+    """The caller's private copies of directories."""
+
+    async def start(
+        self, path: AnyPath, name: str = "", *, at: str | None = None, command: Words = ()
+    ) -> Run:
+        """Copy a directory of any size, without copying data. The copy is kept for a week.
+
+        Args:
+            path: the directory, which must belong to the caller.
+            name: up to 50 letters, digits, '.', '_' and '-'; empty: the next free number.
+            at: copy the state in this snapshot of the directory.
+            command: the command line that will work in it, for `fs.log` and `fs.lineage`. Only the
+                caller and root can read it there.
+
+        Raises:
+            AlreadyExists: the caller has a copy of this name.
+            InvalidArgument: the path is the root.
+            NotPermitted: the directory belongs to another user.
+            NotSupported: some nodes run an older version.
+        """
+        if name:
+            _check_name(name)
+        original = components(plain_path(path))
+        attr = await self._plain(original)
+        if self._core.caller.uid not in (0, attr.uid):
+            hint = "make a copy of your own first: nokv cp -r"
+            raise NotPermitted("{} belongs to uid {}", shown_path(path), attr.uid, hint=hint)
+        if not await self._core.speaks(RUNS_FORMAT):
+            message = "this cluster is too old for private copies"
+            raise NotSupported(message, hint="upgrade all nodes")
+        sharded = self._core.router.sharded
+        shard = (await self._core.shards.find(At(path=original)))[0] if sharded else 0
+        directory = await reserved.prepare(self._core, USE, shard)
+        chosen = name or await self._free(directory, shard)
+        line = os.fsencode(shlex.join(command))[:MESSAGE_BYTES_MAX]
+        while not await self._copy(join(original), directory, shard, chosen, at, line):
+            if name:
+                message = f"you have a copy named {name}"
+                hint = f"choose another name, or discard it: nokv run --discard {name}"
+                raise AlreadyExists(message, hint=hint)
+            chosen = str(int(chosen) + 1)
+        return await self.get(chosen)
+
+    async def _copy(
+        self, original: bytes, directory: At, shard: int, name: str, at: str | None, command: bytes
+    ) -> bool:
+        """Make a copy with its snapshot. Return False if the name is in use."""
+        core, options, last = self._core, self._options, name.encode()
+        async with claiming(core, options, self._snapshot(name)) as is_taken:
+            if is_taken or (not core.router.sharded and await self._has_snapshot(name)):
+                return False
+            try:
+                await clone_to(core, options, original, directory, last, at, command=command)
+            except AlreadyExists:
+                return False
+            there, lease = reserved.own(core, USE, last, shard=shard), lease_ns(LEASE_S, hold=False)
+            await self._do(SnapshotCreate(there, self._snapshot(name), original, lease))
+        return True
+
+    async def _has_snapshot(self, name: str) -> bool:
+        """Return whether a copy has this name, also one that was removed by hand."""
+        with suppress(NotFound):
+            await self.get(name)
+            return True
+        return False
+
+    async def _plain(self, path: Components) -> Attr:
+        """Return the attributes of a directory. Links on the way could lead elsewhere later."""
+        if not path:
+            message = "the root cannot be copied"
+            raise InvalidArgument(message, hint="copy a directory in it")
+        handle = ReadHandle(self._core, self._options)
+        top = len(self._core.root)
+        ends = range(max(1, min(top, len(path))), len(path) + 1)
+        found = await asyncio.gather(*[handle.lstat(join(path[:end])) for end in ends])
+        if any(file_type(one) == FileType.SYMLINK for one in found):
+            message = f"{shown_path(join(path))} leads through a symbolic link"
+            raise InvalidArgument(message, hint="write the path without it")
+        return found[-1]
+
+    async def _free(self, directory: At, shard: int) -> str:
+        """Return the number after the highest one that a copy on this shard has as its name.
+
+        Each shard begins with another thousand, because a silent one cannot tell its names.
+        """
+        numbers = [int(name) for name in await self._names(directory) if name.isdecimal()]
+        return str(max(numbers, default=1000 * shard) + 1)
+
+    async def _names(self, directory: At) -> list[str]:
+        names: list[str] = []
+        more, after = True, b""
+        while more:
+            page = await self._ask(ReadDir(directory, after), DirPage)
+            names += [entry.name.decode() for entry in page.entries]
+            more, after = page.more, page.after
+        return names
+
+    async def list(self) -> tuple[Run, ...]:
+        """Return the copies, ordered by name."""
+        if not await self._core.speaks(RUNS_FORMAT):
+            return ()
+        names = []
+        async for core in self._core.shards.answering():
+            with suppress(NotFound):
+                names += await self._names(reserved.own(self._core, USE, shard=core.shard))
+        found = []
+        for name in sorted(names):
+            with suppress(NotFound):
+                found.append(await self.get(name))
+        return tuple(found)
+
+    async def get(self, name: str) -> Run:
+        """Return a copy by its name.
+
+        Raises:
+            NotFound: the caller has no such copy.
+        """
+        _check_name(name)
+        try:
+            found = await find_snapshot(self._core, self._options, self._snapshot(name))
+        except NotFound:
+            message = f"you have no copy named {name}"
+            raise NotFound(message, hint="list them: nokv run --list") from None
+        return self._run(name, found)
+
+    def _run(self, name: str, found: SnapshotReply) -> Run:
+        there = reserved.own(self._core, USE, name.encode(), shard=shard_of(found.version))
+        copy = decode_name(join(there.path))
+        path = decode_name(found.path)
+        return Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
+
+    async def diff(self, name: str) -> AsyncIterator[Difference]:
+        """Yield what was changed in a copy, as `fs.diff` does."""
+        run = await self.get(name)
+        async for change in Comparison(self._core, self._options).diff(run.snapshot, _address(run)):
+            yield change
+
+    async def is_changed(self, name: str) -> bool:
+        """Return whether a copy was changed, also if files were made anew with the same bytes."""
+        run = await self.get(name)
+        now = f"{run.snapshot}-{os.urandom(4).hex()}-new"
+        made = await self._pin(_address(run), now, run.path)
+        try:
+            return await self._differs(shard_of(made.version), run.snapshot, now)
+        finally:
+            await Snapshots(self._core, self._options).delete(now)
+
+    async def is_incomplete(self, name: str) -> bool:
+        """Return whether a copy may lack changes, because its write-back mount died or failed.
+
+        A dead mount is noticed when its session ends.
+        """
+        there = _address(await self.get(name))
+        try:
+            found = await write_back_of(self._core, self._options, there)
+        except NotFound:  # it was removed by hand, and its snapshot remains
+            return False
+        return found is not None and found.is_incomplete
+
+    async def conflicts(self, name: str, path: AnyPath | None = None) -> AsyncIterator[Difference]:
+        """Yield how the original differs from the state that was copied.
+
+        Args:
+            name: the copy.
+            path: the original, if it was renamed.
+        """
+        run = await self.get(name)
+        async for change in Comparison(self._core, self._options).diff(
+            run.snapshot, run.path if path is None else path
+        ):
+            yield change
+
+    async def accept(
+        self,
+        name: str,
+        path: AnyPath | None = None,
+        *,
+        keep_s: float = LEASE_S,
+        force: bool = False,
+    ) -> str:
+        """Give the original the contents of a copy, in one atomic change. This ends the copy.
+
+        The original keeps its owner, mode, quota and snapshots.
+
+        Args:
+            name: the copy.
+            path: the original, if it was renamed.
+            keep_s: how long its previous state is kept, in seconds.
+            force: accept the copy even if it `is_incomplete`.
+
+        Returns:
+            The name of a snapshot with the previous state. `fs.rollback(path, name)` undoes this.
+
+        Raises:
+            LockHeld: a command works in the copy, or something else holds a lock of it.
+            PredicateFailed: the original differs from the state that was copied; see `conflicts`.
+            NotPermitted: the directory belongs to another user, or the copy is incomplete.
+            Immutable: the original contains an immutable or append-only file or directory.
+            QuotaExceeded: the copy is too large for the original's place.
+        """
+        run, keep_ns = await self.get(name), lease_ns(keep_s, hold=False)
+        async with self._idle(run):
+            target = run.path if path is None else path
+            try:
+                undo = await self._accept(run, target, keep_ns, force=force)
+            except NotPermitted as error:
+                if not force and await self.is_incomplete(name):
+                    error.hint = Remedy.FORCE_ACCEPT
+                raise
+            with suppress(DeadlineExceeded, NotFound, Unavailable):  # otherwise it expires
+                await self._remove(run)
+        return undo
+
+    @asynccontextmanager
+    async def _idle(self, run: Run) -> AsyncIterator[None]:
+        """Keep commands out of a copy. Each one holds a shared lock of it while it works."""
+        there = _address(run)
+        lock = AsyncLock(self._core, self._options, there, shared=False, span=None, timeout_s=0)
+        async with AsyncExitStack() as held:
+            try:
+                await held.enter_async_context(lock)
+            except (NotFound, Stale, PermissionDenied):
+                pass  # it was removed by hand and its snapshot remains, or it has mode 000
+            except LockHeld:
+                message = f"a command works in copy {run.name}"
+                hint = "wait for its end; after kill -9 of nokv run that takes half a minute"
+                raise LockHeld(message, hint=hint) from None
+            yield
+
+    async def _accept(self, run: Run, target: AnyPath, keep_ns: int, *, force: bool) -> str:
+        def accept(parent: At, name: bytes) -> Op:
+            return Accept(parent, name, now, changed, plain_path(target), keep_ns, force)
+
+        snapshots = Snapshots(self._core, self._options)
+        mark = f"{run.snapshot}-{os.urandom(4).hex()}"
+        changed, since, made = f"{mark}-new", run.snapshot, []
+        try:
+            end = await self._pin(_address(run), changed, target)
+            made.append(changed)
+            if force:  # older formats refuse the field, and have no incomplete copies
+                home = await self._core.shards.core(shard_of(end.version))
+                force = await home.speaks(WRITE_BACK_FORMAT)
+            for attempt in range(TRIES):
+                now = f"{mark}-{attempt}"
+                present = await self._pin(address(target), now, target)
+                made.append(now)
+                if await self._differs(shard_of(present.version), since, now):
+                    message = f"{shown_path(target)} differs from the state that was copied"
+                    word = quoted(shown_path(target))
+                    back = f"nokv rollback {word} {run.snapshot}"
+                    some = f"nokv cp {run.copy}/FILE {word.rstrip('/')}/FILE"
+                    hint = f"copy what you need: {some}; or undo the original's changes: {back}"
+                    if await self._core.speaks(MERGE_FORMAT):
+                        hint = f"keep the changes of both: nokv run --merge {run.name}"
+                    if shown_path(target) != run.path:
+                        hint = f"check that it is the renamed {run.path}; if so, {hint}"
+                    raise PredicateFailed(message, hint=hint)
+                try:
+                    undo = await replace_contents(self._core, self._options, target, accept)
+                    break
+                except PredicateFailed:  # perhaps because of changes elsewhere
+                    if attempt == TRIES - 1:
+                        raise
+                since = now
+        finally:
+            for one in made:
+                with suppress(NotFound):
+                    await snapshots.delete(one)
+        return undo
+
+    async def _pin(self, at: At, name: str, path: AnyPath) -> SnapshotMade:
+        """Create a snapshot for a moment. Logs leave it out."""
+        op = temporary_snapshot(at, name, path, ACCEPT_S)
+        return await send_snapshot(self._core, self._options, op)
+
+    async def _differs(self, shard: int, since: str, until: str) -> bool:
+        return await differs(await self._core.shards.core(shard), self._options, since, until)
+
+    async def merge(
+        self,
+        name: str,
+        path: AnyPath | None = None,
+        *,
+        dry_run: bool = False,
+        ours: Globs = (),
+        theirs: Globs = (),
+        ignore: Globs = (),
+        text: bool = False,
+        replace: bool = False,
+        message: str = "",
+        keep_s: float = LEASE_S,
+        force: bool = False,
+    ) -> MergeResult:
+        """Bring the changes of a copy into the original, which keeps its own.
+
+        The copy remains, and a later merge brings only what is new. The options, the result and the
+        errors are those of `fs.merge`.
+
+        Args:
+            name: the copy.
+            path: the original, if it was renamed.
+
+        Raises:
+            LockHeld: a command works in the copy, unless this is a dry run.
+        """
+        run = await self.get(name)
+        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s, force)
+        source = Directory(_address(run), plain_path(run.copy))
+        target = Directory.of(run.path if path is None else path)
+        async with nullcontext() if dry_run else self._idle(run):
+            result = await merge(self._core, self._options, source, target, wishes)
+        if not dry_run:
+            with suppress(DeadlineExceeded, NotFound, Unavailable):
+                await self.renew(name)
+        return result
+
+    async def renew(self, name: str) -> None:
+        """Keep a copy for another week, unless its snapshot is held."""
+        run = await self.get(name)
+        if run.left_s is not None:
+            await Snapshots(self._core, self._options).renew(run.snapshot, ttl_s=LEASE_S)
+
+    async def discard(self, name: str) -> None:
+        """Remove a copy. The original remains as it is.
+
+        Raises:
+            LockHeld: a command works in the copy, or something else holds a lock of it.
+            NotFound: the caller has no such copy.
+        """
+        run = await self.get(name)
+        inside(components(run.path), self._core.root)
+        async with self._idle(run):
+            await self._remove(run)
+
+    async def _remove(self, run: Run) -> None:
+        there = _address(run)
+        with suppress(NotFound):
+            await self._do(RemoveTree(structs.replace(there, path=there.path[:-1]), there.path[-1]))
+        await Snapshots(self._core, self._options).delete(run.snapshot)
+
+    def _snapshot(self, name: str) -> str:
+        """Return the name of the snapshot with what a copy began with."""
+        return reserved.snapshot_of(reserved.owner_of(self._core.caller), name)
+
+
+def _address(run: Run) -> At:
+    """Return the address of a copy, which works for confined clients too."""
+    path = components(run.copy)
+    return At(path=path, follow=False, top=len(path) - 1)
+
+
+def _check_name(name: str) -> None:
+    if NAME.fullmatch(name) is None:
+        message = f"{name!r} is not a valid name for a copy"
+        hint = "use up to 50 letters, digits, '.', '_' and '-'; begin with a letter or digit"
+        raise InvalidArgument(message, hint=hint)

@@ -1,0 +1,1 @@
+"""Caches of file contents, in memory and on the local disk."""

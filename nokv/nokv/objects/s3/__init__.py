@@ -1,0 +1,1 @@
+"""Requests to S3 servers: settings, errors, and the clients obstore, botocore and aiohttp."""

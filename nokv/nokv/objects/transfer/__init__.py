@@ -1,0 +1,1 @@
+"""Upload and read file bodies, in parallel and with checksums."""

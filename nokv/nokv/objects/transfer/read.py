@@ -1,0 +1,634 @@
+"""Reading of bodies: plan the fetches of a range, run them in parallel and verify every byte.
+
+A plan covers a byte range of a file with as few fetches as possible. Each fetch consists of whole
+sub-blocks of 256 KiB, because these have checksums. Bytes without an extent read as zeros.
+
+Small files can share an object, a pack. One of them is fetched exactly and compared with its own
+SHA-256; many neighbours are fetched together.
+
+A token gets only the bytes for which its maps have tickets. If a fetch contains others, a node
+verifies it and replaces them with zeros: it is *masked*.
+
+Foreign objects are planned and cached in pieces (`pieces`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from copy import copy as copy_of
+from functools import partial
+from typing import NamedTuple
+
+from nokv.errors import ObjectCorrupt, ResultTooLarge
+from nokv.objects.cache.disk import Check, DiskCache
+from nokv.objects.cache.memory import BlockCache
+from nokv.objects.interface import OBJECT_BYTES_MAX, Data, ObjectStore
+from nokv.objects.layout import (
+    DIGEST_BYTES,
+    ObjectName,
+    check_volume_id,
+    format_name,
+    sums_count,
+    verify,
+)
+from nokv.objects.memory_budget import ByteBudget
+from nokv.objects.read_tickets import covered, ticket_of
+from nokv.objects.transfer.foreign_pieces import (
+    FRAME_BYTES,
+    GetPiece,
+    Piece,
+    check_frames,
+    frame,
+    framed_bytes,
+    pieces_of,
+    unframe,
+)
+from nokv.objects.transfer.read_ahead import ReadAhead
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
+from nokv.types.tokens import Ticket
+from nokv.types.values import FOREIGN, StoredChunk, StoredExtent, StoredObject
+
+READ_BYTES_MAX = 1024 * 1024 * 1024
+"""Maximum size of one `read`. Stream longer ranges."""
+
+PARALLEL_DEFAULT = 16
+"""Gets in flight of all reads that share a `Reader`."""
+
+BUDGET_BYTES_DEFAULT = 128 * 1024 * 1024
+"""Limit of the bytes in flight of all reads that share a `Reader`."""
+
+READ_AHEAD_DEFAULT = 15
+"""Number of pieces of BLOCK_BYTES that a stream fetches in advance, if `ReadAhead` allows it."""
+
+CACHED_SHARE = 16
+"""Fetches larger than this part of the cache are not cached: they would displace too much."""
+
+Chunks = Mapping[int, StoredChunk]
+"""Chunk records by the index of the chunk. A missing record is a hole."""
+
+ChunkLookup = Callable[[int, int], Awaitable[Chunks]]
+"""Maps (file offset, length in bytes) to the chunk records of that range."""
+
+_Key = tuple[int, int, int, int, int]
+_Wanted = tuple[StoredObject | Piece, int, int, int]
+"""(object, start in it, length, offset in the result)."""
+
+
+class Part(NamedTuple):
+    """A range of one object."""
+
+    object: StoredObject | Piece
+    offset: int
+    length: int
+    tickets: tuple[Ticket, ...] = ()
+    """Empty for a client with keys."""
+
+    @property
+    def runs(self) -> list[tuple[int, int]]:
+        """(start, end) of the bytes that the client may read."""
+        start, end = self.offset, self.offset + self.length
+        return covered(self.tickets, start, end) if self.tickets else [(start, end)]
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether some bytes have no ticket."""
+        return bool(self.tickets) and self.runs != [(self.offset, self.offset + self.length)]
+
+
+GetPart = Callable[[str, Part], Awaitable[Data]]
+"""Returns a part of the object with this name, for a token. A masked one is verified."""
+
+
+class Fetch(NamedTuple):
+    """A run of whole sub-blocks of one object."""
+
+    object: StoredObject | Piece
+    first: int
+    """Index of the first sub-block."""
+    end: int
+    """Index after the last sub-block."""
+    tickets: tuple[Ticket, ...] = ()
+    """All that the map has for the object."""
+
+    @property
+    def part(self) -> Part:
+        """Its bytes."""
+        return Part(self.object, self.offset, self.length, self.tickets)
+
+    @property
+    def offset(self) -> int:
+        """Offset of the first byte in the object."""
+        return self.first * SUM_BYTES
+
+    @property
+    def length(self) -> int:
+        """Length in bytes."""
+        return min(self.end * SUM_BYTES, self.object.length) - self.offset
+
+    @property
+    def on_disk(self) -> tuple[int, int, int]:
+        """The size of its object, its offset and its length in the disk cache."""
+        size = self.object.length
+        if isinstance(self.object, Piece):
+            return framed_bytes(size), self.first * FRAME_BYTES, framed_bytes(self.length)
+        return size, self.offset, self.length
+
+
+class Copy(NamedTuple):
+    """Copies a part of a fetch to its place in the result."""
+
+    fetch: int
+    """Index into the plan's fetches."""
+    start: int
+    """Offset of the first byte in the fetch."""
+    length: int
+    target: int
+    """Offset of the first byte in the result."""
+
+
+class Plan(NamedTuple):
+    """How to read one range. Bytes that neither `copies` nor `inline` cover are zeros."""
+
+    length: int
+    fetches: tuple[Fetch, ...]
+    copies: tuple[Copy, ...]
+    inline: tuple[tuple[int, bytes], ...]
+    """(offset in the result, bytes)."""
+
+
+def check_read_length(length: int) -> None:
+    """Raise ResultTooLarge if one read cannot return this many bytes."""
+    if length > READ_BYTES_MAX:
+        raise ResultTooLarge(
+            f"cannot read {length} bytes at once; the limit is {READ_BYTES_MAX}",
+            hint="stream it instead",
+        )
+
+
+def plan_read(chunks: Chunks, offset: int, length: int) -> Plan:
+    """Return the plan for file bytes [offset, offset + length). A pure function.
+
+    Raises:
+        ObjectCorrupt: a chunk record is inconsistent: an extent exceeds its object, or an object
+            has the wrong number of checksums.
+    """
+    assert offset >= 0
+    assert length >= 0
+    wanted: list[_Wanted] = []
+    inline: list[tuple[int, bytes]] = []
+    sealed: list[StoredChunk] = []
+    end = offset + length
+    for index in range(offset // CHUNK_BYTES, -(-end // CHUNK_BYTES)):
+        record = chunks.get(index)
+        if record is None:
+            continue
+        base = index * CHUNK_BYTES
+        for extent in record.extents:
+            start = max(offset, base + extent.offset)
+            stop = min(end, base + extent.offset + extent.length)
+            if start >= stop:
+                continue
+            skip = start - base - extent.offset
+            if extent.object == FOREIGN:
+                for piece, at, n_bytes in pieces_of(extent, skip, stop - start):
+                    wanted.append((piece, at, n_bytes, start - offset))
+                    start += n_bytes
+                continue
+            if extent.object < 0:
+                inline.append((start - offset, extent.data[skip : skip + stop - start]))
+                continue
+            if extent.data and not (sealed and sealed[-1] is record):
+                sealed.append(record)
+            found = _object_of(record, extent)
+            wanted.append((found, extent.object_offset + skip, stop - start, start - offset))
+    fetches, copies = _merge(wanted)
+    return Plan(length, _with_tickets(fetches, sealed), copies, tuple(inline))
+
+
+def _with_tickets(fetches: tuple[Fetch, ...], records: list[StoredChunk]) -> tuple[Fetch, ...]:
+    if not records:
+        return fetches
+    tickets: dict[StoredObject | Piece, list[Ticket]] = {one.object: [] for one in fetches}
+    for record in records:
+        lists = [tickets.get(one) for one in record.objects]
+        for extent in record.extents:
+            if 0 <= extent.object < len(lists) and (found := lists[extent.object]) is not None:
+                found += ticket_of(extent)
+    return tuple(one._replace(tickets=tuple(tickets[one.object])) for one in fetches)
+
+
+class PackedBody(NamedTuple):
+    """A whole small body that is a part of an object."""
+
+    object: StoredObject
+    offset: int
+    """Position of the first byte in the object."""
+    length: int
+    sha256: bytes
+    tickets: tuple[Ticket, ...] = ()
+
+    @property
+    def end(self) -> int:
+        """Position after the last byte in the object."""
+        return self.offset + self.length
+
+
+def find_packed(chunks: Chunks, size: int, sha256: bytes) -> PackedBody | None:
+    """Return where a file's body lies, if it should be fetched exactly. A pure function.
+
+    Args:
+        chunks: the whole map of the file.
+        size: the size of the file.
+        sha256: the digest of its contents; without it, only the object's checksums verify them.
+
+    Raises:
+        ObjectCorrupt: the chunk record is inconsistent.
+    """
+    record = chunks.get(0)
+    if not sha256 or size > SUM_BYTES or record is None or len(record.extents) != 1:
+        return None
+    (extent,) = record.extents
+    if extent.object < 0 or extent.length != size:
+        return None
+    found = _object_of(record, extent)
+    if found.length == size:
+        return None
+    return PackedBody(found, extent.object_offset, size, sha256, ticket_of(extent))
+
+
+def _object_of(record: StoredChunk, extent: StoredExtent) -> StoredObject:
+    if extent.object >= len(record.objects):
+        raise ObjectCorrupt(
+            f"a chunk record refers to object {extent.object} of {len(record.objects)}"
+        )
+    found = record.objects[extent.object]
+    if (
+        extent.object_offset < 0
+        or extent.object_offset + extent.length > found.length
+        or found.length > OBJECT_BYTES_MAX
+        or len(found.sums) != sums_count(found.length) * DIGEST_BYTES
+    ):
+        raise ObjectCorrupt(
+            f"the chunk record of object {_key(found)} is inconsistent: bytes "
+            f"[{extent.object_offset}, {extent.object_offset + extent.length}) of {found.length}, "
+            f"{len(found.sums)} bytes of checksums"
+        )
+    return found
+
+
+def _key(found: StoredObject) -> _Key:
+    return (found.session, found.upload, found.chunk, found.block, found.piece)
+
+
+def _merge(
+    wanted: list[_Wanted],
+) -> tuple[tuple[Fetch, ...], tuple[Copy, ...]]:
+    """Extend the ranges to whole sub-blocks, and merge adjacent ones of the same object."""
+    if len(wanted) == 1:
+        found, start, length, target = wanted[0]
+        fetch = Fetch(found, start // SUM_BYTES, -(-(start + length) // SUM_BYTES))
+        return (fetch,), (Copy(0, start - fetch.offset, length, target),)
+    by_object: dict[_Key | Piece, list[_Wanted]] = {}
+    for one in wanted:
+        by_object.setdefault(one[0] if isinstance(one[0], Piece) else _key(one[0]), []).append(one)
+    fetches: list[Fetch] = []
+    copies: list[Copy] = []
+    for group in by_object.values():
+        group.sort(key=lambda one: one[1])
+        opened = False
+        for found, start, length, target in group:
+            first, end = start // SUM_BYTES, -(-(start + length) // SUM_BYTES)
+            if opened and first <= fetches[-1].end:
+                last = fetches[-1]
+                fetches[-1] = Fetch(found, last.first, max(last.end, end))
+            else:
+                fetches.append(Fetch(found, first, end))
+                opened = True
+            copies.append(Copy(len(fetches) - 1, start - fetches[-1].offset, length, target))
+    return tuple(fetches), tuple(copies)
+
+
+class Reader:
+    """The limits that all reads of one client share.
+
+    Args:
+        store: the object store.
+        volume, shard: parts of the objects' names that chunk records omit.
+        parallel: maximum number of gets in flight.
+        budget: limits the bytes in flight. Uploads must have another budget (see `ByteBudget`).
+        ahead: limits the bytes that streams have fetched and not yet returned. They don't count
+            towards the budget, so parallel streams cannot deadlock.
+        cache: verified sub-blocks, used and filled by all reads.
+        disk: the cache on the local disk, between `cache` and the store.
+        get_part: replaces the store's `get` for a token.
+        get_piece: reads foreign objects; None: the maps have none.
+    """
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        *,
+        volume: str,
+        shard: int,
+        parallel: int = PARALLEL_DEFAULT,
+        budget: ByteBudget | None = None,
+        ahead: ReadAhead | None = None,
+        cache: BlockCache | None = None,
+        disk: DiskCache | None = None,
+        get_part: GetPart | None = None,
+        get_piece: GetPiece | None = None,
+    ) -> None:
+        self._get_part = get_part
+        self._get_piece = get_piece
+        self._store = store
+        self._volume = check_volume_id(volume)
+        self._shard = shard
+        self._slots = asyncio.Semaphore(parallel)
+        self.budget = budget or ByteBudget(BUDGET_BYTES_DEFAULT)
+        assert self.budget.limit_bytes >= OBJECT_BYTES_MAX
+        self.ahead = ahead or ReadAhead(self.budget.limit_bytes)
+        self.cache = cache
+        self.disk = disk
+        self._packs: dict[str, asyncio.Event] = {}
+        """The packs that are being fetched whole. Each event is set at the end."""
+
+    def name(self, found: StoredObject | Piece) -> str:
+        """Return an object's name in the store and the caches."""
+        if isinstance(found, Piece):
+            return found.name(self._volume)
+        return format_name(ObjectName(self._volume, self._shard, *_key(found)))
+
+    async def read(self, chunks: Chunks, offset: int, length: int) -> bytes:
+        """Return the verified file bytes [offset, offset + length). Holes are zeros.
+
+        The caller must limit the range to the size of the file.
+
+        Raises:
+            ObjectCorrupt: an object does not match its checksums; names the object and the offset.
+            ObjectMissing: an object does not exist.
+            ObjectStoreError: the store failed.
+            ResultTooLarge: the range is larger than READ_BYTES_MAX.
+        """
+        return bytes(await self.view(chunks, offset, length))
+
+    async def view(self, chunks: Chunks, offset: int, length: int) -> Data:
+        """Return what `read` returns, without a copy if a single fetch contains it all."""
+        check_read_length(length)
+        plan = plan_read(chunks, offset, length)
+        if len(plan.copies) == 1 and plan.copies[0].length == length:
+            (copy,) = plan.copies
+            data = await self._fetch(plan.fetches[0])
+            return data if len(data) == length else data[copy.start : copy.start + length]
+        out = bytearray(length)
+        await self._fill(plan, memoryview(out))
+        return out
+
+    async def readinto(self, chunks: Chunks, offset: int, out: memoryview) -> None:
+        """Read the file bytes from `offset` on into `out`. Raises the errors of `read`.
+
+        After an error, `out` contains a mixture of verified bytes and its old contents.
+        """
+        plan = plan_read(chunks, offset, out.nbytes)
+        covered = sum(copy.length for copy in plan.copies) + sum(len(d) for _, d in plan.inline)
+        if covered < plan.length:
+            out[:] = bytes(plan.length)
+        await self._fill(plan, out)
+
+    async def stream(
+        self,
+        lookup: ChunkLookup,
+        offset: int,
+        length: int,
+        *,
+        read_ahead: int = READ_AHEAD_DEFAULT,
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the file bytes [offset, offset + length) in pieces of up to BLOCK_BYTES.
+
+        Up to `read_ahead` further pieces are fetched in advance.
+
+        Raises:
+            The errors of `read` and of `lookup`, before any byte of the failed piece.
+        """
+        assert read_ahead >= 0
+        reader = copy_of(self)
+        if length > BLOCK_BYTES:
+            reader.cache = None  # it would copy every byte, and few files are streamed twice
+
+        async def fetch(offset: int, length: int) -> Data:
+            return await reader.view(await lookup(offset, length), offset, length)
+
+        async def pieces() -> AsyncIterator[tuple[int, Callable[[], Awaitable[Data]]]]:
+            end = offset + length
+            at = offset
+            while at < end:
+                n_bytes = min(end, at - at % BLOCK_BYTES + BLOCK_BYTES) - at
+                yield n_bytes, partial(fetch, at, n_bytes)
+                at += n_bytes
+
+        async with aclosing(self.ahead.run(pieces(), read_ahead + 1)) as fetched:
+            async for data in fetched:
+                yield bytes(data)  # copied only now, into memory that the last piece has just left
+
+    async def _fill(self, plan: Plan, out: memoryview) -> None:
+        for target, data in plan.inline:
+            out[target : target + len(data)] = data
+        by_fetch: list[list[Copy]] = [[] for _ in plan.fetches]
+        for copy in plan.copies:
+            by_fetch[copy.fetch].append(copy)
+        if len(plan.fetches) == 1:
+            await self._fetch_into(plan.fetches[0], by_fetch[0], out)
+            return
+        failure: BaseException | None = None
+        try:
+            async with asyncio.TaskGroup() as fetching:
+                for fetch, copies in zip(plan.fetches, by_fetch, strict=True):
+                    fetching.create_task(self._fetch_into(fetch, copies, out))
+        except BaseExceptionGroup as errors:
+            failure = errors.exceptions[0]
+        if failure is not None:
+            raise failure
+
+    async def _fetch_into(self, fetch: Fetch, copies: list[Copy], out: memoryview) -> None:
+        data = memoryview(await self._fetch(fetch))
+        for copy in copies:
+            out[copy.target : copy.target + copy.length] = data[
+                copy.start : copy.start + copy.length
+            ]
+
+    async def _fetch(self, fetch: Fetch) -> Data:
+        """Return the verified bytes of a fetch, using the cache."""
+        name = self.name(fetch.object)
+        if self.cache is None or fetch.length > self.cache.limit_bytes // CACHED_SHARE:
+            return await self._get(name, fetch)
+        key = name
+        if fetch.part.is_masked:  # other maps show other bytes of these sub-blocks
+            key += hashlib.sha256(b"".join([one.seal for one in fetch.tickets])).hexdigest()
+        blocks = {i: self.cache.get(key, i) for i in range(fetch.first, fetch.end)}
+        missing = [index for index, data in blocks.items() if data is None]
+        if missing:
+            part = Fetch(fetch.object, missing[0], missing[-1] + 1, fetch.tickets)
+            data = await self._get(name, part)
+            for index in range(part.first, part.end):
+                at = (index - part.first) * SUM_BYTES
+                blocks[index] = block = bytes(data[at : at + SUM_BYTES])
+                self.cache.put(key, index, block)
+            if part == fetch and len(blocks) > 1:
+                return data
+        return b"".join([data for data in blocks.values() if data is not None])
+
+    async def read_packed(self, bodies: Sequence[PackedBody]) -> list[bytes]:
+        """Return bodies of one object. A single get fetches all from the first to the last.
+
+        Raises:
+            ObjectCorrupt: the bytes do not match a checksum; names the object and the offset.
+            ObjectMissing, ObjectStoreError: as for `read`.
+        """
+        packed = bodies[0].object
+        name, cache = self.name(packed), self.cache
+        if cache is not None:  # sub-blocks have the numbers from 0 up, packed bodies those below
+            cached = [cache.get(name, ~body.offset) or b"" for body in bodies]
+            if [len(data) for data in cached] == [body.length for body in bodies]:
+                return cached
+        start, end = min(body.offset for body in bodies), max(body.end for body in bodies)
+        tickets = tuple([ticket for body in bodies for ticket in body.tickets])
+        part = Part(packed, start, end - start, tickets)
+        check: Check = partial(_verify_bodies, name, bodies, start)
+        if end - start > SUM_BYTES:  # xxh3 costs a sixth of the processor time of SHA-256
+            fetch = Fetch(packed, start // SUM_BYTES, -(-end // SUM_BYTES), tickets)
+            if not fetch.part.is_masked:
+                start, part, check = fetch.offset, fetch.part, _check_of(name, fetch)
+        data = await self._load(name, part, check, is_pack=not tickets)
+        found = [bytes(memoryview(data)[one.offset - start : one.end - start]) for one in bodies]
+        if cache is not None:
+            for body, one in zip(bodies, found, strict=True):
+                cache.put(name, ~body.offset, one)
+        return found
+
+    async def probe(self, extent: StoredExtent) -> None:
+        """Raise the error that a read of a foreign extent would meet without the caches."""
+        ((piece, offset, _),) = pieces_of(extent, 0, 1)
+        await self._get_range(self.name(piece), Part(piece, offset, 1))
+
+    async def warm(self, fetch: Fetch, before_s: float) -> None:
+        """Put a fetch into the disk cache, which may evict what was last used before `before_s`.
+
+        Raises:
+            NoSpace, ConfigError: the cache cannot keep it.
+            The errors of `read`.
+        """
+        disk, name = self.disk, self.name(fetch.object)
+        assert disk is not None
+        size, offset, length = fetch.on_disk
+        if await disk.has(name, offset, length, _check_of(name, fetch)):
+            return
+        data = memoryview(await self._get_range(name, fetch.part))
+        if isinstance(fetch.object, Piece):
+            runs = [(offset, memoryview(frame(name, fetch.first, data)))]
+        else:
+            self._check_fetched(name, fetch, data)
+            runs = [(start, data[start - offset : end - offset]) for start, end in fetch.part.runs]
+        for start, run in runs:
+            if not await disk.in_turn(partial(disk.folder.write, name, size, start, run, before_s)):
+                raise disk.folder.no_room()
+
+    def _check_fetched(self, name: str, fetch: Fetch, data: Data) -> None:
+        if self._get_part is None or not fetch.part.is_masked:
+            _check_of(name, fetch)(data)
+
+    async def _load_piece(self, name: str, fetch: Fetch) -> Data:
+        """Return bytes of a foreign object, from the disk cache or else from its source."""
+        if self.disk is None:
+            return await self._get_range(name, fetch.part)
+        size, offset, length = fetch.on_disk
+        if (kept := await self.disk.get(name, offset, length, _check_of(name, fetch))) is not None:
+            return unframe(kept)
+        data = await self._get_range(name, fetch.part)
+        await self.disk.put(name, size, offset, frame(name, fetch.first, data))
+        return data
+
+    async def _get(self, name: str, fetch: Fetch) -> Data:
+        if isinstance(fetch.object, Piece):
+            return await self._load_piece(name, fetch)
+        part = fetch.part
+        if not part.is_masked:
+            return await self._load(name, part, _check_of(name, fetch))
+        data = await self._get_range(name, part)  # no checksum could verify it on the disk
+        self._check_fetched(name, fetch, data)
+        return data
+
+    async def _load(self, name: str, part: Part, check: Check, *, is_pack: bool = False) -> Data:
+        """Return verified bytes of an object, from the disk cache or else from the store."""
+        disk, (found, offset, length, _) = self.disk, part
+        assert isinstance(found, StoredObject)
+        if disk is not None:
+            data = None if name in self._packs else await disk.get(name, offset, length, check)
+            if data is None and name in self._packs:
+                await self._packs[name].wait()
+                data = await disk.get(name, offset, length, check)
+            elif data is None and is_pack and disk.wants_whole(name, found.length):
+                with suppress(ObjectCorrupt):  # the damage may be in another file
+                    whole = memoryview(await self._load_pack(disk, name, found))
+                    check(data := whole[offset : offset + length])
+                    return data
+                data = None
+            if data is not None:
+                return data
+        data = await self._get_range(name, part)
+        check(data)
+        if disk is not None:
+            for start, end in part.runs:
+                run = data if end - start == length else data[start - offset : end - offset]
+                await disk.put(name, found.length, start, run)
+        return data
+
+    async def _load_pack(self, disk: DiskCache, name: str, found: StoredObject) -> Data:
+        """Fetch a whole pack for the disk cache. Other reads of it wait meanwhile."""
+        self._packs[name] = asyncio.Event()
+        try:
+            data = await self._get_range(name, Part(found, 0, found.length))
+            verify(name, data, 0, found.sums)
+            await disk.put(name, found.length, 0, data)
+            return data
+        finally:
+            self._packs.pop(name).set()
+
+    async def _get_range(self, name: str, part: Part) -> Data:
+        """Return bytes that are not verified yet."""
+        found, offset, length, _ = part
+        whole = length == found.length
+        async with self._slots:
+            await self.budget.acquire(length)
+            try:
+                if isinstance(found, Piece):
+                    assert self._get_piece is not None
+                    data = await self._get_piece(found, offset, length)
+                elif self._get_part is not None:
+                    data = await self._get_part(name, part)
+                else:  # without a range, an object that is too long is noticed
+                    data = await self._store.get(name, offset, None if whole else length)
+            finally:
+                self.budget.release(length)
+        if len(data) != length:
+            raise ObjectCorrupt(f"get {name}: {len(data)} bytes instead of {length}")
+        return data
+
+
+def _check_of(name: str, fetch: Fetch) -> Check:
+    """Return the check of a fetch's bytes as the disk cache has them."""
+    if isinstance(fetch.object, Piece):
+        return partial(check_frames, name, fetch.first)
+    return partial(verify, name, first_sum=fetch.first, sums=fetch.object.sums)
+
+
+def _verify_bodies(name: str, bodies: Sequence[PackedBody], start: int, data: Data) -> None:
+    """Compare packed bodies with their SHA-256. `data` begins at `start` in their object."""
+    view = memoryview(data)
+    for body in bodies:
+        if hashlib.sha256(view[body.offset - start : body.end - start]).digest() != body.sha256:
+            raise ObjectCorrupt(
+                f"get {name}: the {body.length} bytes at {body.offset} do not match"
+                f" SHA-256 {body.sha256.hex()}"
+            )

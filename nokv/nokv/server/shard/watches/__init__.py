@@ -1,0 +1,1 @@
+"""Watches: stream the changes of a directory to clients."""

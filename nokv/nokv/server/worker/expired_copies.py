@@ -1,0 +1,205 @@
+"""Removes what has expired in `/.nokv`: private copies, workspaces of tokens, imported listings.
+
+A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
+workspace expires a week after its token and that token's heirs. If it has only empty directories,
+it expires as soon as no client can use it any more. One with citations remains for good.
+The snapshots that the token has made there expire after that week, even if they are held.
+A listing expires with the directory that was imported from it.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Final, NamedTuple
+
+from nokv.client import AsyncClient
+from nokv.client.buckets.import_listings import listing_at
+from nokv.client.cluster.calls import ask, change
+from nokv.client.paths import at, decode_name
+from nokv.client.reserved import snapshot_of
+from nokv.client.tokens import token_pages
+from nokv.client.versions.clones_workspaces import view_pages
+from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
+from nokv.types.commands import RemoveTree
+from nokv.types.formats import TOKEN_FORMAT
+from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
+from nokv.types.shards import shard_of
+from nokv.types.tokens import PRIVATE_PREFIX, id_of, label_of
+from nokv.types.values import At, FileType
+
+log = logging.getLogger("nokv.worker")
+
+RESERVED: Final = "/.nokv"
+SHARD: Final = re.compile(rb"shard-\d+")
+USER: Final = re.compile(rb"run-(\d+)")
+IMPORTER: Final = re.compile(rb"import-\d+")
+CITED: Final = re.compile(rb"cite-\d+")
+TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
+IN_PRIVATE: Final = re.compile(rb"/\.nokv(?:/%b)?/%b(?:/|\Z)" % (SHARD.pattern, TOKEN.pattern))
+
+_GONE: Final = (NotFound, NotADirectory, Stale)
+"""Errors if a user has just removed a directory, or the state format has no `/.nokv`."""
+
+
+class _Found(NamedTuple):
+    """An entry to remove."""
+
+    path: str
+    parent: At
+    """By inode below `/.nokv`, where a user could put a symbolic link on the path."""
+    name: bytes
+
+
+class PrivateCopies:
+    """Finds and removes them.
+
+    Args:
+        connect: returns a client with the cluster's token whose caller is root.
+    """
+
+    def __init__(self, connect: Callable[[], AbstractAsyncContextManager[AsyncClient]]) -> None:
+        self._connect: Final = connect
+        self._ended: set[_Found] = set()
+        """Those without a snapshot or token in the last round. New ones get it after a moment."""
+
+    async def remove(self) -> None:
+        """Remove what had no snapshot or token in this round and in the last one.
+
+        If one cannot be removed, raise its error after the others.
+        """
+        async with self._connect() as fs:
+            ended = {one async for one in _ended(fs, RESERVED, await _labels(fs))}
+            due, self._ended, failure = ended & self._ended, ended, None
+            # Copies go first, because their flags would protect the workspace.
+            for one in sorted(due, key=lambda one: one.path, reverse=True):
+                try:
+                    await change(fs.core, fs.core.options, RemoveTree(one.parent, one.name))
+                    log.info("removed %r, which has expired", one.path)
+                except _GONE:
+                    pass
+                except NokvError as error:
+                    failure = error
+            if failure is not None:
+                raise failure
+
+    async def delete_snapshots(self) -> None:
+        """Delete the snapshots in the workspaces of tokens that are no longer listed.
+
+        Those of root remain: only the token's user and root can hold one there.
+        """
+        async with self._connect() as fs:
+            snapshots = await fs.snapshots.list(RESERVED)  # first, so that none has a newer token
+            labels = await _labels(fs)
+            for one in snapshots:
+                found = IN_PRIVATE.match(one.path)
+                if found and one.maker and labels is not None and found[1].decode() not in labels:
+                    with suppress(NotFound, NotEmpty):  # its private copy is removed first
+                        await fs.snapshots.delete(one.name)
+                        log.info("deleted snapshot %r, whose token has ended", one.name)
+
+
+async def _labels(fs: AsyncClient) -> dict[str, bool] | None:
+    """Return whether each listed token is out of use, by its label; None before their format."""
+    if not await fs.core.speaks(TOKEN_FORMAT):
+        return None
+    pages = [page async for page in token_pages(fs.core)]
+    tokens = {id_of(one.digest): one for page in pages for one in page.rows}
+    heirs, now_ns = dict(one for page in pages for one in page.heirs), pages[0].cluster_ns
+    # After a revocation, the pause between two rounds leaves the time for a renewal.
+    used = {n for n, one in tokens.items() if not one.is_revoked and one.is_renewable(now_ns)}
+    return {label_of(n): used.isdisjoint((n, *heirs.get(n, ()))) for n in tokens}
+
+
+async def _ended(
+    fs: AsyncClient, path: str, labels: dict[str, bool] | None
+) -> AsyncIterator[_Found]:
+    """Yield what has expired in a reserved directory."""
+    async for entry in _directories(fs, at(path)):
+        below = f"{path}/{decode_name(entry.name)}"
+        if path == RESERVED and SHARD.fullmatch(entry.name):
+            async for one in _ended(fs, below, labels):
+                yield one
+        elif user := USER.fullmatch(entry.name):
+            async for one in _copies(fs, below, entry, snapshot_of(int(user[1]), "")):
+                yield one
+        elif IMPORTER.fullmatch(entry.name):
+            async for one in _listings(fs, below, entry):
+                yield one
+        elif labels is not None and entry.view and (token := TOKEN.fullmatch(entry.name)):
+            label, root = token[1].decode(), At(entry.view, entry.inode)
+            if label in labels:
+                is_over = labels[label] and await _is_unused(fs, root)
+            else:
+                is_over = not await _has_citations(fs, root)
+            if is_over:
+                yield _Found(below, at(path), entry.name)
+            async for runs in _directories(fs, root):
+                if USER.fullmatch(runs.name):
+                    inside = f"{below}/{decode_name(runs.name)}"
+                    async for one in _copies(fs, inside, runs, snapshot_of(label, "")):
+                        yield one
+
+
+async def _has_citations(fs: AsyncClient, root: At) -> bool:
+    async for entry in _directories(fs, root):
+        if CITED.fullmatch(entry.name):
+            usage = GetUsage(At(entry.view, entry.inode))
+            if (await ask(fs.core, fs.core.options, usage, UsageReply)).entries:
+                return True
+    return False
+
+
+async def _is_unused(fs: AsyncClient, root: At) -> bool:
+    """Return whether a directory has nothing but empty directories."""
+    count = len([one async for one in _directories(fs, root)])
+    with suppress(*_GONE):
+        return (await ask(fs.core, fs.core.options, GetUsage(root), UsageReply)).entries <= count
+    return False
+
+
+async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> AsyncIterator[_Found]:
+    """Yield the copies in a directory that have no snapshot, whose name begins with `prefix`."""
+    parent = At(runs.view, runs.inode)
+    async for copy in _directories(fs, parent):
+        name = decode_name(copy.name)
+        if copy.view == runs.view or not re.fullmatch(r"[\w.:-]{1,100}", prefix + name, re.ASCII):
+            continue  # no copy, but something that the user put there
+        try:
+            await fs.snapshots.get(prefix + name)
+        except NotFound:
+            yield _Found(f"{path}/{name}", parent, copy.name)
+
+
+async def _listings(fs: AsyncClient, path: str, imports: DirEntry) -> AsyncIterator[_Found]:
+    """Yield the listings in a directory that have no clone, and no import that will make one."""
+    parent, core, idle = At(imports.view, imports.inode), fs.core, {}
+    async for entry in _directories(fs, parent):  # first, because an import clones under its lock
+        listing = listing_at(path.encode() + b"/" + entry.name)
+        if (
+            listing
+            and entry.view != imports.view
+            and not await listing.is_locked(core, core.options)
+        ):
+            idle[entry.view] = entry.name
+    if idle:
+        async for page in view_pages(await core.shards.core(shard_of(*idle)), core.options):
+            for view in page:
+                idle.pop(view.cloned_view, None)
+    for name in idle.values():
+        yield _Found(f"{path}/{name.decode()}", parent, name)
+
+
+async def _directories(fs: AsyncClient, directory: At) -> AsyncIterator[DirEntry]:
+    after, more = b"", True
+    while more:
+        try:
+            page = await ask(fs.core, fs.core.options, ReadDir(directory, after), DirPage)
+        except _GONE:
+            return
+        for entry in page.entries:
+            if entry.file_type == FileType.DIRECTORY:
+                yield entry
+        after, more = page.after, page.more

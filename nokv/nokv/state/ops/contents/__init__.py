@@ -1,0 +1,1 @@
+"""Commands that give files their contents: publish, copy, import and staged trees."""

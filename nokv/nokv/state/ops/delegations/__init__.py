@@ -1,0 +1,1 @@
+"""Commands for read delegations (metadata cache) and write delegations (write-back)."""

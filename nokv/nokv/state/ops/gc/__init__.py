@@ -1,0 +1,1 @@
+"""Garbage collection: delete unneeded records, and decide which objects may be deleted."""

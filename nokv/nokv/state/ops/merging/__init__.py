@@ -1,0 +1,1 @@
+"""The merge command. `merge.py` is the entry."""

@@ -1,0 +1,142 @@
+"""Keep a merge away from the files that programs have locked (docs/reference/rules.md: Merges)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache, partial
+from itertools import islice
+from typing import NamedTuple
+
+from nokv.errors import LockHeld, ResultTooLarge
+from nokv.state.context import (
+    Context,
+    enter,
+    is_alive,
+    is_directory,
+    load_dentry,
+    load_inode,
+    names_inside,
+    view_of,
+)
+from nokv.state.store import keys
+from nokv.state.store.families import Family
+from nokv.state.store.paths import path_of
+from nokv.state.store.pinned import Source
+from nokv.state.store.printable import told
+from nokv.state.store.records import Snapshot, body_of, decode_dentry
+from nokv.state.store.txn import Txn
+from nokv.state.tree.reachability import may_reach
+from nokv.state.tree.token_cover import Place
+from nokv.types.formats import SAFE_MERGE_FORMAT
+from nokv.types.limits import MERGE_LOCKS_MAX
+from nokv.types.merges import JOURNAL_SUFFIXES
+
+NAMED_MAX = 16
+"""Locked files that the error names."""
+
+_SUFFIXES = (b"", b"-shm", *JOURNAL_SUFFIXES)
+
+
+class Locked(NamedTuple):
+    """A name of a locked inode, as it was before the merge."""
+
+    directory: Place
+    name: bytes
+    path: bytes
+    """Of the directory."""
+    files: list[object]
+    shown: bytes
+    """The path below the target; empty if the caller may not see it."""
+
+
+def locked_below(ctx: Context, seen: Snapshot) -> list[Locked]:
+    """Return the names of locked inodes below the target. Raises ResultTooLarge."""
+    txn, found = ctx.txn, list[Locked]()
+    if not ctx.counters.locks or ctx.counters.format < SAFE_MERGE_FORMAT:
+        return found
+    path_to = cache(partial(path_of, txn))
+    top = path_to(seen.view, seen.inode).rstrip(b"/") + b"/"
+    names_in = cache(partial(_names_by_inode, txn))
+    for view, ino in _locked(txn, seen):
+        for directory, known in _names(txn, view, ino):
+            path = path_to(*directory)
+            if not (path + b"/").startswith(top):
+                continue
+            is_open = may_reach(txn, ctx.caller, *directory)
+            for name in [known] if known else names_in(directory).get(ino, ()):
+                shown = (path.rstrip(b"/") + b"/" + name)[len(top) :] if is_open else b""
+                found.append(Locked(directory, name, path, _files(txn, directory, name), shown))
+    return found
+
+
+def need_unchanged_locked(ctx: Context, locked: list[Locked]) -> None:
+    """Raise LockHeld if the merge has changed, moved or removed one of these, or its journal."""
+    txn, path_to = ctx.txn, cache(partial(path_of, ctx.txn))
+    changed = {
+        one.shown
+        for one in locked
+        if not is_alive(txn, one.directory[0])
+        or path_to(*one.directory) != one.path
+        or _files(txn, one.directory, one.name) != one.files
+    }
+    if changed:
+        paths = [f"./{told(path)}" for path in sorted(changed)[:NAMED_MAX]]
+        message = "the merge would change what a program has locked: " + ", ".join(
+            ["{}"] * len(paths)
+        )
+        raise LockHeld(message, *paths, hint="stop that program, or ignore its files")
+
+
+def _locked(source: Source, seen: Snapshot) -> list[Place]:
+    """Return the locked inodes of the target's views. Raises ResultTooLarge."""
+    views = (seen.view, *(one.view for one in seen.nested))
+    rows = (
+        keys.lock_parts(key)[:2]
+        for view in views
+        if is_alive(source, view)
+        for key, _ in source.scan(Family.LOCK, keys.pack(view), keys.pack(view + 1))
+    )
+    found = list(islice(rows, MERGE_LOCKS_MAX + 1))
+    if len(found) > MERGE_LOCKS_MAX:
+        message = f"the target's view has over {MERGE_LOCKS_MAX} locked files"
+        raise ResultTooLarge(message, hint="make the target a workspace: nokv workspace convert")
+    return list(dict.fromkeys(found))
+
+
+def _names(source: Source, view: int, ino: int) -> Iterator[tuple[Place, bytes]]:
+    """Yield each directory that names an inode, and the name; empty if that needs a search."""
+    record, inode = view_of(source, view), load_inode(source, view, ino)
+    if ino == record.root:
+        if record.holder is not None:
+            yield record.holder[:2], record.holder[2]
+    elif inode is not None and inode.parent:
+        others = () if inode.nlink < 2 else names_inside(source, view, ino)
+        for directory in sorted({inode.parent, *(one for one, _ in others)}):
+            yield (view, directory), b"" if others else inode.name
+
+
+def _names_by_inode(txn: Txn, directory: Place) -> dict[int, list[bytes]]:
+    found: dict[int, list[bytes]] = {}
+    prefix = keys.inode(*directory)
+    for key, value in txn.scan(Family.DENTRY, prefix, keys.after_prefix(prefix)):
+        txn.on_work()
+        dentry = decode_dentry(body_of(value))
+        if dentry.view is None:
+            found.setdefault(dentry.inode, []).append(key[len(prefix) :])
+    return found
+
+
+def _files(source: Source, directory: Place, name: bytes) -> list[object]:
+    """Return what must not change: a file and its journals, or only the entry of a directory."""
+    found: list[object] = []
+    for suffix in _SUFFIXES:
+        dentry = load_dentry(source, *directory, name + suffix)
+        found.append(dentry)
+        if dentry is not None:
+            place = enter(directory[0], dentry)
+            inode = load_inode(source, *place)
+            if inode is not None and not is_directory(inode):
+                found.append(source.get(Family.INODE, keys.inode(*place)))
+            elif not suffix:
+                break
+    return found

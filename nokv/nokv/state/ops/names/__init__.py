@@ -1,0 +1,1 @@
+"""Commands that create, remove and move names."""

@@ -1,0 +1,1 @@
+"""Commands for snapshots, clones, workspaces, rollbacks and scopes."""
