@@ -46,7 +46,7 @@ still, as with its machine, finds requests that are older than the names in them
 CAPABILITY: Final = b"security.capability"
 """What a program may do that this file contains (capabilities(7)). Writing to the file ends it."""
 
-ACCESS_LISTS: Final = {ACCESS_LIST: 1, DEFAULT_LIST: 2}
+ACL_BITS: Final = {ACCESS_LIST: 1, DEFAULT_LIST: 2}
 """The bits of `Attr.acls`."""
 
 FOPEN_DIRECT_IO: Final = 1
@@ -206,7 +206,7 @@ def access_of(attr: Attr, caller: Caller) -> int | None:
         return 7
     if caller.uid == attr.uid:
         return attr.mode >> 6 & 7
-    if attr.acls & ACCESS_LISTS[ACCESS_LIST]:
+    if attr.acls & ACL_BITS[ACCESS_LIST]:
         return None
     return attr.mode >> 3 & 7 if attr.gid in (caller.gid, *caller.groups) else attr.mode & 7
 

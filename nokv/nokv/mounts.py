@@ -38,7 +38,7 @@ NAMESPACE_XATTR: Final = "system.nokv.namespace"
 """An extended attribute of the mounted directory: the PID namespace of these ids."""
 
 STATS_XATTR: Final = "system.nokv.stats"
-"""An extended attribute of the mounted directory: `nokv_fuse.bindings.metrics.Stats` as JSON."""
+"""An extended attribute of the mounted directory: `nokv_fuse.stats.Stats` as JSON."""
 
 SQUASH_XATTR: Final = "system.nokv.squash"
 """An extended attribute of the mounted directory: the value of `--squash`."""

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from typing import cast
 
 from nokv.errors import NotFound
 from nokv.types.values import Attr
 from nokv_fuse.bindings.direct import Binding
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.notifier import aborted_if_killed
@@ -24,7 +23,7 @@ from nokv_fuse.values import Entry, Opened, Who
 SIZE = 100_000
 
 
-class OneFile:
+class OneFile(Filesystem):
     """Answers for the root and the file 2."""
 
     def __init__(self, device: Device, how: str) -> None:
@@ -49,16 +48,6 @@ class OneFile:
         await asyncio.sleep(1000 if self.how == "hang" else 0.1)
         return bytes(size)
 
-    def not_at_once(self, *_: object) -> None: ...
-
-    absent_s = 0.0
-    frozen = journal = None
-    getattr_at_once = read_at_once = is_idle = release_at_once = check_xattr = not_at_once
-
-    async def flush(self, *_: int) -> None: ...
-
-    async def release(self, *_: int) -> None: ...
-
     def forget(self, node: int, _: int) -> None:
         print("forgotten:", node, flush=True)
 
@@ -68,7 +57,7 @@ async def main(directory: str, how: str = "") -> None:
         vars(protocol)["MINOR_PRUNE"] = 1000
     with aborted_if_killed(directory):
         device = Device("one file", directory)
-        one = cast("Operations", OneFile(device, how))
+        one = OneFile(device, how)
         print(os.getpid(), flush=True)
         await device.serve(Binding(one, device.reply).receive)
         device.close()

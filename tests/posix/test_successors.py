@@ -166,8 +166,8 @@ BROKEN = {
     "uvloop": "import sys; sys.modules['uvloop'] = None",
     "tables have version": "from nokv_fuse.handover import ledger; ledger.VERSION += 1",
     "not callable": "from nokv_fuse.handover import restoring; restoring.Handle = None",
-    "in time": """import time, nokv_fuse.process.link as l
-l.Link.take_over = lambda _: time.sleep(99)""",
+    "in time": """import time, nokv_fuse.process.keeper_channel as l
+l.KeeperChannel.take_over = lambda _: time.sleep(99)""",
 }
 """What a reload reports, and a fault of the new program. The last two follow the pause."""
 
@@ -180,12 +180,12 @@ def test_the_old_program_goes_on_if_the_new_one_fails(
 ) -> None:
     mount_with(space, tmp_path).write_text(BROKEN[reason])
     nokv = " ".join(NOKV)
-    said = space.shell(f"""cd $M; exec 3> locked; flock 3; echo before >&3
+    output = space.shell(f"""cd $M; exec 3> locked; flock 3; echo before >&3
         flock locked cat locked 3>&- & until grep -q request_wait /proc/$!/wchan; do :; done
         {nokv} mount --reload $M 2>&1 || echo $?
         flock -n locked true || echo after >&3; exec 3>&-; wait $!""")
-    assert reason in said
-    assert said.endswith("\n1\nbefore\nafter\n")
+    assert reason in output
+    assert output.endswith("\n1\nbefore\nafter\n")
     space.unmount()
 
 
@@ -303,15 +303,15 @@ assert mount.wait() == 0"""
 
 
 HANGING = """import asyncio, os
-from nokv_fuse.fs.io import Io
-read = Io.read
+from nokv_fuse.live.read_write import ReadWrite
+read = ReadWrite.read
 async def hang(self, handle, *rest):
     if not os.path.exists("/mnt/hang"):
         return await read(self, handle, *rest)
     os.unlink("/mnt/hang")
     self.table.shared.kernel.invalidate(self.table.get(handle)[0].node)
     await asyncio.sleep(1000)
-Io.read = hang"""
+ReadWrite.read = hang"""
 """A sitecustomize.py: the next read after `touch /mnt/hang` blocks a notification."""
 
 

@@ -25,7 +25,7 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.ports import free_ports
 from nokv.mounts import KEEPER_XATTR, PROCESS_XATTR
 from nokv.types.formats import RELEASED_FORMATS, WRITE_BACK_FORMAT
-from nokv_fuse.process.workspace import SESSION_S
+from nokv_fuse.writeback.workspace import SESSION_S
 
 __all__ = ["fstab"]
 
@@ -50,7 +50,7 @@ The server dies first: one that outlives its keeper may still commit.
 """
 
 PATIENT: Final = """
-from nokv_fuse.writeback import journal
+from nokv_fuse.writeback import commit_journal as journal
 
 journal.SEAL_S = journal.IDLE_S = 3600.0
 """

@@ -291,7 +291,7 @@ BUGS: Final = {
     "a sync does not wait": (
         "were synced",
         """
-from nokv_fuse.writeback import journal
+from nokv_fuse.writeback import commit_journal as journal
 
 async def drain(self, *, synced=False):
     pass
@@ -303,9 +303,9 @@ journal.SEAL_S = 60
     "a rename overtakes the bytes": (
         "no prefix",
         """
-from nokv_fuse.fs.logged.files import LoggedFiles
+from nokv_fuse.writeback.files import OverlayFiles
 
-LoggedFiles.write = lambda self, handle, offset, data, **how: len(data)
+OverlayFiles.write = lambda self, handle, offset, data, **how: len(data)
 """,
     ),
 }

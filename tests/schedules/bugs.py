@@ -13,7 +13,7 @@ from nokv_fuse.files import file as files
 from nokv_fuse.files import publishing
 from nokv_fuse.files.contents import Contents
 from nokv_fuse.files.file import File
-from nokv_fuse.files.table import OpenFiles
+from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.values import FOPEN_KEEP_CACHE
 

@@ -19,8 +19,8 @@ from nokv.errors import NotFound, Stale
 from nokv.types.locks import LockKind
 from nokv.types.reads import GetAttr
 from nokv.types.values import At, Caller
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Changes, Lock, Who
 
 NEVER = Moment(1 << 60, 1 << 60)
@@ -93,7 +93,7 @@ class Kernel:
     def __init__(self, cluster: MemoryCluster) -> None:
         self._cluster = cluster
         self.client = cluster.client()
-        self.fs = Operations(self.client, kernel=Notices(self._invalidate))
+        self.fs = LiveFilesystem(self.client, kernel=Notices(self._invalidate))
         self._names: dict[str, tuple[int, float]] = {}
         self._pages: dict[int, bytes] = {}
         self._locks: dict[int, asyncio.Lock] = {}
@@ -263,7 +263,7 @@ class Program:
     async def close(self) -> None:
         fs = self._kernel.fs
         try:
-            if not fs.is_idle(self._handle):
+            if not fs.flush_at_once(self._handle):
                 await fs.flush(self._handle, self._lock.owner)
             self._stored()
         finally:

@@ -1,4 +1,4 @@
-"""One function for each kind of request: it calls `Operations` and encodes the result."""
+"""One function for each kind of request: it calls `Filesystem` and encodes the result."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nokv.types.commands import TIME_NOW
 from nokv.types.limits import NAME_BYTES_MAX, UINT63_MAX
 from nokv.types.locks import LockKind
 from nokv.types.values import InodeFlag
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Entry, Listed, Lock, Opened, Who, os_error
@@ -36,7 +36,7 @@ class Answer(Struct, frozen=True):
     """Gives back a lock."""
 
 
-Call = Callable[[Operations, Who, int, Any], Awaitable[Data | Answer | None]]
+Call = Callable[[Filesystem, Who, int, Any], Awaitable[Data | Answer | None]]
 """Gets the caller, the node that the request is about, and the arguments in the class that
 `protocol.LAYOUTS` names. Returns None if the reply has no data.
 
@@ -58,7 +58,7 @@ def _opened(opened: Opened) -> Answer:
 # ---------------------------------------------------------------- names
 
 
-async def _lookup(fs: Operations, who: Who, node: int, args: protocol.Name) -> Answer:
+async def _lookup(fs: Filesystem, who: Who, node: int, args: protocol.Name) -> Answer:
     try:
         return _entry(await fs.lookup(who, node, args.name))
     except NotFound:
@@ -67,51 +67,51 @@ async def _lookup(fs: Operations, who: Who, node: int, args: protocol.Name) -> A
         return Answer(protocol.encode_absent(fs.absent_s))
 
 
-async def _symlink(fs: Operations, who: Who, node: int, args: protocol.SymLink) -> Answer:
+async def _symlink(fs: Filesystem, who: Who, node: int, args: protocol.SymLink) -> Answer:
     return _entry(await fs.symlink(who, node, args.name, args.target))
 
 
-async def _mknod(fs: Operations, who: Who, node: int, args: protocol.MakeNode) -> Answer:
+async def _mknod(fs: Filesystem, who: Who, node: int, args: protocol.MakeNode) -> Answer:
     return _entry(await fs.mknod(who, node, args.name, args.mode, args.rdev, args.umask))
 
 
-async def _mkdir(fs: Operations, who: Who, node: int, args: protocol.MakeDirectory) -> Answer:
+async def _mkdir(fs: Filesystem, who: Who, node: int, args: protocol.MakeDirectory) -> Answer:
     return _entry(await fs.mkdir(who, node, args.name, args.mode, args.umask))
 
 
-async def _unlink(fs: Operations, who: Who, node: int, args: protocol.Name) -> None:
+async def _unlink(fs: Filesystem, who: Who, node: int, args: protocol.Name) -> None:
     await fs.unlink(who, node, args.name)
 
 
-async def _rmdir(fs: Operations, who: Who, node: int, args: protocol.Name) -> None:
+async def _rmdir(fs: Filesystem, who: Who, node: int, args: protocol.Name) -> None:
     await fs.rmdir(who, node, args.name)
 
 
-async def _rename(fs: Operations, who: Who, node: int, args: protocol.Rename) -> None:
+async def _rename(fs: Filesystem, who: Who, node: int, args: protocol.Rename) -> None:
     await fs.rename(who, node, args.name, args.new_parent, args.new_name, 0)
 
 
-async def _rename2(fs: Operations, who: Who, node: int, args: protocol.Rename2) -> None:
+async def _rename2(fs: Filesystem, who: Who, node: int, args: protocol.Rename2) -> None:
     await fs.rename(who, node, args.name, args.new_parent, args.new_name, args.flags)
 
 
-async def _link(fs: Operations, who: Who, node: int, args: protocol.Link) -> Answer:
+async def _link(fs: Filesystem, who: Who, node: int, args: protocol.Link) -> Answer:
     return _entry(await fs.link(who, args.node, node, args.name))
 
 
-async def _readlink(fs: Operations, who: Who, node: int, _: protocol.Nothing) -> bytes:
+async def _readlink(fs: Filesystem, who: Who, node: int, _: protocol.Nothing) -> bytes:
     return await fs.readlink(who, node)
 
 
 # ---------------------------------------------------------------- attributes
 
 
-async def _getattr(fs: Operations, who: Who, node: int, args: protocol.GetAttr) -> bytes:
+async def _getattr(fs: Filesystem, who: Who, node: int, args: protocol.GetAttr) -> bytes:
     handle = args.handle if args.flags & protocol.GETATTR_HANDLE else None
     return _attributes(await fs.getattr(who, node, handle))
 
 
-async def _setattr(fs: Operations, who: Who, node: int, args: protocol.SetAttr) -> bytes:
+async def _setattr(fs: Filesystem, who: Who, node: int, args: protocol.SetAttr) -> bytes:
     return _attributes(await fs.setattr(who, node, *_changes(args)))
 
 
@@ -142,19 +142,19 @@ def storable_time(time_ns: int) -> int:
     return min(max(0, time_ns), UINT63_MAX)
 
 
-async def _access(fs: Operations, who: Who, node: int, args: protocol.Access) -> None:
+async def _access(fs: Filesystem, who: Who, node: int, args: protocol.Access) -> None:
     await fs.access(who, node, args.mask)
 
 
-async def _statfs(fs: Operations, who: Who, node: int, _: protocol.Nothing) -> bytes:
+async def _statfs(fs: Filesystem, who: Who, node: int, _: protocol.Nothing) -> bytes:
     return protocol.encode_space(*await fs.statfs(who, node), NAME_BYTES_MAX)
 
 
-async def _getxattr(fs: Operations, who: Who, node: int, args: protocol.GetXattr) -> bytes:
+async def _getxattr(fs: Filesystem, who: Who, node: int, args: protocol.GetXattr) -> bytes:
     return sized(await fs.getxattr(who, node, args.name), args.size)
 
 
-async def _listxattr(fs: Operations, who: Who, node: int, args: protocol.ListXattr) -> bytes:
+async def _listxattr(fs: Filesystem, who: Who, node: int, args: protocol.ListXattr) -> bytes:
     names = await fs.listxattr(who, node)
     return sized(b"".join(name + b"\0" for name in names), args.size)
 
@@ -171,11 +171,11 @@ def sized(data: bytes, size: int) -> bytes:
     return data
 
 
-async def _setxattr(fs: Operations, who: Who, node: int, args: protocol.SetXattr) -> None:
+async def _setxattr(fs: Filesystem, who: Who, node: int, args: protocol.SetXattr) -> None:
     await fs.setxattr(who, node, args.name, args.value[: args.size], args.flags)
 
 
-async def _removexattr(fs: Operations, who: Who, node: int, args: protocol.Name) -> None:
+async def _removexattr(fs: Filesystem, who: Who, node: int, args: protocol.Name) -> None:
     await fs.removexattr(who, node, args.name)
 
 
@@ -186,14 +186,14 @@ _FLAGS: Final = (
 """The inode flags, and both ways in which the kernel writes them."""
 
 
-def _check_ioctl(_: Operations, __: Who, ___: int, args: protocol.Ioctl) -> None:
+def _check_ioctl(_: Filesystem, __: Who, ___: int, args: protocol.Ioctl) -> None:
     """Refuse other commands. Python asks for each file that it opens whether it is a terminal."""
     known = protocol.FS_IOC_SETFLAGS, protocol.FS_IOC_GETFLAGS, protocol.FS_IOC_FSGETXATTR
     if args.command not in known:
         raise os_error(errno.ENOTTY)
 
 
-async def _ioctl(fs: Operations, who: Who, node: int, args: protocol.Ioctl) -> bytes:
+async def _ioctl(fs: Filesystem, who: Who, node: int, args: protocol.Ioctl) -> bytes:
     """Get or set the inode flags, as lsattr(1) and chattr(1) do."""
     _check_ioctl(fs, who, node, args)
     if args.command == protocol.FS_IOC_SETFLAGS:
@@ -213,15 +213,15 @@ async def _ioctl(fs: Operations, who: Who, node: int, args: protocol.Ioctl) -> b
 # ---------------------------------------------------------------- files
 
 
-async def _open(fs: Operations, who: Who, node: int, args: protocol.Open) -> Answer:
+async def _open(fs: Filesystem, who: Who, node: int, args: protocol.Open) -> Answer:
     return _opened(await fs.open(who, node, args.flags))
 
 
-async def _create(fs: Operations, who: Who, node: int, args: protocol.Create) -> Answer:
+async def _create(fs: Filesystem, who: Who, node: int, args: protocol.Create) -> Answer:
     return _created(*await fs.create(who, node, args.name, args.mode, args.umask, args.flags))
 
 
-async def _tmpfile(fs: Operations, who: Who, node: int, args: protocol.Create) -> Answer:
+async def _tmpfile(fs: Filesystem, who: Who, node: int, args: protocol.Create) -> Answer:
     return _created(*await fs.create_unnamed(who, node, args.mode, args.umask, args.flags))
 
 
@@ -231,11 +231,11 @@ def _created(entry: Entry, opened: Opened) -> Answer:
     )
 
 
-async def _read(fs: Operations, _: Who, node: int, args: protocol.Read) -> Data:
+async def _read(fs: Filesystem, _: Who, node: int, args: protocol.Read) -> Data:
     return await fs.read(args.handle or node, args.offset, args.size)
 
 
-async def _write(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes:
+async def _write(fs: Filesystem, _: Who, __: int, args: protocol.Write) -> bytes:
     append = bool(args.flags & os.O_APPEND)
     clear = bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
     written = await fs.write(
@@ -247,35 +247,35 @@ async def _write(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes
     return protocol.encode_number(written)
 
 
-async def _flush(fs: Operations, _: Who, __: int, args: protocol.Flush) -> None:
+async def _flush(fs: Filesystem, _: Who, __: int, args: protocol.Flush) -> None:
     await fs.flush(args.handle, args.lock_owner)
 
 
-async def _fsync(fs: Operations, _: Who, __: int, args: protocol.Fsync) -> None:
+async def _fsync(fs: Filesystem, _: Who, __: int, args: protocol.Fsync) -> None:
     await fs.fsync(args.handle)
 
 
-async def _release(fs: Operations, _: Who, __: int, args: protocol.Release) -> None:
+async def _release(fs: Filesystem, _: Who, __: int, args: protocol.Release) -> None:
     await fs.release(args.handle, args.lock_owner)
 
 
-async def _fallocate(fs: Operations, _: Who, __: int, args: protocol.Allocate) -> None:
+async def _fallocate(fs: Filesystem, _: Who, __: int, args: protocol.Allocate) -> None:
     await fs.fallocate(args.handle, args.mode, args.offset, args.length)
 
 
-async def _lseek(fs: Operations, _: Who, node: int, args: protocol.Seek) -> bytes:
+async def _lseek(fs: Filesystem, _: Who, node: int, args: protocol.Seek) -> bytes:
     return protocol.encode_long(await fs.lseek(args.handle or node, args.offset, args.whence))
 
 
-async def _copy(fs: Operations, _: Who, __: int, args: protocol.CopyRange) -> bytes:
+async def _copy(fs: Filesystem, _: Who, __: int, args: protocol.CopyRange) -> bytes:
     return protocol.encode_number(await _copied(fs, args))
 
 
-async def _copy_64(fs: Operations, _: Who, __: int, args: protocol.CopyRange) -> bytes:
+async def _copy_64(fs: Filesystem, _: Who, __: int, args: protocol.CopyRange) -> bytes:
     return protocol.encode_long(await _copied(fs, args))
 
 
-async def _copied(fs: Operations, args: protocol.CopyRange) -> int:
+async def _copied(fs: Filesystem, args: protocol.CopyRange) -> int:
     return await fs.copy_file_range(
         args.handle, args.offset, args.target_handle, args.target_offset, args.length
     )
@@ -290,7 +290,7 @@ def _range(args: protocol.Lock) -> Lock:
     return Lock(kind, args.owner, args.start, args.end + 1, write, args.pid)
 
 
-async def _getlk(fs: Operations, _: Who, __: int, args: protocol.Lock) -> bytes:
+async def _getlk(fs: Filesystem, _: Who, __: int, args: protocol.Lock) -> bytes:
     found = await fs.test_lock(args.handle, _range(args))
     if found is None:
         return protocol.encode_lock(args.start, args.end, fcntl.F_UNLCK, 0)
@@ -298,7 +298,7 @@ async def _getlk(fs: Operations, _: Who, __: int, args: protocol.Lock) -> bytes:
     return protocol.encode_lock(found.start, found.end - 1, kind, found.pid)
 
 
-async def _setlk(fs: Operations, _: Who, __: int, args: protocol.Lock, *, wait: bool) -> Answer:
+async def _setlk(fs: Filesystem, _: Who, __: int, args: protocol.Lock, *, wait: bool) -> Answer:
     if args.type == fcntl.F_UNLCK:
         await fs.unlock(args.handle, _range(args))
         return Answer(b"")
@@ -309,17 +309,17 @@ async def _setlk(fs: Operations, _: Who, __: int, args: protocol.Lock, *, wait: 
 # ---------------------------------------------------------------- directories
 
 
-async def _opendir(fs: Operations, who: Who, node: int, _: protocol.Open) -> Answer:
+async def _opendir(fs: Filesystem, who: Who, node: int, _: protocol.Open) -> Answer:
     return _opened(await fs.opendir(who, node))
 
 
-async def _readdir(fs: Operations, _: Who, node: int, args: protocol.Read, *, plus: bool) -> Answer:
+async def _readdir(fs: Filesystem, _: Who, node: int, args: protocol.Read, *, plus: bool) -> Answer:
     limit = args.size // (protocol.SMALLEST_NAME + plus * len(protocol.NO_ENTRY))
     found = await fs.readdir(args.handle or node, args.offset, plus=plus, limit=limit)
     return _filled(fs, found, args.size, plus=plus)
 
 
-def _filled(fs: Operations, found: Iterable[Listed], room: int, *, plus: bool) -> Answer:
+def _filled(fs: Filesystem, found: Iterable[Listed], room: int, *, plus: bool) -> Answer:
     """Fill the kernel's buffer with names."""
     parts: list[bytes] = []
     nodes: list[int] = []
@@ -337,11 +337,11 @@ def _filled(fs: Operations, found: Iterable[Listed], room: int, *, plus: bool) -
     return Answer(b"".join(parts), tuple(nodes))
 
 
-async def _fsyncdir(fs: Operations, _: Who, __: int, args: protocol.Fsync) -> None:
+async def _fsyncdir(fs: Filesystem, _: Who, __: int, args: protocol.Fsync) -> None:
     await fs.fsyncdir(args.handle)
 
 
-async def _releasedir(fs: Operations, _: Who, __: int, args: protocol.Release) -> None:
+async def _releasedir(fs: Filesystem, _: Who, __: int, args: protocol.Release) -> None:
     await fs.releasedir(args.handle)
 
 
@@ -391,22 +391,45 @@ CALLS: Final[dict[int, Call]] = {
 # ---------------------------------------------------------------- without waiting
 
 
-def _lookup_at_once(fs: Operations, _: Who, node: int, args: protocol.Name) -> bytes | None:
+def _lookup_at_once(
+    fs: Filesystem, _: Who, node: int, args: protocol.Name
+) -> bytes | Answer | None:
+    try:
+        if (entry := fs.lookup_at_once(node, args.name)) is not None:
+            return _entry(entry)
+    except NotFound:
+        return protocol.encode_absent(fs.absent_s)
     absent_s = fs.known_absent_s(node, args.name) if fs.absent_s else 0.0
     return protocol.encode_absent(absent_s) if absent_s else None
 
 
-def _getattr_at_once(fs: Operations, _: Who, node: int, __: protocol.GetAttr) -> bytes | None:
+def _readlink_at_once(fs: Filesystem, _: Who, node: int, __: protocol.Nothing) -> bytes | None:
+    return fs.readlink_at_once(node)
+
+
+def _readdir_at_once(
+    fs: Filesystem, _: Who, node: int, args: protocol.Read, *, plus: bool
+) -> Answer | None:
+    found = fs.readdir_at_once(args.handle or node, args.offset, plus=plus)
+    return None if found is None else _filled(fs, found, args.size, plus=plus)
+
+
+def _lseek_at_once(fs: Filesystem, _: Who, node: int, args: protocol.Seek) -> bytes | None:
+    position = fs.lseek_at_once(args.handle or node, args.offset, args.whence)
+    return None if position is None else protocol.encode_long(position)
+
+
+def _getattr_at_once(fs: Filesystem, _: Who, node: int, __: protocol.GetAttr) -> bytes | None:
     entry = fs.getattr_at_once(node)
     return None if entry is None else _attributes(entry)
 
 
-def _setattr_at_once(fs: Operations, who: Who, node: int, args: protocol.SetAttr) -> bytes | None:
+def _setattr_at_once(fs: Filesystem, who: Who, node: int, args: protocol.SetAttr) -> bytes | None:
     entry = fs.setattr_at_once(who, node, *_changes(args))
     return None if entry is None else _attributes(entry)
 
 
-def _write_at_once(fs: Operations, _: Who, __: int, args: protocol.Write) -> bytes | None:
+def _write_at_once(fs: Filesystem, _: Who, __: int, args: protocol.Write) -> bytes | None:
     if args.flags & os.O_APPEND:
         return None
     data, clear = args.data[: args.size], bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
@@ -414,26 +437,30 @@ def _write_at_once(fs: Operations, _: Who, __: int, args: protocol.Write) -> byt
     return protocol.encode_number(len(data)) if is_done else None
 
 
-def _read_at_once(fs: Operations, _: Who, node: int, args: protocol.Read) -> Data | None:
+def _read_at_once(fs: Filesystem, _: Who, node: int, args: protocol.Read) -> Data | None:
     return fs.read_at_once(args.handle or node, args.offset, args.size)
 
 
-def _flush_at_once(fs: Operations, _: Who, __: int, args: protocol.Flush) -> bytes | None:
-    return b"" if fs.is_idle(args.handle) else None
+def _flush_at_once(fs: Filesystem, _: Who, __: int, args: protocol.Flush) -> bytes | None:
+    return b"" if fs.flush_at_once(args.handle) else None
 
 
-def _release_at_once(fs: Operations, _: Who, __: int, args: protocol.Release) -> bytes | None:
+def _release_at_once(fs: Filesystem, _: Who, __: int, args: protocol.Release) -> bytes | None:
     return b"" if fs.release_at_once(args.handle) else None
 
 
-def _getxattr_at_once(fs: Operations, _: Who, node: int, args: protocol.GetXattr) -> None:
+def _getxattr_at_once(fs: Filesystem, _: Who, node: int, args: protocol.GetXattr) -> None:
     fs.check_xattr(node, args.name)
 
 
-AtOnce = Callable[[Operations, Who, int, Any], Data | Answer | None]
+AtOnce = Callable[[Filesystem, Who, int, Any], Data | Answer | None]
 
 AT_ONCE: Final[dict[int, AtOnce]] = {
     Opcode.LOOKUP: _lookup_at_once,
+    Opcode.READLINK: _readlink_at_once,
+    Opcode.READDIR: partial(_readdir_at_once, plus=False),
+    Opcode.READDIRPLUS: partial(_readdir_at_once, plus=True),
+    Opcode.LSEEK: _lseek_at_once,
     Opcode.GETATTR: _getattr_at_once,
     Opcode.SETATTR: _setattr_at_once,
     Opcode.READ: _read_at_once,
@@ -455,48 +482,3 @@ EAGER: Final = frozenset(
 )
 """With write-back, these `CALLS` mostly end without waiting. Before they wait, they pause once
 without a future, so they need a task only from then on."""
-
-
-# ---------------------------------------------------------------- a snapshot in memory
-
-
-def _lookup_frozen(fs: Operations, _: Who, node: int, args: protocol.Name) -> Answer | None:
-    assert fs.frozen is not None
-    try:
-        entry = fs.frozen.lookup_at_once(node, args.name)
-    except NotFound:
-        return Answer(protocol.encode_absent(fs.absent_s))
-    return None if entry is None else _entry(entry)
-
-
-def _readlink_frozen(fs: Operations, _: Who, node: int, __: protocol.Nothing) -> bytes | None:
-    assert fs.frozen is not None
-    return fs.frozen.readlink_at_once(node)
-
-
-def _readdir_frozen(
-    fs: Operations, _: Who, node: int, args: protocol.Read, *, plus: bool
-) -> Answer | None:
-    assert fs.frozen is not None
-    found = fs.frozen.readdir_at_once(node, args.offset, plus=plus)
-    return None if found is None else _filled(fs, found, args.size, plus=plus)
-
-
-def _lseek_frozen(fs: Operations, _: Who, node: int, args: protocol.Seek) -> bytes | None:
-    assert fs.frozen is not None
-    position = fs.frozen.lseek_at_once(node, args.offset, args.whence)
-    return None if position is None else protocol.encode_long(position)
-
-
-FROZEN_AT_ONCE: Final[dict[int, AtOnce]] = {
-    Opcode.LOOKUP: _lookup_frozen,
-    Opcode.GETATTR: _getattr_at_once,
-    Opcode.READLINK: _readlink_frozen,
-    Opcode.READ: _read_at_once,
-    Opcode.READDIR: partial(_readdir_frozen, plus=False),
-    Opcode.READDIRPLUS: partial(_readdir_frozen, plus=True),
-    Opcode.LSEEK: _lseek_frozen,
-    Opcode.GETXATTR: _getxattr_at_once,
-    Opcode.IOCTL: _check_ioctl,
-}
-"""The same for `Operations.frozen`."""

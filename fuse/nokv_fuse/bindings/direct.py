@@ -1,4 +1,4 @@
-"""Answers the kernel's requests with `Operations`: tasks, errors, interrupted programs.
+"""Answers the kernel's requests with `Filesystem`: tasks, errors, interrupted programs.
 
 Requests run side by side. The kernel itself waits where one depends on another: it sends a FLUSH
 after the replies to the WRITEs before it, and locks a directory while it changes a name. So each
@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
@@ -30,15 +30,14 @@ from nokv.mounts import (
     pid_namespace,
 )
 from nokv.objects.interface import Data
-from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, FROZEN_AT_ONCE, Answer, sized
+from nokv_fuse.bindings.calls import AT_ONCE, CALLS, EAGER, Answer, sized
 from nokv_fuse.bindings.crashes import Loss, may_repeat
 from nokv_fuse.bindings.metrics import Metrics
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.snapshots import ANSWERED, OWN, SnapshotDirectory
+from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.callers import is_killed, squashed
 from nokv_fuse.kernel.protocol import RESENT, Opcode
-from nokv_fuse.values import HIDDEN, ROOT_NODE, TREE_BITS, Reported, Who
+from nokv_fuse.values import ROOT_NODE, TREE_BITS, Reported, Who
 
 KILLED_POLL_S: Final = 0.2
 """How often an interrupted request checks whether its caller was killed."""
@@ -57,7 +56,7 @@ RELOAD: Final = RELOAD_XATTR.encode()
 GETXATTR: Final = Opcode.GETXATTR
 """By a name of its own, because finding a member of an enum is slow in Python 3.11."""
 
-NOTES: Final = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET, Opcode.INTERRUPT})
+WITHOUT_REPLY: Final = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET, Opcode.INTERRUPT})
 """Requests without a reply."""
 
 RENAMES: Final = frozenset({Opcode.RENAME, Opcode.RENAME2})
@@ -71,7 +70,7 @@ Reply = Callable[[int, Data, int], bool]
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
-def own_attribute(name: bytes, metrics: Metrics, operations: Operations, squash: str) -> bytes:
+def own_xattr(name: bytes, metrics: Metrics, fs: Filesystem, squash: str) -> bytes:
     """Return the value of one of `OWN_XATTRS`."""
     if name == PROCESS_XATTR.encode():
         return str(os.getpid()).encode()
@@ -81,7 +80,7 @@ def own_attribute(name: bytes, metrics: Metrics, operations: Operations, squash:
         return pid_namespace()
     if name == SQUASH_XATTR.encode():
         return squash.encode()
-    return msgspec.json.encode(metrics.stats(operations))
+    return msgspec.json.encode(metrics.stats(fs))
 
 
 def errno_of(error: Exception, request: protocol.Header) -> int:
@@ -101,9 +100,9 @@ class Binding:
 
     def __init__(
         self,
-        operations: Operations,
+        fs: Filesystem,
         reply: Reply,
-        snapshots: SnapshotDirectory | None = None,
+        snapshots: SnapshotTrees | None = None,
         squash: str = "",
         metrics: Metrics | None = None,
         skipped: Collection[int] = (),
@@ -111,13 +110,12 @@ class Binding:
         self._loop = asyncio.get_running_loop()
         self._squash = squash
         self._answered = CALLS.keys() - set(skipped)
-        self._eager = EAGER if operations.journal else ()
-        if operations.journal is None:  # the kernel then takes FSYNCDIR for done, as it is
+        self._eager = EAGER if fs.writes_back else ()
+        if not fs.writes_back:  # after ENOSYS, the kernel lets each FSYNCDIR succeed
             self._answered.discard(Opcode.FSYNCDIR)
-        self._quick = FROZEN_AT_ONCE if operations.frozen else AT_ONCE
-        self._operations = operations
+        self._fs = fs
         self._snapshots = snapshots
-        self._all_nodes = snapshots or operations
+        self._all_nodes = snapshots or fs
         self._reply = reply
         self.metrics: Final = metrics or Metrics()
         self._running: dict[int, tuple[protocol.Header, asyncio.Task[None]]] = {}
@@ -131,7 +129,7 @@ class Binding:
         """Those that have left it, each with the call that repeats it."""
         self._is_suspended = False
         self._withdrawals = 0
-        self.reload: Callable[[protocol.Header, int], None] | None = None
+        self.on_reload: Callable[[protocol.Header, int], None] | None = None
         """Gets a request for RELOAD_XATTR and the size of its buffer, and answers it."""
         self.loss: Loss | None = None
 
@@ -144,8 +142,8 @@ class Binding:
             return
         try:
             arguments = protocol.decode(header, message)
-            if header.opcode in NOTES:
-                self._take_note(header, arguments)
+            if header.opcode in WITHOUT_REPLY:
+                self._handle_without_reply(header, arguments)
                 return
         except protocol.Malformed as error:
             _LOG.error("the kernel sent a damaged request: %s", error)
@@ -161,12 +159,12 @@ class Binding:
         fs, who = self._find(header, arguments), Who(header.uid, header.gid, header.pid)
         if self._squash:
             who = squashed(who, self._squash)
-        may_be_known = header.opcode in self._quick and fs is self._operations
+        may_be_known = header.opcode in AT_ONCE and fs is self._fs
         if may_be_known and self._at_once(who, header, arguments):
             return
         self.metrics.begin(header)
         work = self._work(fs, who, header, arguments)
-        if header.opcode in self._eager and fs is self._operations:
+        if header.opcode in self._eager and fs is self._fs:
             try:
                 awaited = work.send(None)
             except StopIteration:
@@ -178,7 +176,7 @@ class Binding:
         """Answer a request that needs no waiting. Return False if it does."""
         begun_s, code = time.monotonic(), 0
         try:
-            data = self._quick[header.opcode](self._operations, who, header.node, arguments)
+            data = AT_ONCE[header.opcode](self._fs, who, header.node, arguments)
         except Exception as error:  # noqa: BLE001 - without a reply, the program would wait for ever
             data, code = b"", errno_of(error, header)
         if data is None:
@@ -186,7 +184,7 @@ class Binding:
         nodes, data = (data.nodes, data.data) if isinstance(data, Answer) else ((), data)
         if not self._reply(header.unique, data, code):
             for node in nodes:
-                self._operations.forget(node, 1)
+                self._fs.forget(node, 1)
         self.metrics.count(header.opcode, begun_s, data, code)
         return True
 
@@ -202,21 +200,21 @@ class Binding:
 
     def _answer_about_itself(self, header: protocol.Header, wanted: protocol.GetXattr) -> bool:
         """Answer for an attribute that needs no cluster. Return False for all others."""
-        if wanted.name == RELOAD and self.reload is not None:
-            self.reload(header, wanted.size)
+        if wanted.name == RELOAD and self.on_reload is not None:
+            self.on_reload(header, wanted.size)
             return True
         if wanted.name not in OWN_XATTRS:
             return False
         unique = header.unique
-        value = own_attribute(wanted.name, self.metrics, self._operations, self._squash)
+        value = own_xattr(wanted.name, self.metrics, self._fs, self._squash)
         try:
             self._reply(unique, sized(value, wanted.size), 0)
         except OSError as error:  # the buffer is too small
             self._reply(unique, b"", error.errno or errno.EIO)
         return True
 
-    def _take_note(self, header: protocol.Header, arguments: Any) -> None:  # noqa: ANN401
-        """Handle one of `NOTES`."""
+    def _handle_without_reply(self, header: protocol.Header, arguments: Any) -> None:  # noqa: ANN401
+        """Handle one of `WITHOUT_REPLY`."""
         match header.opcode:
             case Opcode.FORGET:
                 self._all_nodes.forget(header.node, arguments.lookups)
@@ -236,24 +234,20 @@ class Binding:
             self._reply(unique, b"", errno.EINTR)
             self.metrics.end(one[0], b"", errno.EINTR)
 
-    def _find(self, header: protocol.Header, arguments: Any) -> Operations | None:  # noqa: ANN401
-        """Return what answers a request; None: it would change a directory of `.nokv`."""
+    def _find(self, header: protocol.Header, arguments: Any) -> Filesystem | None:  # noqa: ANN401
+        """Return the filesystem that answers a request. See `SnapshotTrees.route`."""
         is_near = header.node >> TREE_BITS or header.node == ROOT_NODE or header.opcode in RENAMES
         if self._snapshots is None or not is_near:
-            return self._operations
+            return self._fs
         places = (
             (header.node, getattr(arguments, "name", b"")),
             (getattr(arguments, "new_parent", 0), getattr(arguments, "new_name", b"")),
         )
-        if header.node >> TREE_BITS == OWN >> TREE_BITS or (ROOT_NODE, HIDDEN) in places:
-            return cast("Operations", self._snapshots) if header.opcode in ANSWERED else None
-        if header.node >> TREE_BITS:
-            return self._snapshots.tree(header.node)
-        return self._operations
+        return self._snapshots.route(header.node, *places)
 
     async def _work(
         self,
-        fs: Operations | None,
+        fs: Filesystem | None,
         who: Who,
         header: protocol.Header,
         arguments: Any,  # noqa: ANN401
@@ -296,7 +290,7 @@ class Binding:
                 finally:
                     self._withdrawals -= 1
 
-    async def _withdraw(self, fs: Operations, header: protocol.Header, answer: Answer) -> None:
+    async def _withdraw(self, fs: Filesystem, header: protocol.Header, answer: Answer) -> None:
         """Undo what the kernel would undo later if it had taken the answer."""
         await asyncio.sleep(0)  # see EAGER
         for node in answer.nodes:
@@ -322,17 +316,17 @@ class Binding:
         header, task = self._running[unique]
         waits = header.opcode == Opcode.SETLKW
         if waits:
-            self._operations.interrupt(task)
+            self._fs.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)  # it ends meanwhile, unless the cluster is silent
         end = time.monotonic() + UNSEEN_S
         while not is_killed(header.pid) if header.pid else time.monotonic() < end:
             if waits:
-                self._operations.interrupt(task)
+                self._fs.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)
         self._released.add(unique)
         self._reply(unique, b"", errno.EINTR)
         while waits:  # until it has left the queue
-            self._operations.interrupt(task)
+            self._fs.interrupt(task)
             await asyncio.sleep(KILLED_POLL_S)
 
     def suspend(self) -> bool:
@@ -341,7 +335,7 @@ class Binding:
         for unique, (header, task) in self._running.items():
             if header.opcode == Opcode.SETLKW:
                 self._suspended.add(unique)
-                self._operations.interrupt(task)
+                self._fs.interrupt(task)
         return not (self._running or self._withdrawals)
 
     def resume(self) -> None:
@@ -361,7 +355,7 @@ class Binding:
             await asyncio.wait(tasks, timeout=KILLED_POLL_S)
             for unique, (header, task) in list(self._running.items()):
                 if header.opcode == Opcode.SETLKW:
-                    self._operations.interrupt(task)
+                    self._fs.interrupt(task)
                 elif header.opcode not in STORING:
                     task.cancel()
                     del self._running[unique]

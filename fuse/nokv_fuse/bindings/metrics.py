@@ -9,102 +9,20 @@ import time
 from collections import Counter, defaultdict
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.monitoring.exposition import LATENCY_BOUNDS_S, Exposition, Histogram
 from nokv.monitoring.http import PROMETHEUS, Answer
 from nokv.objects.interface import Data
+from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel.protocol import Header, Opcode
-from nokv_fuse.metadata.delegated import DelegatedRequests
-
-if TYPE_CHECKING:
-    from nokv_fuse.fs.operations import Operations
+from nokv_fuse.stats import CacheStats, Durations, Stats, WriteBackStats
 
 READ: Final = Opcode.READ
 WRITE: Final = Opcode.WRITE
 """By names of their own, because finding a member of an enum is slow in Python 3.11."""
-
-
-class Durations(Struct):
-    """How long the requests of one kind took."""
-
-    total_s: float
-    counts: list[int]
-    """One count per item of `Stats.bounds_s`, not cumulative, and one for longer durations."""
-
-
-class CacheStats(Struct):
-    """The disk cache. The sizes are those of all processes, the reads those of this mount."""
-
-    folder: str
-    used_bytes: int
-    limit_bytes: int
-    hits: int
-    hit_bytes: int
-    misses: int
-    error: str
-    """Why the last write failed; empty if it succeeded."""
-
-
-class WriteBackStats(Struct):
-    """The journal of a mount with write-back."""
-
-    unsent_changes: int
-    unsent_bytes: int
-    """A part of `Stats.unpublished_bytes`."""
-    batches: int
-    recalls: int
-    """How often another client had to wait for the delegation."""
-    is_held: bool
-    failure: str
-    """Why changes were lost; empty without a loss."""
-
-
-class Stats(Struct):
-    """The state of a mount, and what it did since its start."""
-
-    process: int
-    started_s: float
-    """Seconds since the epoch."""
-    memory_bytes: int
-    operations: dict[str, Durations]
-    bounds_s: list[float]
-    errors: dict[str, int]
-    """The failed requests by errno."""
-    read_bytes: int
-    """Bytes sent to the kernel, which serves repeated reads by itself."""
-    written_bytes: int
-    unpublished_bytes: int
-    """Written bytes that are not stored yet."""
-    open_files: int
-    waiting: int
-    """Requests without an answer yet, except for those that wait for a lock."""
-    waiting_s: float
-    """Age of the oldest one."""
-    waiting_locks: int
-    session_s: float
-    """How long the session remains valid if no node answers any more; 0: no session."""
-    nodes: dict[str, bool]
-    """Whether each node of the cluster is connected."""
-    store_attempts: int
-    store_failures: int
-    store_error: str
-    """The error of the last request to the object store; empty if it succeeded."""
-    damaged_reads: int = 0
-    """Reads that failed because an object is missing or does not match its checksums."""
-    cache: CacheStats | None = None
-    delegations: int | None = None
-    """Directories that are kept in memory; None without `--cache-metadata`."""
-    metadata_hits: int = 0
-    """Reads that this memory answered."""
-    write_back: WriteBackStats | None = None
-    keeper: int = 0
-    """The process that was started; it lives as long as the mount."""
-    restarts: int = 0
-    """Crashes after which another process took over. Most figures then begin again."""
-    reloads: int = 0
 
 
 class Metrics:
@@ -139,25 +57,11 @@ class Metrics:
         elif opcode == WRITE:
             self._written_bytes += int.from_bytes(data[:4], "little")
 
-    def stats(self, operations: Operations) -> Stats:
+    def stats(self, fs: Filesystem) -> Stats:
         """Return all figures. Does not ask the cluster."""
-        core = operations.requests.core
         waiting = [begun_s for opcode, begun_s in self._begun.values() if opcode != Opcode.SETLKW]
-        cache = None
-        if (disk := core.storage.disk) is not None:
-            sizes = disk.folder.usage.used_bytes, disk.folder.usage.limit_bytes
-            reads = disk.hits, disk.hit_bytes, disk.misses
-            cache = CacheStats(str(disk.folder.path), *sizes, *reads, disk.error)
-        requests, delegations, hits = operations.requests, None, 0
-        if isinstance(requests, DelegatedRequests):
-            delegations, hits = len(requests.delegations), requests.hits
-        write_back = None
-        if (journal := operations.journal) is not None:
-            unsent = journal.unsent_steps, journal.unsent_bytes
-            totals = journal.batches_total, journal.recalls_total
-            failure = "" if journal.failure is None else str(journal.failure.strerror)
-            write_back = WriteBackStats(*unsent, *totals, journal.is_held, failure)
-        return Stats(
+        return replace(
+            fs.stats(),
             process=os.getpid(),
             started_s=self._started_s,
             memory_bytes=_resident_bytes(),
@@ -169,29 +73,17 @@ class Metrics:
             errors={errno.errorcode.get(code, str(code)): n for code, n in self._errors.items()},
             read_bytes=self._read_bytes,
             written_bytes=self._written_bytes,
-            unpublished_bytes=operations.memory.written_bytes,
-            open_files=len(operations.table.handles),
             waiting=len(waiting),
             waiting_s=time.monotonic() - waiting[0] if waiting else 0.0,
             waiting_locks=len(self._begun) - len(waiting),
-            session_s=core.session_now.left_s if core.session_now is not None else 0.0,
-            nodes={node.address: node.live is not None for node in core.router.nodes},
-            store_attempts=core.storage.outcomes.attempts,
-            store_failures=core.storage.outcomes.failures,
-            store_error=core.storage.outcomes.error,
-            damaged_reads=core.storage.outcomes.damaged,
-            cache=cache,
-            delegations=delegations,
-            metadata_hits=hits,
-            write_back=write_back,
             keeper=self.keeper,
             restarts=self.restarts,
             reloads=self.reloads,
         )
 
-    def page(self, operations: Operations) -> Answer:
+    def page(self, fs: Filesystem) -> Answer:
         """Return all figures for Prometheus."""
-        now, out = self.stats(operations), Exposition()
+        now, out = self.stats(fs), Exposition()
         durations = [(Opcode(kind).name.lower(), one) for kind, one in self._durations.items()]
         out.histograms(
             "nokv_mount_request_seconds",

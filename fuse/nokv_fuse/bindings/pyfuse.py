@@ -1,6 +1,6 @@
 """A second binding to the kernel, through pyfuse3 and libfuse.
 
-It runs the same `Operations` as `direct.py`. A fault that only one of them shows is in that one.
+It runs the same `Filesystem` as `direct.py`. A fault that only one of them shows is in that one.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import errno
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import count, pairwise
-from typing import Any, Final, TypeVar, cast
+from itertools import count
+from typing import Any, Final, TypeVar
 
 import pyfuse3
 import pyfuse3.asyncio
@@ -25,19 +25,17 @@ from nokv.errors import NotFound, ReadOnly, Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv_fuse.bindings.calls import storable_time
-from nokv_fuse.bindings.direct import KILLED_POLL_S, OWN_XATTRS, errno_of, own_attribute
+from nokv_fuse.bindings.direct import KILLED_POLL_S, OWN_XATTRS, errno_of, own_xattr
 from nokv_fuse.bindings.metrics import Metrics
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.snapshots import OWN, SnapshotDirectory
+from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel.callers import is_killed, squashed
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import Header, Opcode, blocks
-from nokv_fuse.metadata.nodes import Node, st_ino
+from nokv_fuse.metadata.nodes import Name, Node, st_ino
 from nokv_fuse.values import (
     FOPEN_DIRECT_IO,
     FOPEN_KEEP_CACHE,
-    HIDDEN,
     ROOT_NODE,
     SERVICE,
     TREE_BITS,
@@ -94,8 +92,8 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     """A mounted filesystem: the counterpart of `Device` and `Binding`.
 
     pyfuse3 uses one number as the kernel's id of an inode and as its st_ino. So the kernel gets
-    st_ino, and this class translates it into the node of `Operations`. The high bits of a handle
-    tell which `Operations` opened it, as those of a node do.
+    st_ino, and this class translates it into the node of `Filesystem`. The high bits of a handle
+    tell which `Filesystem` opened it, as those of a node do.
     """
 
     supports_dot_lookup = False
@@ -115,10 +113,10 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
             [LACKING] if mounts.is_shared() or not shared else [LACKING, mounts.NOT_SHARED]
         )
         self.enable_acl = kernel_checks
-        self._operations: Operations
+        self._fs: Filesystem
         self._metrics: Metrics
         self._requests = count()
-        self._snapshots: SnapshotDirectory | None = None
+        self._snapshots: SnapshotTrees | None = None
         self._squash = ""
         self._nodes = {ROOT_NODE: ROOT_NODE}
         """The nodes that the kernel knows, by st_ino."""
@@ -129,7 +127,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         self._appending: set[int] = set()
         """Handles with O_APPEND."""
         self._listed: dict[int, int] = {}
-        """The nodes of opened directories. `Frozen` uses the node as the handle of each open."""
+        """The nodes of opened directories. In a mounted snapshot, the handle is the node."""
         self._abandoned: set[asyncio.Task[None]] = set()
         """What killed programs asked for."""
         self._fd = mounts.mount(
@@ -148,14 +146,14 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     async def answer(
         self,
-        operations: Operations,
-        snapshots: SnapshotDirectory | None,
+        fs: Filesystem,
+        snapshots: SnapshotTrees | None,
         squash: str,
         metrics: Metrics,
     ) -> None:
         """Answer all requests, until the directory is unmounted."""
         self._metrics = metrics
-        self._operations, self._snapshots, self._squash = operations, snapshots, squash
+        self._fs, self._snapshots, self._squash = fs, snapshots, squash
         await pyfuse3.main(IDLE_MAX, REQUESTS_MAX)
         for task in self._abandoned:
             task.cancel()
@@ -195,27 +193,22 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         self._ends.close()
         os.close(self._fd)
 
-    # ------------------------------------------------------------ calls of Operations
+    # ------------------------------------------------------------ calls of Filesystem
 
-    def _find(self, node: int, *arguments: object) -> Operations:
-        """Return what answers a request for a node or a handle."""
-        if self._snapshots is None:
-            return self._operations
-        is_own = node >> TREE_BITS == OWN >> TREE_BITS
-        if is_own or (ROOT_NODE, HIDDEN) in pairwise((node, *arguments)):
-            return cast("Operations", self._snapshots)
-        found = self._snapshots.tree(node) if node >> TREE_BITS else self._operations
+    def _find(self, node: int, *names: Name) -> Filesystem:
+        """Return the filesystem of a node or a handle. See `SnapshotTrees.route`."""
+        found = self._snapshots.route(node, *names) if self._snapshots else self._fs
         if found is None:
             raise ReadOnly
         return found
 
     @contextmanager
-    def _request(self, name: str, node: int = 0) -> Iterator[list[Data]]:
+    def _request(self, opcode: Opcode, node: int = 0) -> Iterator[list[Data]]:
         """Count a request, and turn its exception into an errno. The block may append the answer.
 
         After any exception other than FUSEError, pyfuse3 would never answer.
         """
-        header = Header(0, Opcode[name.upper()], next(self._requests), node, 0, 0, 0, 0, 0)
+        header = Header(0, opcode, next(self._requests), node, 0, 0, 0, 0, 0)
         answer: list[Data] = []
         code = 0
         self._metrics.begin(header)
@@ -230,56 +223,50 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     async def _ask(
         self,
         ctx: RequestContext,
-        method: Callable[..., Coroutine[Any, Any, T]],
-        node: int,
-        *arguments: object,
-        as_root: bool = False,
+        opcode: Opcode,
+        ino: int,
+        call: Callable[[Filesystem, Who, int], Awaitable[T]],
+        *names: tuple[int, bytes],
     ) -> T:
-        """Call a method of `Operations` for a program. Give up if the program is killed."""
-        name = method.__name__
-        who = squashed(Who(ctx.uid, ctx.gid, ctx.pid), self._squash)
-        if as_root and not who.is_squashed:
+        """Run `call` with the filesystem, the caller and the node. Give up if the caller is killed.
+
+        `names` has the parent's st_ino and the name of each entry that the request is about.
+        """
+        node, who = self._nodes[ino], squashed(Who(ctx.uid, ctx.gid, ctx.pid), self._squash)
+        if opcode == Opcode.SETATTR and not who.is_squashed:  # see `setattr`
             who = replace(who, uid=0, gid=0)
-        with self._request(name, node):
-            fs = self._find(node, *arguments)
-            call = getattr(fs, name, None)
-            if call is None:  # it would change a directory of `.nokv`
-                raise ReadOnly
+        with self._request(opcode, node):
+            fs = self._find(node, *[(self._nodes[parent], name) for parent, name in names])
 
             async def work() -> T:
                 try:
-                    return cast("T", await call(who, node, *arguments))
+                    return await call(fs, who, node)
                 except Stale:
                     if node != ROOT_NODE:
                         raise
                     await fs.follow_top()
-                    return cast("T", await call(who, node, *arguments))
+                    return await call(fs, who, node)
 
             task = asyncio.create_task(work())
             while not (await asyncio.wait({task}, timeout=KILLED_POLL_S))[0]:
                 if who.pid and is_killed(who.pid):
-                    undo = asyncio.create_task(self._withdraw(fs, name, task))
+                    undo = asyncio.create_task(self._withdraw(fs, opcode, task))
                     self._abandoned.add(undo)
                     undo.add_done_callback(self._abandoned.discard)
                     raise os_error(errno.EINTR)
             return task.result()
 
-    async def _withdraw(self, fs: Operations, name: str, task: asyncio.Task[Any]) -> None:
+    async def _withdraw(self, fs: Filesystem, opcode: Opcode, task: asyncio.Task[Any]) -> None:
         """Undo what the kernel would undo later if it had taken the answer."""
         with suppress(OSError):
             result = await task
-            for one in result if name == "create" else (result,):
-                if isinstance(one, Opened) and name == "opendir":
+            for one in result if opcode == Opcode.CREATE else (result,):
+                if isinstance(one, Opened) and opcode == Opcode.OPENDIR:
                     await fs.releasedir(one.handle)
                 elif isinstance(one, Opened):
                     await fs.release(one.handle, 0)
-                elif isinstance(one, Entry) and name not in {"getattr", "setattr"}:
-                    (self._snapshots or self._operations).forget(one.node, 1)
-
-    async def _use(self, name: str, handle: int, *arguments: object) -> None:
-        """Call a method of `Operations` for an open file. pyfuse3 does not name the program."""
-        with self._request(name):
-            await getattr(self._find(handle), name)(_number(handle), *arguments)
+                elif isinstance(one, Entry) and opcode not in {Opcode.GETATTR, Opcode.SETATTR}:
+                    (self._snapshots or self._fs).forget(one.node, 1)
 
     # ------------------------------------------------------------ names
 
@@ -305,54 +292,99 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         """Take back lookups."""
         for ino, lookups in inodes:
             if ino in self._lookups:
-                (self._snapshots or self._operations).forget(self._nodes[ino], lookups)
+                (self._snapshots or self._fs).forget(self._nodes[ino], lookups)
                 self._lookups[ino] -= lookups
                 if self._lookups[ino] <= 0:
                     del self._lookups[ino], self._inos[self._nodes.pop(ino)]
 
     async def lookup(self, parent: int, name: bytes, ctx: RequestContext) -> EntryAttributes:
         """Return the inode of a name."""
-        return self._given(await self._ask(ctx, self._operations.lookup, self._nodes[parent], name))
+        entry = await self._ask(
+            ctx,
+            Opcode.LOOKUP,
+            parent,
+            lambda fs, who, node: fs.lookup(who, node, name),
+            (parent, name),
+        )
+        return self._given(entry)
 
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: RequestContext
     ) -> EntryAttributes:
         """Create a file, FIFO, socket or device."""
-        arguments = (self._nodes[parent], name, mode, rdev, ctx.umask)
-        return self._given(await self._ask(ctx, self._operations.mknod, *arguments))
+        entry = await self._ask(
+            ctx,
+            Opcode.MKNOD,
+            parent,
+            lambda fs, who, node: fs.mknod(who, node, name, mode, rdev, ctx.umask),
+            (parent, name),
+        )
+        return self._given(entry)
 
     async def mkdir(
         self, parent: int, name: bytes, mode: int, ctx: RequestContext
     ) -> EntryAttributes:
         """Create a directory."""
-        arguments = (self._nodes[parent], name, mode, ctx.umask)
-        return self._given(await self._ask(ctx, self._operations.mkdir, *arguments))
+        entry = await self._ask(
+            ctx,
+            Opcode.MKDIR,
+            parent,
+            lambda fs, who, node: fs.mkdir(who, node, name, mode, ctx.umask),
+            (parent, name),
+        )
+        return self._given(entry)
 
     async def symlink(
         self, parent: int, name: bytes, target: bytes, ctx: RequestContext
     ) -> EntryAttributes:
         """Create a symbolic link."""
-        arguments = (self._nodes[parent], name, target)
-        return self._given(await self._ask(ctx, self._operations.symlink, *arguments))
+        entry = await self._ask(
+            ctx,
+            Opcode.SYMLINK,
+            parent,
+            lambda fs, who, node: fs.symlink(who, node, name, target),
+            (parent, name),
+        )
+        return self._given(entry)
 
     async def link(
         self, ino: int, parent: int, name: bytes, ctx: RequestContext
     ) -> EntryAttributes:
         """Give a file another name."""
-        arguments = (self._nodes[ino], self._nodes[parent], name)
-        return self._given(await self._ask(ctx, self._operations.link, *arguments))
+        entry = await self._ask(
+            ctx,
+            Opcode.LINK,
+            ino,
+            lambda fs, who, node: fs.link(who, node, self._nodes[parent], name),
+            (parent, name),
+        )
+        return self._given(entry)
 
     async def readlink(self, ino: int, ctx: RequestContext) -> bytes:
         """Return the target of a symbolic link."""
-        return await self._ask(ctx, self._operations.readlink, self._nodes[ino])
+        return await self._ask(
+            ctx, Opcode.READLINK, ino, lambda fs, who, node: fs.readlink(who, node)
+        )
 
     async def unlink(self, parent: int, name: bytes, ctx: RequestContext) -> None:
         """Remove a name of a file."""
-        await self._ask(ctx, self._operations.unlink, self._nodes[parent], name)
+        await self._ask(
+            ctx,
+            Opcode.UNLINK,
+            parent,
+            lambda fs, who, node: fs.unlink(who, node, name),
+            (parent, name),
+        )
 
     async def rmdir(self, parent: int, name: bytes, ctx: RequestContext) -> None:
         """Remove an empty directory."""
-        await self._ask(ctx, self._operations.rmdir, self._nodes[parent], name)
+        await self._ask(
+            ctx,
+            Opcode.RMDIR,
+            parent,
+            lambda fs, who, node: fs.rmdir(who, node, name),
+            (parent, name),
+        )
 
     async def rename(
         self,
@@ -364,16 +396,25 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         ctx: RequestContext,
     ) -> None:
         """renameat2(2)."""
-        arguments = (self._nodes[parent], name, self._nodes[new_parent], new_name, flags)
-        await self._ask(ctx, self._operations.rename, *arguments)
+        await self._ask(
+            ctx,
+            Opcode.RENAME,
+            parent,
+            lambda fs, who, node: fs.rename(
+                who, node, name, self._nodes[new_parent], new_name, flags
+            ),
+            (parent, name),
+            (new_parent, new_name),
+        )
 
     # ------------------------------------------------------------ attributes
 
     async def getattr(self, ino: int, ctx: RequestContext) -> EntryAttributes:
         """Return the attributes of an inode."""
-        return self._attributes(
-            await self._ask(ctx, self._operations.getattr, self._nodes[ino], None)
+        entry = await self._ask(
+            ctx, Opcode.GETATTR, ino, lambda fs, who, node: fs.getattr(who, node, None)
         )
+        return self._attributes(entry)
 
     async def setattr(
         self,
@@ -389,6 +430,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         touch(1), and a write that clears the set-id bits. pyfuse3 does not mark them, so all are
         made as root.
         """
+        number = None if handle is None else _number(handle)
         changes = Changes(
             mode=attr.st_mode & 0o7777 if fields.update_mode else None,
             uid=attr.st_uid if fields.update_uid else None,
@@ -397,19 +439,21 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
             atime_ns=storable_time(attr.st_atime_ns) if fields.update_atime else None,
             mtime_ns=storable_time(attr.st_mtime_ns) if fields.update_mtime else None,
         )
-        arguments = (self._nodes[ino], changes, None if handle is None else _number(handle))
-        return self._attributes(
-            await self._ask(ctx, self._operations.setattr, *arguments, as_root=True)
+        entry = await self._ask(
+            ctx, Opcode.SETATTR, ino, lambda fs, who, node: fs.setattr(who, node, changes, number)
         )
+        return self._attributes(entry)
 
     async def access(self, ino: int, mask: int, ctx: RequestContext) -> bool:
         """Check the caller's permissions."""
-        await self._ask(ctx, self._operations.access, self._nodes[ino], mask)
+        await self._ask(ctx, Opcode.ACCESS, ino, lambda fs, who, node: fs.access(who, node, mask))
         return True
 
     async def statfs(self, ctx: RequestContext) -> StatvfsData:
         """Return the room in the mounted directory. pyfuse3 does not name another one."""
-        space = await self._ask(ctx, self._operations.statfs, ROOT_NODE)
+        space = await self._ask(
+            ctx, Opcode.STATFS, ROOT_NODE, lambda fs, who, node: fs.statfs(who, node)
+        )
         found = pyfuse3.StatvfsData()
         found.f_bsize = found.f_frsize = space.block_bytes
         found.f_blocks, found.f_files = space.blocks, space.files
@@ -421,20 +465,28 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     async def getxattr(self, ino: int, name: bytes, ctx: RequestContext) -> bytes:
         """Return the value of an extended attribute."""
         if name in OWN_XATTRS:
-            return own_attribute(name, self._metrics, self._operations, self._squash)
-        return await self._ask(ctx, self._operations.getxattr, self._nodes[ino], name)
+            return own_xattr(name, self._metrics, self._fs, self._squash)
+        return await self._ask(
+            ctx, Opcode.GETXATTR, ino, lambda fs, who, node: fs.getxattr(who, node, name)
+        )
 
     async def listxattr(self, ino: int, ctx: RequestContext) -> Sequence[bytes]:
         """Return the names of the extended attributes."""
-        return await self._ask(ctx, self._operations.listxattr, self._nodes[ino])
+        return await self._ask(
+            ctx, Opcode.LISTXATTR, ino, lambda fs, who, node: fs.listxattr(who, node)
+        )
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: RequestContext) -> None:
         """Set an extended attribute. pyfuse3 has checked the flags."""
-        await self._ask(ctx, self._operations.setxattr, self._nodes[ino], name, value, 0)
+        await self._ask(
+            ctx, Opcode.SETXATTR, ino, lambda fs, who, node: fs.setxattr(who, node, name, value, 0)
+        )
 
     async def removexattr(self, ino: int, name: bytes, ctx: RequestContext) -> None:
         """Remove an extended attribute."""
-        await self._ask(ctx, self._operations.removexattr, self._nodes[ino], name)
+        await self._ask(
+            ctx, Opcode.REMOVEXATTR, ino, lambda fs, who, node: fs.removexattr(who, node, name)
+        )
 
     # ------------------------------------------------------------ files
 
@@ -451,26 +503,34 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     async def open(self, ino: int, flags: int, ctx: RequestContext) -> FileInfo:
         """Open a file."""
         node = self._nodes[ino]
-        return self._opened(node, await self._ask(ctx, self._operations.open, node, flags), flags)
+        opened = await self._ask(
+            ctx, Opcode.OPEN, ino, lambda fs, who, node: fs.open(who, node, flags)
+        )
+        return self._opened(node, opened, flags)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: RequestContext
     ) -> tuple[FileInfo, EntryAttributes]:
         """Create a file and open it."""
-        arguments = (self._nodes[parent], name, mode, ctx.umask, flags)
-        entry, opened = await self._ask(ctx, self._operations.create, *arguments)
+        entry, opened = await self._ask(
+            ctx,
+            Opcode.CREATE,
+            parent,
+            lambda fs, who, node: fs.create(who, node, name, mode, ctx.umask, flags),
+            (parent, name),
+        )
         return self._opened(entry.node, opened, flags), self._given(entry)
 
     async def read(self, handle: int, offset: int, size: int) -> Data:
         """Return a range of bytes."""
-        with self._request("read") as answer:
+        with self._request(Opcode.READ) as answer:
             answer.append(await self._find(handle).read(_number(handle), offset, size))
         return answer[0]
 
     async def write(self, handle: int, offset: int, data: bytes) -> int:
         """Write bytes. The kernel clears the set-id bits itself."""
         append = handle in self._appending
-        with self._request("write") as answer:
+        with self._request(Opcode.WRITE) as answer:
             written = await self._find(handle).write(
                 _number(handle), offset, data, append=append, clear_set_id=False
             )
@@ -479,23 +539,28 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     async def flush(self, handle: int) -> None:
         """Publish what was written, because a process closes a descriptor."""
-        await self._use("flush", handle, 0)
+        with self._request(Opcode.FLUSH):
+            await self._find(handle).flush(_number(handle), 0)
 
     async def fsync(self, handle: int, _: object) -> None:
         """Publish what was written."""
-        await self._use("fsync", handle)
+        with self._request(Opcode.FSYNC):
+            await self._find(handle).fsync(_number(handle))
 
     async def release(self, handle: int) -> None:
         """Close a file."""
         self._appending.discard(handle)
-        await self._use("release", handle, 0)
+        with self._request(Opcode.RELEASE):
+            await self._find(handle).release(_number(handle), 0)
 
     # ------------------------------------------------------------ directories
 
     async def opendir(self, ino: int, ctx: RequestContext) -> int:
         """Open a directory."""
         node = self._nodes[ino]
-        opened = await self._ask(ctx, self._operations.opendir, node)
+        opened = await self._ask(
+            ctx, Opcode.OPENDIR, ino, lambda fs, who, node: fs.opendir(who, node)
+        )
         handle = node >> TREE_BITS << TREE_BITS | opened.handle
         self._listed[handle] = node
         return handle
@@ -503,9 +568,9 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     async def readdir(self, handle: int, cookie: int, token: object) -> None:
         """Fill the kernel's buffer with names, each with its inode.
 
-        pyfuse3 cannot leave the attributes out, so look up what `Operations` listed without them.
+        pyfuse3 cannot leave the attributes out, so look up what `Filesystem` listed without them.
         """
-        with self._request("readdirplus"):
+        with self._request(Opcode.READDIRPLUS):
             fs, node = self._find(handle), self._listed.get(handle, handle)
             for listed in await fs.readdir(_number(handle), cookie, plus=True):
                 entry = listed.entry
@@ -517,23 +582,24 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
                 shown = self._attributes(entry) if entry else _directory(listed)
                 if not pyfuse3.readdir_reply(token, listed.name, shown, listed.cookie):
                     if entry:
-                        (self._snapshots or self._operations).forget(entry.node, 1)
+                        (self._snapshots or self._fs).forget(entry.node, 1)
                     break
                 if entry:
                     self._given(entry)
 
     async def fsyncdir(self, handle: int, _: object) -> None:
         """Commit the changes that write-back has in memory."""
-        await self._operations.fsyncdir(handle)
+        await self._fs.fsyncdir(handle)
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
         self._listed.pop(handle, None)
-        await self._use("releasedir", handle)
+        with self._request(Opcode.RELEASEDIR):
+            await self._find(handle).releasedir(_number(handle))
 
 
 def _number(handle: int) -> int:
-    """Return a handle as its `Operations` know it."""
+    """Return a handle as its `Filesystem` know it."""
     return handle & (1 << TREE_BITS) - 1
 
 

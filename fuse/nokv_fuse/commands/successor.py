@@ -15,20 +15,22 @@ import uvloop
 
 from nokv.errors import NokvError
 from nokv_fuse.handover.ledger import Ledger
-from nokv_fuse.process.link import Link
-from nokv_fuse.process.serve import LOG_FORMAT, avoid_imports, take_over
+from nokv_fuse.process.keeper_channel import KeeperChannel
+from nokv_fuse.process.serve import LOG_FORMAT
+from nokv_fuse.process.startup_checks import avoid_imports
+from nokv_fuse.process.takeover import take_over
 
 
 def main() -> int:
     """Serve the mount until its end, and return the exit code."""
     directory = sys.argv[1]
     channel, errors, connection, *files = map(int, sys.argv[2:7])
-    link = Link(socket.socket(fileno=channel), directory)
+    keeper = KeeperChannel(socket.socket(fileno=channel), directory)
     logging.basicConfig(format=LOG_FORMAT)
     avoid_imports(directory)
-    link.send("started")
+    keeper.send("started")
     try:
-        return int(uvloop.run(take_over(link, Ledger(files), connection, errors)))
+        return int(uvloop.run(take_over(keeper, Ledger(files), connection, errors)))
     except NokvError as error:
         text = f"{error.message}\nhint: {error.hint}" if error.hint else error.message
     except OSError as error:

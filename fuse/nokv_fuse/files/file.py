@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Container
 from contextlib import nullcontext, suppress
 from functools import cached_property
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -25,8 +25,8 @@ from nokv_fuse.files.handles import Handle, Locks
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.publishing import publish, publish_name
 from nokv_fuse.files.ranges import DiskRanges
-from nokv_fuse.files.reading import BodyReader
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.files.read_ahead import BodyReader
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import PAGE_BYTES, Changes, io_error
 
@@ -55,6 +55,20 @@ by then."""
 _LOG: Final = logging.getLogger("nokv.mount")
 
 
+class Drainable(Protocol):
+    """The part of `writeback.commit_journal.Journal` that files use."""
+
+    async def drain(self, *, synced: bool = False) -> None:
+        """Wait until all changes so far are committed."""
+
+
+class Recording(Protocol):
+    """The part of `handover.recording.Recorder` that files use."""
+
+    def record(self) -> None:
+        """Write all changed objects to the ledger."""
+
+
 class Shared:
     """What all open files of a tree share."""
 
@@ -71,10 +85,15 @@ class Shared:
         """How often changes of a file were lost."""
         self.lost_sessions: Final[WeakSet[Session]] = WeakSet()
         """Those that have ended while they held locks."""
-        self.drain: Callable[[], Awaitable[None]] | None = None
-        """With write-back: commits the journal, which comes before each publish."""
-        self.record: Callable[[], None] = lambda: None
-        """Updates the ledger without a reply, so that a crash spares files that are stored."""
+        self.journal: Drainable | None = None
+        """With write-back. It is drained before each publish, to keep the order of changes."""
+        self.recorder: Recording | None = None
+        """With a keeper."""
+
+    def record(self) -> None:
+        """Update the ledger without waiting for a reply, so that a crash spares stored files."""
+        if self.recorder is not None:
+            self.recorder.record()
 
     async def finish(self) -> None:
         """Publish everything."""
@@ -296,7 +315,10 @@ class File:
                         assert self._body is not None
                         self._body.body.outlives_session = True
                         break
-                    if body.attr.generation < self.contents.attr.generation and self._shared.drain:
+                    if (
+                        body.attr.generation < self.contents.attr.generation
+                        and self._shared.journal
+                    ):
                         body.close()  # a batch has crossed the read
                         continue
                     if self._keeps_body(body.attr) or self.is_retired:
@@ -611,9 +633,9 @@ class File:
         `synced`: a program waits that will probably change the file again.
         """
         contents, shared, requests = self.contents, self._shared, self._shared.requests
-        if shared.drain is not None and (self.locks.held or not contents.unnamed):
+        if shared.journal is not None and (self.locks.held or not contents.unnamed):
             try:
-                await shared.drain()
+                await shared.journal.drain(synced=True)
             except OSError as error:
                 if self not in shared.dirty:
                     return error

@@ -13,7 +13,7 @@ from typing import Final
 
 from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
-from nokv_fuse.metadata.directories import KeptDirectories
+from nokv_fuse.metadata.directory_cache import DirectoryCache
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 """Parameters of mallopt(3)."""
@@ -74,7 +74,7 @@ class Memory:
         self.block_bytes = 0
         self.ahead_bytes = 0
         """Blocks that no program has asked for yet."""
-        self.metadata = KeptDirectories(0)
+        self.metadata = DirectoryCache(0)
         """The metadata of a snapshot. Blocks get what it leaves."""
         self._blocks: dict[Block, None] = {}
         self._waiting: list[asyncio.Future[None]] = []

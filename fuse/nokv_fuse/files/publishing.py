@@ -53,7 +53,7 @@ AGAIN_S: Final = 1.0
 
 SYNCED: Final = 8
 """So many times the volume's `inline_max` become metadata if a program syncs a file that it goes on
-to use, such as a database and its journal. It waits for one commit, and not for the store. Later
+to use, such as a database and its journal. It waits for one commit, and not for the store. MustWait
 writes move these bytes to the store."""
 
 

@@ -14,13 +14,14 @@ from nokv.client.inner import OpenBody, Session
 from nokv_fuse.bindings.crashes import Loss
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.snapshots import SnapshotDirectory
 from nokv_fuse.handover import rows, sessions
 from nokv_fuse.handover.ledger import Ledger
 from nokv_fuse.handover.rows import Row
+from nokv_fuse.live.context import Context
 from nokv_fuse.metadata.listing import Listing
 from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.modes import Mount
+from nokv_fuse.snapshot.dot_nokv import SnapshotDirectory
 from nokv_fuse.values import TREE_BITS
 
 EXIT_UNRECORDED: Final = 70
@@ -35,7 +36,7 @@ class Recorder:
         ledger: where they go.
         start: returns the first row of a checkpoint.
         touched: what `Nodes.touch` adds to.
-        live, snapshots: the filesystem.
+        mount: the filesystem.
     """
 
     def __init__(
@@ -43,8 +44,7 @@ class Recorder:
         ledger: Ledger,
         start: Callable[[], rows.Start],
         touched: set[object],
-        live: Operations,
-        snapshots: SnapshotDirectory | None,
+        mount: Mount,
     ) -> None:
         self.sessions: Final[dict[int, Session]] = {}
         """By shard."""
@@ -52,12 +52,13 @@ class Recorder:
         self._ledger = ledger
         self._start = start
         self._touched = touched
-        self._live = live
-        self._snapshots = snapshots
+        self._live = mount.live
+        self._journal = mount.journal
+        self._snapshots = mount.snapshots
         self._bodies: dict[int, tuple[File, OpenBody | None]] = {}
         """The open files that the ledger has, with the last recorded body of each."""
         self._risks: rows.Risks | None = None
-        live.table.shared.record = self.record
+        mount.live.table.shared.recorder = self
 
     def note_session(self, session: Session) -> None:
         """Record a session before its first command."""
@@ -99,11 +100,11 @@ class Recorder:
             for file in tree.table.files.values():
                 self._add_file(found, file, is_whole=is_whole)
             found += (_handle_row(one, is_whole=is_whole) for one in tree.table.handles.values())
-            found += (_listing_row(one, 0) for one in tree.directories.listings.values())
+            found += (_listing_row(one, 0) for one in tree.listings.values())
         self._touched.clear()
         self._ledger.checkpoint(found)
 
-    def _tree(self, node: int) -> Operations | None:
+    def _tree(self, node: int) -> Context | None:
         if node >> TREE_BITS and self._snapshots is not None:
             return self._snapshots.tree(node)
         return self._live
@@ -122,7 +123,7 @@ class Recorder:
             else:
                 changed.append(rows.HandleClosed(one.node, one.number))
         elif type(one) is Listing:
-            if (tree := self._tree(one.node.id)) and one.handle in tree.directories.listings:
+            if (tree := self._tree(one.node.id)) and one.handle in tree.listings:
                 changed.append(_listing_row(one, one.recorded))
             else:
                 changed.append(rows.ListingClosed(one.node.id, one.handle))
@@ -162,7 +163,7 @@ class Recorder:
         )
 
     def _risks_row(self, *, is_whole: bool) -> rows.Risks:
-        journal, loss = self._live.journal, self.loss
+        journal, loss = self._journal, self.loss
         return rows.Risks(
             [sessions.session_row(one, is_whole=is_whole) for one in self.sessions.values()],
             journal is not None and journal.has_unsent,

@@ -22,12 +22,12 @@ from nokv_fuse.files.contents import Unpublished
 from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.ranges import DiskRanges
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.snapshots import SnapshotDirectory
 from nokv_fuse.handover import rows, sessions
 from nokv_fuse.handover.ledger import Tables
+from nokv_fuse.live.context import Context
 from nokv_fuse.metadata.listing import Listing
 from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.modes import Mount
 from nokv_fuse.values import TREE_BITS, lost_in_crash
 
 HANDLES_BITS: Final = 36
@@ -56,17 +56,18 @@ class Restorer:
     """The nodes whose pages the kernel has to drop."""
     loss: Loss | None = None
 
-    def restore(self, live: Operations, snapshots: SnapshotDirectory | None) -> None:
+    def restore(self, mount: Mount) -> None:
         """Fill the filesystem."""
         tables, risks = self.tables, self.tables.risks
+        live, snapshots = mount.live, mount.snapshots
         self._ended = sessions.ended(self.cores[0])
         if self.is_reload:
             for session in (one for one in risks.sessions if one.rest is not None):
                 self.adopted[session.id] = sessions.adopt(self.cores[session.shard], session)
         if lost_ns := boot_ns() if risks.has_unsent else risks.lost_ns:
             self.loss = Loss(lost_ns, set(risks.notified if self.is_reload else ()))
-        if live.journal is not None:
-            live.journal.failure = _error(risks.failure)
+        if mount.journal is not None:
+            mount.journal.failure = _error(risks.failure)
         for node in tables.nodes.keys() & risks.incomplete:
             live.table.incomplete[node] = lost_in_crash()
         trees = {0: live}
@@ -85,7 +86,7 @@ class Restorer:
             self._restore_tree(number, one, found[number])
         self._restore_handles(trees)
 
-    def _restore_tree(self, number: int, tree: Operations, found: list[rows.NodeRow]) -> None:
+    def _restore_tree(self, number: int, tree: Context, found: list[rows.NodeRow]) -> None:
         tables, nodes = self.tables, tree.nodes
         others = [_node(row) for row in found if row.id != nodes.root.id]
         nodes.restore(others, tables.last.get(number, 0))
@@ -96,13 +97,13 @@ class Restorer:
         if root := tables.nodes.get(nodes.root.id):
             nodes.root.gid, nodes.root.acl_groups = root.gid, root.acl_groups
         first = tables.checkpoint << HANDLES_BITS
-        tree.table.numbers, tree.directories.numbers = count(first), count(first)
+        tree.table.numbers, tree.listing_numbers = count(first), count(first)
 
-    def _restore_handles(self, trees: dict[int, Operations]) -> None:
+    def _restore_handles(self, trees: dict[int, Context]) -> None:
         tables = self.tables
         for (number, _), opened in tables.listings.items():
             if (tree := trees.get(number)) and (node := tree.nodes.known(opened.node)):
-                listing = tree.directories.listings[opened.number] = Listing(tree.requests, node)
+                listing = tree.listings[opened.number] = Listing(tree.requests, node)
                 listing.handle = opened.number
                 listing.names.extend(opened.names)
         handles: defaultdict[int, list[rows.HandleRow]] = defaultdict(list)
@@ -114,7 +115,7 @@ class Restorer:
                 self._restore_file(tree, node, file, handles[file.node])
 
     def _survivors(
-        self, tree: Operations, row: rows.FileRow, handles: list[rows.HandleRow]
+        self, tree: Context, row: rows.FileRow, handles: list[rows.HandleRow]
     ) -> list[rows.HandleRow]:
         """Return the handles of a file that have lost nothing in a crash."""
         has_unsent = self.tables.risks.has_unsent  # the file itself may be lost
@@ -131,7 +132,7 @@ class Restorer:
         return kept
 
     def _restore_file(
-        self, tree: Operations, node: Node, row: rows.FileRow, handles: list[rows.HandleRow]
+        self, tree: Context, node: Node, row: rows.FileRow, handles: list[rows.HandleRow]
     ) -> None:
         if not self.is_reload:
             handles = self._survivors(tree, row, handles)

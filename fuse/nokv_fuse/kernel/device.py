@@ -19,7 +19,7 @@ from nokv import mounts
 from nokv.errors import ConfigError
 from nokv.objects.interface import Data
 from nokv_fuse.kernel import protocol
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import InitFlag, Opcode
 from nokv_fuse.metadata.nodes import Name, Node
@@ -104,7 +104,7 @@ class Device:
         kernel_checks: bool = True,
         shared: bool = True,
         made: mounts.Made | None = None,
-        is_frozen: bool = False,
+        is_immutable: bool = False,
         agreed: Agreed | None = None,
     ) -> None:
         """Mount `directory`, and agree with the kernel on what both support.
@@ -114,7 +114,7 @@ class Device:
             directory: an absolute path.
             flags, kernel_checks, shared: as for `mounts.mount`.
             made: a mount of another namespace, to use instead.
-            is_frozen: nothing ever changes, and the kernel alone checks the permissions.
+            is_immutable: nothing ever changes, and the kernel alone checks the permissions.
             agreed: an earlier process has served `made`, with this result of INIT.
 
         Raises:
@@ -130,8 +130,8 @@ class Device:
         self.made: Final = made
         self._fd = made.connection
         self._wanted = WANTED if kernel_checks else WANTED & ~InitFlag.POSIX_ACL
-        self._is_frozen = is_frozen
-        if is_frozen:  # without OPEN, only SETATTR can refuse O_TRUNC
+        self._is_immutable = is_immutable
+        if is_immutable:  # without OPEN, only SETATTR can refuse O_TRUNC
             self._wanted = self._wanted & ~InitFlag.ATOMIC_O_TRUNC | InitFlag.CACHE_SYMLINKS
         if agreed is None:
             try:
@@ -174,7 +174,7 @@ class Device:
         )
         self.reply(header.unique, answer)
         prunes, resends = asked.minor >= protocol.MINOR_PRUNE, bool(offered & InitFlag.HAS_RESEND)
-        return Agreed(skipped if self._is_frozen else (), prunes, resends)
+        return Agreed(skipped if self._is_immutable else (), prunes, resends)
 
     def _read_ahead(self, device: str) -> None:
         """Raise the mount's read-ahead. INIT can only lower the kernel's 128 KiB."""

@@ -24,7 +24,7 @@ from nokv.client.inner import OpenBody
 from nokv.types.reads import UNCOUNTED, AttrReply, DirPage
 from nokv.types.values import Attr
 from nokv_fuse.metadata.nodes import NEVER_NS, Node
-from nokv_fuse.values import ACCESS_LISTS, CAPABILITY, FOREVER_S, Ctimes, Holes, Who
+from nokv_fuse.values import ACL_BITS, CAPABILITY, FOREVER_S, Ctimes, Holes, Who
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -219,8 +219,8 @@ class Cache:
         have just shown. It also asks for the capabilities of each file that a program writes.
         """
         since_ns = now_ns - self._valid_ns
-        if name in ACCESS_LISTS:
-            return node.read_ns > since_ns and not node.acls & ACCESS_LISTS[name]
+        if name in ACL_BITS:
+            return node.read_ns > since_ns and not node.acls & ACL_BITS[name]
         return name == CAPABILITY and node.incapable_ns > since_ns
 
     def lacked(self, node: Node, name: bytes, sent_ns: int) -> None:

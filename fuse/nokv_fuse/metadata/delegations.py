@@ -107,7 +107,7 @@ class Delegations:
         """Return whether a directory was changed or refused a moment ago."""
         return now_ns < self._quiet.get(at, 0)
 
-    def leave_alone(self, at: At, now_ns: int) -> None:
+    def back_off(self, at: At, now_ns: int) -> None:
         """Do not ask for a directory for a while, because it is being changed."""
         if len(self._quiet) >= NOTED_MAX and at not in self._quiet:
             self._quiet.clear()

@@ -105,7 +105,7 @@ class Node(Struct, eq=False, gc=False):
     """The groups in its access list, as the kernel last got it."""
     children: int = 0
     """The entries of a directory when the kernel last got its name."""
-    marks: list[tuple[int, bytes]] | None = None
+    page_starts: list[tuple[int, bytes]] | None = None
     """The position of each page of a directory in a snapshot, and the name before it. So a listing
     continues without a handle, also if its pages have left the memory."""
 

@@ -98,7 +98,7 @@ def _is_zombie(process: int) -> bool:
     return False
 
 
-def _say(text: str) -> None:
+def _log_error(text: str) -> None:
     with suppress(OSError):
         os.write(2, f"{time.strftime('%Y-%m-%d %H:%M:%S')} ERROR nokv.mount: {text}\n".encode())
 
@@ -242,7 +242,9 @@ class Keeper:
             self._drop_successor()
             end_as(self._code)
         if self._server is None and self._successor is successor and successor.is_late:
-            _say(f"process {successor.process} did not start in {START_S:g} s: giving up the mount")
+            _log_error(
+                f"process {successor.process} did not start in {START_S:g} s: giving up the mount"
+            )
             self._drop_successor()
             abort(self._files[0], self._directory, self._device)
             end_as(1)
@@ -291,7 +293,9 @@ class Keeper:
 
     def _become_successor(self, channel: int, peer: int) -> None:
         try:
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # until it has its `Link`
+            ctypes.CDLL(None).prctl(
+                PR_SET_PDEATHSIG, signal.SIGKILL
+            )  # until it has its `KeeperChannel`
             errors = -1
             if peer >= 0:
                 errors = os.dup(2)
@@ -333,13 +337,13 @@ class Keeper:
         self._crashes = [one for one in self._crashes if one > now_s - CRASHES_S] + [now_s]
         how = f"signal {-child.code}" if child.code < 0 else f"exit code {child.code}"
         if self._resends and len(self._crashes) < CRASHES_MAX and child.code != GIVEN_UP:
-            _say(f"process {child.process} has crashed with {how}: starting another one")
+            _log_error(f"process {child.process} has crashed with {how}: starting another one")
             self._resend()
             with suppress(OSError):
                 self._start()
                 return
         if self._resends:
-            _say(f"process {child.process} has ended with {how}: giving up the mount")
+            _log_error(f"process {child.process} has ended with {how}: giving up the mount")
         abort(self._files[0], self._directory, self._device)
         end_as(1 if child.code == GIVEN_UP else self._code)
 

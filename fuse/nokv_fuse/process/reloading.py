@@ -14,18 +14,18 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from nokv_fuse.bindings.direct import Binding
-from nokv_fuse.fs.operations import Operations
 from nokv_fuse.handover import sessions
 from nokv_fuse.handover.recording import Recorder
 from nokv_fuse.kernel.device import Device
 from nokv_fuse.kernel.protocol import RESENT, Header
-from nokv_fuse.process.link import Link
+from nokv_fuse.modes import Mount
+from nokv_fuse.process.keeper_channel import KeeperChannel
+from nokv_fuse.process.signals import Stopper
 
 PREPARED: Final = b"\0"
 PAUSED: Final = b"\0"
@@ -38,7 +38,7 @@ LOAD_S: Final = 5.0
 """How long this process blocks. Its sessions are not renewed meanwhile."""
 POLL_S: Final = 0.005
 
-SAID_BYTES: Final = 2000
+OUTPUT_BYTES: Final = 2000
 
 _LOG: Final = logging.getLogger("nokv.mount")
 
@@ -51,12 +51,12 @@ class RefusedError(Exception):
 class Reloader:
     """Answers the requests for RELOAD_XATTR. The successor answers a successful one."""
 
-    link: Link
+    channel: KeeperChannel
     device: Device
     binding: Binding
-    live: Operations
+    mount: Mount
     recorder: Recorder
-    is_stopping: Callable[[], bool]
+    stopper: Stopper
     was_reloaded: bool
     """Whether this process has started with a reload."""
     _task: asyncio.Task[None] | None = None
@@ -65,7 +65,7 @@ class Reloader:
         """Begin a reload."""
         if request.uid not in {0, os.geteuid()}:
             self.device.reply(request.unique, b"", errno.EPERM)
-        elif size < 2 * SAID_BYTES:  # the program would ask again with a larger buffer
+        elif size < 2 * OUTPUT_BYTES:  # the program would ask again with a larger buffer
             self.device.reply(request.unique, b"", errno.EINVAL)
         elif request.unique >= RESENT:
             self._answer(request, "" if self.was_reloaded else "its process has crashed meanwhile")
@@ -77,7 +77,7 @@ class Reloader:
             self._task = asyncio.create_task(self._reload(request))
 
     def _answer(self, request: Header, reason: str) -> None:
-        self.device.reply(request.unique, reason.encode(errors="replace")[: 2 * SAID_BYTES])
+        self.device.reply(request.unique, reason.encode(errors="replace")[: 2 * OUTPUT_BYTES])
 
     def cancel(self) -> None:
         """Call off a reload, because the mount has ended."""
@@ -89,7 +89,7 @@ class Reloader:
             peer, theirs = socket.socketpair()
             with peer:
                 with theirs:
-                    self.link.send("reload", theirs.fileno())
+                    self.channel.send("reload", theirs.fileno())
                 await self._hand_over(peer)
         except Exception as error:  # noqa: BLE001 - the command waits for an answer
             is_known = isinstance(error, RefusedError | OSError)
@@ -106,21 +106,21 @@ class Reloader:
             self.recorder.checkpoint(is_whole=True)
             raise _failed(self._block(peer))
         finally:
-            self.link.send("cancel")
+            self.channel.send("cancel")
             self.binding.resume()
             self.device.resume()
 
     async def _prepare(self, peer: socket.socket) -> None:
-        loop, said = asyncio.get_running_loop(), b""
+        loop, output = asyncio.get_running_loop(), b""
         peer.setblocking(False)  # noqa: FBT003
         storing = None
         try:
             async with asyncio.timeout(START_S):
-                while PREPARED not in said:
-                    if not (more := await loop.sock_recv(peer, SAID_BYTES)):
-                        raise _failed(said)
-                    said = said[-SAID_BYTES:] + more
-                storing = loop.create_task(self.live.table.shared.finish())
+                while PREPARED not in output:
+                    if not (more := await loop.sock_recv(peer, OUTPUT_BYTES)):
+                        raise _failed(output)
+                    output = output[-OUTPUT_BYTES:] + more
+                storing = loop.create_task(self.mount.live.table.shared.finish())
                 await asyncio.shield(storing)  # the end of a publish would lose its changes
         except TimeoutError:
             what = "what was written could not be stored" if storing else "the new program hung"
@@ -129,8 +129,8 @@ class Reloader:
 
     async def _become_quiet(self) -> None:
         end_s = time.monotonic() + PAUSE_S
-        while self.is_stopping() or not self._settle():
-            if self.is_stopping():
+        while self.stopper.is_stopping() or not self._settle():
+            if self.stopper.is_stopping():
                 raise RefusedError("it is being unmounted")
             if time.monotonic() > end_s:
                 message = f"its requests and writes did not end within {PAUSE_S:g} s"
@@ -142,7 +142,7 @@ class Reloader:
 
     def _settle(self) -> bool:
         """Begin to end what is under way. Return whether nothing is."""
-        shared, journal = self.live.table.shared, self.live.journal
+        shared, journal = self.mount.live.table.shared, self.mount.journal
         if not self.binding.suspend():
             return False
         if journal is not None and not journal.is_idle:
@@ -150,31 +150,31 @@ class Reloader:
             return False
         for file in shared.dirty:
             file.start_publish()
-        files = self.live.table.files.values()
+        files = self.mount.live.table.files.values()
         if shared.tasks or any(one.contents.changes and not one.contents.unnamed for one in files):
             return False
-        core, used = self.live.requests.core, self.recorder.sessions.values()
+        core, used = self.mount.live.requests.core, self.recorder.sessions.values()
         return not self.device.is_notifying and all(sessions.is_quiet(core, one) for one in used)
 
     def _block(self, peer: socket.socket) -> bytes:
         """Let the successor load. Return its output, once it has certainly ended."""
-        said, end_s = b"", time.monotonic() + LOAD_S
+        output, end_s = b"", time.monotonic() + LOAD_S
         with suppress(ConnectionError):
             peer.send(PAUSED)
             while True:
                 peer.settimeout(max(POLL_S, end_s - time.monotonic()))
                 try:
-                    if not (more := peer.recv(SAID_BYTES)):
+                    if not (more := peer.recv(OUTPUT_BYTES)):
                         break
-                    said = said[-SAID_BYTES:] + more
+                    output = output[-OUTPUT_BYTES:] + more
                 except TimeoutError:
-                    self.link.send("cancel")
-                    said, end_s = b"it did not load the tables in time", end_s + LOAD_S
-        return said
+                    self.channel.send("cancel")
+                    output, end_s = b"it did not load the tables in time", end_s + LOAD_S
+        return output
 
 
-def _failed(said: bytes) -> RefusedError:
+def _failed(output: bytes) -> RefusedError:
     """Return the error for a successor that has ended, with the end of its output."""
-    lines = said.decode(errors="replace").strip().splitlines() or ["it ended without a message"]
+    lines = output.decode(errors="replace").strip().splitlines() or ["it ended without a message"]
     own = [line.removeprefix("nokv: ") for line in lines if line.startswith("nokv: ")]
     return RefusedError(f"the new program could not start: {(own or lines)[-1]}")

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from nokv.types.commands import Create, InnerOp, Mkdir, NewInode, SetAttr, Step, Symlink
 from nokv.types.values import At, Attr
 from nokv_fuse.files.contents import PERMISSIONS, Contents, Unpublished
-from nokv_fuse.writeback.image import TYPE, Inode
+from nokv_fuse.writeback.overlay import TYPE, Inode
 
 STEPS_MAX: Final = 256
 BYTES_MAX: Final = 16 << 20
@@ -36,7 +36,7 @@ class _NewFile(NamedTuple):
 
 
 class Batch:
-    """Collects changes, after the image has got them."""
+    """Collects changes, after the overlay has got them."""
 
     def __init__(self) -> None:
         self.weight = 0

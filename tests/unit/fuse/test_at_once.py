@@ -19,16 +19,16 @@ from nokv_fuse.values import Changes, Lock, Who
 def test_a_close_waits_only_if_it_has_something_to_do() -> None:
     async def test(_, client, fs) -> None:
         entry, handle = await make(fs, b"f")
-        assert fs.is_idle(handle)
+        assert fs.flush_at_once(handle)
         await write(fs, handle, 0, b"new")
         reader = (await fs.open(ROOT, entry.node, os.O_RDONLY)).handle
-        assert not fs.is_idle(handle)
+        assert not fs.flush_at_once(handle)
         assert not fs.release_at_once(handle)
         assert fs.read_at_once(reader, 0, 9) is None
         await fs.flush(handle, 0)
         assert fs.release_at_once(handle)
         await fs.lock(reader, Lock(LockKind.RECORD, 7, write=False), wait=False)
-        assert not fs.is_idle(reader)
+        assert not fs.flush_at_once(reader)
         assert not fs.release_at_once(reader)
         await close(fs, reader)
         assert (len(fs.table.handles), await client.read_bytes("/f")) == (0, b"new")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Awaitable, Callable
-from typing import cast
 
 import pytest
 from hypothesis import given
@@ -15,18 +13,15 @@ from nokv.errors import NotFound
 from nokv.types.values import Attr
 from nokv_fuse.bindings import direct as binding
 from nokv_fuse.bindings.direct import Binding
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.kernel.protocol import HEADER, LAYOUTS, Opcode
 from nokv_fuse.values import Entry, Opened
 
 FILE = Entry(9, 9, Attr(0, 9, 0o100644, 0, 0, 1, 0, 0, 0, 0, 1, 1), 0.0)
 
 
-class Slow:
+class Slow(Filesystem):
     """Operations that end when the test lets them."""
-
-    absent_s = 0.0
-    frozen = journal = None
 
     def __init__(self) -> None:
         self.go = asyncio.Event()
@@ -61,7 +56,7 @@ class Kernel:
         self.replies: dict[int, tuple[bytes, int]] = {}
         self.replied = asyncio.Event()
         self.waits = True
-        self.binding = Binding(cast("Operations", self.operations), self.take)
+        self.binding = Binding(self.operations, self.take)
 
     def take(self, unique: int, data: bytes, code: int) -> bool:
         assert unique not in self.replies
@@ -157,25 +152,8 @@ def test_a_caller_that_is_not_visible_is_released(monkeypatch: pytest.MonkeyPatc
     asyncio.run(run())
 
 
-class Refusing:
+class Refusing(Filesystem):
     """Operations that refuse everything."""
-
-    frozen = journal = None
-
-    def __getattr__(self, _: str) -> Callable[..., Awaitable[object]]:
-        async def refuse(*_: object, **__: object) -> object:
-            raise PermissionError(errno.EACCES, "refused")
-
-        return refuse
-
-    def forget(self, *_: object) -> None: ...
-
-    def refuse_at_once(self, *_: object) -> None:
-        raise PermissionError(errno.EACCES, "refused")
-
-    known_absent_s = getattr_at_once = read_at_once = refuse_at_once
-    setattr_at_once = write_at_once = refuse_at_once
-    is_idle = release_at_once = check_xattr = refuse_at_once
 
 
 @pytest.mark.allow_logs("damaged")
@@ -183,7 +161,7 @@ class Refusing:
 def test_any_request_gets_one_reply(requests: list[tuple[int, bytes]]) -> None:
     async def run() -> None:
         kernel = Kernel()
-        kernel.binding = Binding(cast("Operations", Refusing()), kernel.take)
+        kernel.binding = Binding(Refusing(), kernel.take)
         for number, (opcode, body) in enumerate(requests):
             kernel.send(number, opcode, body)
         await kernel.binding.finish()

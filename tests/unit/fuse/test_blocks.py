@@ -11,8 +11,8 @@ from tests.unit.fuse.test_operations import ROOT, close, make, run, write
 from nokv.client import AsyncClient
 from nokv.state.reads import body_map
 from nokv.types.limits import CHUNK_BYTES
-from nokv_fuse.fs.io import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.read_write import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE
 from nokv_fuse.values import Changes
 
 DATA = b"d" * 8192
@@ -24,7 +24,7 @@ async def make_sparse(client: AsyncClient, path: str, offset: int = FAR) -> None
     await client.patch(path, offset, DATA)
 
 
-async def listed(fs: Operations) -> dict[bytes, int | None]:
+async def listed(fs: LiveFilesystem) -> dict[bytes, int | None]:
     """Return the stored bytes of the root's entries as a listing has them."""
     handle = (await fs.opendir(ROOT, 1)).handle
     _, _, *found = await fs.readdir(handle, 0, plus=True)
@@ -32,14 +32,14 @@ async def listed(fs: Operations) -> dict[bytes, int | None]:
     return {one.name: one.entry and one.entry.stored_bytes for one in found}
 
 
-async def stored(fs: Operations, node: int) -> int | None:
+async def stored(fs: LiveFilesystem, node: int) -> int | None:
     entry = fs.getattr_at_once(node) or await fs.getattr(ROOT, node, None)
     return entry.stored_bytes
 
 
 @pytest.mark.parametrize("offset", [FAR, 1 << 40])
 def test_each_reply_leaves_out_holes(offset: int) -> None:
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         await make_sparse(client, "/f", offset)
         entry = await fs.lookup(ROOT, 1, b"f")
         assert entry.stored_bytes == 2 * len(DATA)
@@ -57,7 +57,7 @@ def test_each_reply_leaves_out_holes(offset: int) -> None:
 
 
 def test_lookups_in_order_leave_out_holes() -> None:
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         names = [b"%02d" % number for number in range(24)]
         for name in names:
             await make_sparse(client, f"/{name.decode()}")
@@ -71,7 +71,7 @@ def test_lookups_in_order_leave_out_holes() -> None:
 @pytest.mark.parametrize("synced", [False, True])
 @pytest.mark.parametrize("removed", [False, True])
 def test_changes_of_an_open_file_count(*, synced: bool, removed: bool) -> None:
-    async def test(_: Cluster, __: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, __: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", flags=os.O_WRONLY)
         if removed:
             await fs.unlink(ROOT, 1, b"f")
@@ -97,7 +97,7 @@ def test_changes_of_an_open_file_count(*, synced: bool, removed: bool) -> None:
 
 
 def test_a_punched_hole_and_a_copied_one_do_not_count() -> None:
-    async def test(_: Cluster, __: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, __: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", 4 * DATA)
         await fs.fallocate(handle, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 0, len(DATA))
         assert await stored(fs, entry.node) == 3 * len(DATA)
@@ -109,7 +109,7 @@ def test_a_punched_hole_and_a_copied_one_do_not_count() -> None:
 
 
 def test_the_kernel_asks_again_after_a_truncation_by_name() -> None:
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         await client.write_bytes("/f", DATA)
         node = (await fs.lookup(ROOT, 1, b"f")).node
         assert not (await fs.setattr(ROOT, node, Changes(size=FAR), None)).valid_s
@@ -119,7 +119,7 @@ def test_the_kernel_asks_again_after_a_truncation_by_name() -> None:
 
 
 def test_a_file_that_may_have_data_has_a_block() -> None:
-    async def test(_: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         mappable, handle = await make(fs, b"mappable", flags=os.O_RDWR)
         assert (await fs.setattr(ROOT, mappable.node, Changes(size=FAR), handle)).stored_bytes
         shared, handle = await make(fs, b"shared", flags=os.O_WRONLY)
@@ -132,7 +132,7 @@ def test_a_file_that_may_have_data_has_a_block() -> None:
 
 
 def test_a_file_without_holes_needs_no_read_after_its_publish() -> None:
-    async def test(_: Cluster, __: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, __: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", DATA)
         for size in (2 * len(DATA), 3 * len(DATA)):
             await write(fs, handle, size - 2 * len(DATA), 2 * DATA)
@@ -147,7 +147,7 @@ def test_a_file_without_holes_needs_no_read_after_its_publish() -> None:
 def test_one_reply_looks_at_few_extents(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body_map, "COUNTED_MAX", 2)
 
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         for path in ("/a", "/b"):
             await make_sparse(client, path, CHUNK_BYTES)
         assert await listed(fs) == {b"a": 2 * len(DATA), b"b": None}

@@ -17,9 +17,9 @@ from nokv.client import AsyncClient
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.files import file as files
 from nokv_fuse.files import quotas
-from nokv_fuse.fs.operations import Operations
 from nokv_fuse.kernel import protocol
 from nokv_fuse.kernel.protocol import HEADER, LAYOUTS, Opcode
+from nokv_fuse.live.filesystem import LiveFilesystem
 
 LONG_S = 600.0
 """Longer than a test takes on a busy machine."""
@@ -38,7 +38,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> None:
 class Kernel:
     """Sends the requests of system calls, one after the other, and notes what each has cost."""
 
-    def __init__(self, cluster: Cluster, fs: Operations) -> None:
+    def __init__(self, cluster: Cluster, fs: LiveFilesystem) -> None:
         self._cluster = cluster
         self._binding = Binding(fs, self._take)
         self._numbers = count(1)
@@ -109,7 +109,7 @@ def _number(data: bytes) -> int:
 def with_kernel(test: Callable[[Kernel, AsyncClient], Awaitable[None]]) -> None:
     """Run a test with a mount that has written a file in its root already."""
 
-    async def main(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def main(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         kernel = Kernel(cluster, fs)
         await fs.getattr(ROOT, 1, None)
         file = await kernel.create(1, b"first")

@@ -34,11 +34,11 @@ from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
 from nokv.wire.rpc import PollRecalls, Query, QueryReply
 from nokv_fuse import values
 from nokv_fuse.cluster import ROOT, Requests
-from nokv_fuse.fs import changes
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.kernel.notices import Notices
-from nokv_fuse.metadata import delegated
-from nokv_fuse.metadata.delegated import DelegatedRequests
+from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.live import cache_invalidation as changes
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.metadata import delegated_reads as delegated
+from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.metadata.delegations import IDLE_NS, Delegations
 from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.values import Who
@@ -64,7 +64,7 @@ class World:
         self.recalls.take_office()
         self.now_s += 10
         self.forgotten: asyncio.Queue[int] = asyncio.Queue()
-        self.fs = Operations(
+        self.fs = LiveFilesystem(
             fs, delegates=True, kernel=Notices(forget_attributes=self.forgotten.put_nowait)
         )
         self.cached: Any = self.fs.requests
@@ -382,7 +382,7 @@ async def crossing(world: World, name: str) -> None:
     await world.settle()
     assert not world.cached.holds(at["d"])
     assert not world.cached.holds(At(path=(b"d",)))
-    assert world.cached._kept.n_bytes == 0
+    assert world.cached._directories.n_bytes == 0
 
 
 @pytest.mark.parametrize("name", CROSSING)
@@ -408,7 +408,7 @@ async def test_changes_of_others_reach_the_kernel(world: World) -> None:
 
 @with_world
 async def test_watches_are_bounded_and_end(world: World) -> None:
-    remote = changes.RemoteChanges(world.fs.table, world.fs.lookups._cache)
+    remote = changes.CacheInvalidator(world.fs.table, world.fs.lookups._cache)
     with mock.patch.multiple(changes, WATCHES_MAX=2, WATCHED_S=0):
         remote.watch(At(0, 12345), 0)
         assert not remote._tasks
@@ -470,7 +470,7 @@ RULES = {
         R.close, "self._poller is not None", "False", test_a_closed_mount_delays_nobody
     ),
     "limit of watches": Rule(
-        changes.RemoteChanges.watch, ">= WATCHES_MAX", "< 0", test_watches_are_bounded_and_end
+        changes.CacheInvalidator.watch, ">= WATCHES_MAX", "< 0", test_watches_are_bounded_and_end
     ),
 }
 

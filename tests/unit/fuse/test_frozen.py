@@ -30,15 +30,17 @@ from nokv.state.reads import body_map
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DirEntry
 from nokv.types.values import ACCESS_LIST, At, Attr
-from nokv_fuse.files import past as files
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.top import find_in_snapshot
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.protocol import Opcode
-from nokv_fuse.metadata import nodes, past
-from nokv_fuse.metadata.directories import KeptDirectories
-from nokv_fuse.process import audience
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_in_snapshot
+from nokv_fuse.metadata import nodes
+from nokv_fuse.metadata.directory_cache import DirectoryCache
+from nokv_fuse.snapshot import access as audience
+from nokv_fuse.snapshot import files
+from nokv_fuse.snapshot import metadata as past
+from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
 from nokv_fuse.values import FOREVER_S
 
 MIB = 1 << 20
@@ -55,32 +57,34 @@ def run(test: Test) -> None:
     asyncio.run(main())
 
 
-async def mounted(fs: AsyncClient, memory_bytes: int = 64 * MIB, **notices: object) -> Operations:
+async def mounted(
+    fs: AsyncClient, memory_bytes: int = 64 * MIB, **notices: object
+) -> SnapshotFilesystem:
     """Return a mount of a new snapshot of /a."""
     await fs.snapshots.create("/a", "s")
     top, kernel = await find_in_snapshot(fs, "s", "/"), Notices(**notices)
-    found = Operations(fs, top, memory=Memory(memory_bytes), kernel=kernel, is_frozen=True)
+    found = SnapshotFilesystem(fs, top, memory=Memory(memory_bytes), kernel=kernel)
     await found.getattr(ROOT, 1, None)
     return found
 
 
-async def find(fs: Operations, *path: bytes) -> int:
+async def find(fs: SnapshotFilesystem, *path: bytes) -> int:
     node = 1
     for name in path:
         node = (await fs.lookup(ROOT, node, name)).node
     return node
 
 
-async def spent(cluster: Cluster, fs: Operations) -> Counter[str]:
+async def spent(cluster: Cluster, fs: SnapshotFilesystem) -> Counter[str]:
     """Return the reads since the last call, with those in the background."""
-    await asyncio.gather(*fs.frozen._past._loads)
+    await asyncio.gather(*fs._metadata._loads)
     reads = cluster.nodes[0].reads
     found = Counter(type(one.read).__name__ for one in reads)
     reads.clear()
     return found
 
 
-async def listing(fs: Operations, node: int, cookie: int = 0, step: int = 7) -> list[bytes]:
+async def listing(fs: SnapshotFilesystem, node: int, cookie: int = 0, step: int = 7) -> list[bytes]:
     names = []
     while part := list(await fs.readdir(node, cookie, plus=False))[:step]:
         names += [one.name for one in part]
@@ -116,7 +120,7 @@ def test_a_directory_is_read_after_a_miss_for_each_16_entries_if_it_fits(
 
 
 def test_a_directory_that_would_displace_others_is_not_read() -> None:
-    kept = KeptDirectories(MIB)
+    kept = DirectoryCache(MIB)
     for entries, times in ((320, 1), (3200, 0)):
         assert sum(kept.missed(At(0, entries), entries, may_read=True) for _ in range(999)) == times
 
@@ -219,7 +223,7 @@ def test_reads_return_the_bytes_of_the_snapshot(
 
 def test_a_sparse_file_of_many_chunks() -> None:
     async def test(_: Cluster, client: AsyncClient) -> None:
-        live, place = Operations(client), 100 * CHUNK_BYTES - 2
+        live, place = LiveFilesystem(client), 100 * CHUNK_BYTES - 2
         _, opened = await live.create(ROOT, await find(live, b"a"), b"f", 0o644, 0, os.O_WRONLY)
         await live.write(opened.handle, place, b"data", append=False, clear_set_id=False)
         await live.release(opened.handle, 0)
@@ -227,7 +231,7 @@ def test_a_sparse_file_of_many_chunks() -> None:
         node = await find(fs, b"f")
         assert await fs.read(node, place - 2, 100) == b"\0\0data"
         assert await fs.read(node, 0, 2) == b"\0\0"
-        assert fs.frozen.lseek_at_once(node, 0, os.SEEK_DATA) is None
+        assert fs.lseek_at_once(node, 0, os.SEEK_DATA) is None
         assert await fs.lseek(node, 0, os.SEEK_DATA) == place
         assert await fs.lseek(node, 5, os.SEEK_HOLE) == 5
 
@@ -253,11 +257,11 @@ def test_read_ahead_ends_when_a_file_is_idle(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("per_directory", [1, 50, 10**6])
 def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:
-    own = {__file__, inspect.getfile(KeptDirectories)}  # other threads allocate too
+    own = {__file__, inspect.getfile(DirectoryCache)}  # other threads allocate too
     most_bytes = 0
     tracemalloc.start()
     try:
-        kept = KeptDirectories(300_000)
+        kept = DirectoryCache(300_000)
         for number in range(3000):
             at, name = At(0, 1000 + number // per_directory), b"sample-%d" % number
             attr = Attr(0, 10**6 + number, 0o100644, 0, 0, 1, 9, *(1 << 60,) * 3, number, number)
@@ -277,7 +281,7 @@ def test_an_access_list_is_read_once() -> None:
     async def test(cluster: Cluster, client: AsyncClient) -> None:
         entries = (1, 7, 0), (2, 5, 1234), (4, 0, 0), (16, 5, 0), (32, 0, 0)
         acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *one) for one in entries)
-        live = Operations(client)
+        live = LiveFilesystem(client)
         await live.setxattr(ROOT, await find(live, b"a", b"d"), ACCESS_LIST, acl, 0)
         fs = await mounted(client)
         node = await find(fs, b"d")
@@ -365,7 +369,7 @@ def test_the_mount_notices_that_its_snapshot_is_closed_or_has_ended(
             await find(fs, b"absent")
         snapshot = await client.snapshots.get("s")
         await (client.snapshots.delete("s") if error is SnapshotGone else client.chmod("/a", 0o700))
-        watching = asyncio.create_task(audience.watch(client, snapshot, 5.0, fs.frozen))
+        watching = asyncio.create_task(audience.watch_access(client, snapshot, 5.0, fs))
         assert [await dropped.get(), await dropped.get()] == [1, directory]
         watching.cancel()
         assert fs.getattr_at_once(directory) is None

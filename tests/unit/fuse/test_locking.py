@@ -20,22 +20,22 @@ from nokv.types.commands import Command
 from nokv.types.copies import CopyRange
 from nokv.types.locks import CancelLock, LockKind, SetLock
 from nokv_fuse.bindings.direct import Binding
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.protocol import HEADER, Opcode
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes, Lock
 
 WHOLE = Lock(LockKind.RECORD, 7)
 SHARED = WHOLE._replace(write=False)
 FLOCK = Lock(LockKind.FLOCK, 8)
 
-Test = Callable[[Cluster, Operations, Operations], Awaitable[None]]
+Test = Callable[[Cluster, LiveFilesystem, LiveFilesystem], Awaitable[None]]
 
 
 def run(test: Test, **how: Any) -> None:
     async def main() -> None:
         async with client(1) as (cluster, one), cluster.connect() as other:
-            mounts = Operations(one, **how), Operations(other)
+            mounts = LiveFilesystem(one, **how), LiveFilesystem(other)
             await test(cluster, *mounts)
             for fs in mounts:
                 await fs.close()
@@ -43,12 +43,12 @@ def run(test: Test, **how: Any) -> None:
     asyncio.run(main())
 
 
-async def open_(fs: Operations, name: bytes) -> int:
+async def open_(fs: LiveFilesystem, name: bytes) -> int:
     entry = await fs.lookup(ROOT, 1, name)
     return (await fs.open(ROOT, entry.node, os.O_RDWR)).handle
 
 
-async def queued(fs: Operations) -> None:
+async def queued(fs: LiveFilesystem) -> None:
     """Return when a request waits for a lock."""
     while not fs.locking._waiting:  # noqa: ASYNC110
         await asyncio.sleep(0)
@@ -61,7 +61,7 @@ def session_of(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("lock", [WHOLE, FLOCK], ids=["record", "flock"])
 def test_a_lock_keeps_the_other_mount_out(lock: Lock) -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, one = await make(here, b"f")
         other = await open_(there, b"f")
         await here.lock(one, lock._replace(pid=5), wait=False)
@@ -84,7 +84,7 @@ def test_a_lock_keeps_the_other_mount_out(lock: Lock) -> None:
 
 
 def test_flock_without_waiting_lets_another_mount_finish_its_close() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, one = await make(here, b"f")
         other = await open_(there, b"f")
         await here.lock(one, FLOCK, wait=False)
@@ -100,12 +100,12 @@ def test_flock_without_waiting_lets_another_mount_finish_its_close() -> None:
 
 
 def test_two_mounts_count_together_under_a_lock() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(here, b"f", b"0")
         await here.fsync(handle)
 
-        async def count(fs: Operations, handle: int) -> None:
+        async def count(fs: LiveFilesystem, handle: int) -> None:
             for _ in range(20):
                 await fs.lock(handle, WHOLE, wait=True)
                 number = int(await fs.read(handle, 0, 9))
@@ -122,13 +122,13 @@ def test_two_mounts_count_together_under_a_lock() -> None:
 @pytest.mark.parametrize("ends", ["unlock", "shared"])
 def test_the_end_of_an_exclusive_lock_publishes_what_the_kernel_has(ends: str) -> None:
     """Bytes written through a mapping arrive only when the kernel has to drop its pages."""
-    mapped: list[tuple[Operations, int]] = []
+    mapped: list[tuple[LiveFilesystem, int]] = []
 
     def drop(_: int) -> asyncio.Future[None]:
         fs, handle = mapped[0]
         return asyncio.ensure_future(write(fs, handle, 0, b"mapped"))
 
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(here, b"f")
         mapped.append((here, handle))
@@ -152,7 +152,7 @@ def test_a_lock_is_granted_when_the_kernel_has_no_older_pages() -> None:
         asked.set()
         return dropped[-1]
 
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(here, b"f", b"old")
         await here.fsync(handle)
@@ -170,7 +170,7 @@ def test_a_lock_is_granted_when_the_kernel_has_no_older_pages() -> None:
 
 
 def test_a_lock_costs_one_read_and_shows_changes_also_in_a_locked_range() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         entry, handle = await make(here, b"f", b"0")
         await here.fsync(handle)
         other = (await there.lookup(ROOT, 1, b"f")).node
@@ -189,7 +189,7 @@ def test_a_waiter_learns_that_the_owner_has_deleted_the_file(lock: Lock) -> None
     attributes: list[int] = []
     names = mock.AsyncMock()
 
-    async def test(_: Cluster, here: Operations, there: Operations) -> None:
+    async def test(_: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         entry, waiter = await make(here, b"f")
         await there.lock(await open_(there, b"f"), lock, wait=False)
         waiting = asyncio.create_task(here.lock(waiter, lock, wait=True))
@@ -204,7 +204,7 @@ def test_a_waiter_learns_that_the_owner_has_deleted_the_file(lock: Lock) -> None
 
 
 def test_an_interrupted_wait_leaves_the_queue() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, one = await make(here, b"f")
         other = await open_(there, b"f")
         await here.lock(one, WHOLE, wait=False)
@@ -221,7 +221,7 @@ def test_an_interrupted_wait_leaves_the_queue() -> None:
 
 
 def test_the_end_of_a_mount_does_not_wait_for_a_lock() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster
         _, one = await make(here, b"f")
         other = await open_(there, b"f")
@@ -242,7 +242,7 @@ def test_the_end_of_a_mount_does_not_wait_for_a_lock() -> None:
 @pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
 @pytest.mark.parametrize("noticed", [False, True])
 def test_after_its_session_a_lock_holder_changes_nothing(noticed: bool) -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         entry, holder = await make(here, b"f", b"before")
         writer, reader = await open_(here, b"f"), await open_(here, b"f")
         await here.lock(holder, WHOLE, wait=False)
@@ -272,7 +272,7 @@ def test_after_its_session_a_lock_holder_changes_nothing(noticed: bool) -> None:
 
 @pytest.mark.allow_logs("session .* has ended")
 def test_a_copy_under_a_lock_is_not_repeated_in_the_next_session() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del there
         _, source = await make(here, b"f", b"new")
         _, target = await make(here, b"g", b"old")
@@ -294,7 +294,7 @@ def test_a_copy_under_a_lock_is_not_repeated_in_the_next_session() -> None:
 
 
 def test_shared_memory_of_sqlite_is_locked_by_one_mount_at_a_time() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster
         one = (await make(here, b"db-shm"))[1], await open_(here, b"db-shm")
         other = await open_(there, b"db-shm")
@@ -323,7 +323,7 @@ def test_shared_memory_of_sqlite_is_locked_by_one_mount_at_a_time() -> None:
 
 @pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
 def test_the_log_of_sqlite_is_protected_by_the_locks_of_its_shared_memory() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         _, log = await make(here, b"db-wal", b"old")
         _, memory = await make(here, b"db-shm")
         await here.lock(memory, WHOLE, wait=False)
@@ -343,7 +343,7 @@ def test_the_log_of_sqlite_is_protected_by_the_locks_of_its_shared_memory() -> N
 
 
 def test_locks_of_a_file_without_a_name() -> None:
-    async def test(cluster: Cluster, here: Operations, there: Operations) -> None:
+    async def test(cluster: Cluster, here: LiveFilesystem, there: LiveFilesystem) -> None:
         del cluster, there
         _, handle = await make(here, b"f")
         await here.lock(handle, WHOLE, wait=False)

@@ -16,7 +16,7 @@ from tests.unit.fuse.test_operations import ROOT, close, write
 from nokv.client import AsyncClient
 from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.types.reads import Lookup
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import listing
 from nokv_fuse.metadata import lookup as opening
 from nokv_fuse.metadata.cache import SCAN
@@ -28,7 +28,7 @@ OTHER_THREAD = Who(0, 0, 2)
 LONG_S = 600.0
 """Longer than a test takes on a busy machine."""
 
-Test = Callable[[Cluster, AsyncClient, Operations], Awaitable[None]]
+Test = Callable[[Cluster, AsyncClient, LiveFilesystem], Awaitable[None]]
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ def run(test: Test) -> None:
 
     async def main() -> None:
         async with client(1) as (cluster, fs), cluster.connect() as other:
-            mount = Operations(fs, valid_s=LONG_S)
+            mount = LiveFilesystem(fs, valid_s=LONG_S)
             _, opened = await mount.create(ROOT, 1, b"first", 0o644, 0, os.O_RDWR)
             await close(mount, opened.handle)
             await test(cluster, other, mount)
@@ -52,12 +52,12 @@ def run(test: Test) -> None:
     asyncio.run(main())
 
 
-async def some_names(fs: Operations, handle: int, cookie: int) -> list[Listed]:
+async def some_names(fs: LiveFilesystem, handle: int, cookie: int) -> list[Listed]:
     """READDIRPLUS with a buffer for seven names."""
     return list(islice(await fs.readdir(handle, cookie, plus=True), 7))
 
 
-async def read(fs: Operations, node: int, who: Who = ROOT) -> bytes:
+async def read(fs: LiveFilesystem, node: int, who: Who = ROOT) -> bytes:
     """OPEN, READ and the requests of close(2)."""
     handle = (await fs.open(who, node, os.O_RDONLY)).handle
     data = await fs.read(handle, 0, 1 << 20)
@@ -68,7 +68,7 @@ async def read(fs: Operations, node: int, who: Who = ROOT) -> bytes:
 @pytest.mark.parametrize("who", [ROOT, USER])
 @pytest.mark.parametrize("size", [5, 4096, 100_000])
 def test_reading_a_file_asks_the_cluster_once(who: Who, size: int) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.mkdir("/d")
         await other.write_bytes("/d/f", b"x" * size)
         directory = (await fs.lookup(who, 1, b"d")).node
@@ -83,7 +83,7 @@ def test_reading_a_file_asks_the_cluster_once(who: Who, size: int) -> None:
 
 
 def test_a_user_opens_a_listed_file_with_one_read() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"x")
         handle = (await fs.opendir(ROOT, 1)).handle
         nodes = {one.name: one.entry for one in await fs.readdir(handle, 0, plus=True)}
@@ -100,7 +100,7 @@ def test_a_user_opens_a_listed_file_with_one_read() -> None:
 
 
 def test_fstat_after_an_open_needs_no_read() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"x")
         node = (await fs.lookup(OTHER_THREAD, 1, b"f")).node
         await other.append("/f", b"y")
@@ -119,7 +119,7 @@ def test_fstat_after_an_open_needs_no_read() -> None:
 def test_nodes_of_the_released_format_are_asked_as_before() -> None:
     async def main() -> None:
         async with a_cluster(1, state_format=1) as cluster, cluster.connect() as other:
-            fs = Operations(other)
+            fs = LiveFilesystem(other)
             await other.write_bytes("/f", b"x")
             node = (await fs.lookup(ROOT, 1, b"f")).node
             assert await read(fs, node) == b"x"
@@ -130,7 +130,7 @@ def test_nodes_of_the_released_format_are_asked_as_before() -> None:
 
 
 def test_creating_a_file_costs_one_read_and_one_command() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del other
         before = cluster.reads, len(cluster.commands)
         with pytest.raises(NotFound):
@@ -143,7 +143,7 @@ def test_creating_a_file_costs_one_read_and_one_command() -> None:
 
 
 def test_the_attributes_of_a_directory_are_known_after_new_names() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         node = (await fs.mkdir(ROOT, 1, b"d", 0o755, 0)).node
         await fs.getattr(ROOT, node, None)
         before = cluster.reads
@@ -167,7 +167,7 @@ def test_the_attributes_of_a_directory_are_known_after_new_names() -> None:
 
 @pytest.mark.parametrize("who", [ROOT, USER])
 def test_listing_a_directory_asks_the_cluster_once(who: Who) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.mkdir("/d")
         for number in range(20):
             await other.write_bytes(f"/d/{number}", b"")
@@ -185,7 +185,7 @@ def test_listing_a_directory_asks_the_cluster_once(who: Who) -> None:
 
 
 def test_a_directory_is_listed_with_the_permissions_of_its_own() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.mkdir("/closed/open", parents=True)
         await other.mkdir("/closed/secret")
@@ -203,7 +203,7 @@ def test_a_directory_is_listed_with_the_permissions_of_its_own() -> None:
 
 
 def test_a_listing_does_not_show_what_this_mount_has_removed_meanwhile() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         directory = (await fs.mkdir(ROOT, 1, b"d", 0o755, 0)).node
         for name in "abcdefgh":
@@ -223,7 +223,7 @@ def test_the_next_names_are_read_while_a_program_uses_the_last_ones(
     monkeypatch.setattr(listing, "AHEAD_NS", int(LONG_S * 1e9))
     monkeypatch.setattr(listing, "PAGE_PLUS", 7)
 
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         directory = (await fs.mkdir(ROOT, 1, b"d", 0o755, 0)).node
         await other.bulk_create("/d", [f"{number:02}" for number in range(listing.FIRST + 30)])
         handle, found = (await fs.opendir(ROOT, directory)).handle, list[Listed]()
@@ -244,7 +244,7 @@ def test_the_next_names_are_read_while_a_program_uses_the_last_ones(
 
 
 def test_writing_a_file_does_not_ask_for_its_capabilities_each_time() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"")
         old = (await fs.lookup(ROOT, 1, b"f")).node
         new, opened = await fs.create(ROOT, 1, b"new", 0o644, 0, os.O_RDWR)
@@ -261,7 +261,7 @@ def test_writing_a_file_does_not_ask_for_its_capabilities_each_time() -> None:
 
 
 def test_attributes_that_are_asked_for_again_and_again_are_cached() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         entries = [await fs.lookup(ROOT, 1, b"f") for _ in range(4)]
@@ -275,7 +275,7 @@ def test_attributes_that_are_asked_for_again_and_again_are_cached() -> None:
 
 
 def test_a_program_that_only_asks_for_attributes_gets_no_maps() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         for number in range(12):
             await other.write_bytes(f"/{number}", b"x")
         entries = [await fs.lookup(ROOT, 1, b"%d" % number) for number in range(12)]
@@ -294,7 +294,7 @@ def test_only_the_open_right_after_the_lookup_uses_its_answer(
     """An O_PATH descriptor, or another thread's one, is opened without a lookup."""
     monkeypatch.setattr(opening, "OPEN_S", 0.0)
 
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         node = (await fs.lookup(ROOT, 1, b"f")).node
@@ -305,7 +305,7 @@ def test_only_the_open_right_after_the_lookup_uses_its_answer(
 
 
 def test_an_answer_belongs_to_its_thread_and_its_user() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         node = (await fs.lookup(ROOT, 1, b"f")).node
@@ -317,7 +317,7 @@ def test_an_answer_belongs_to_its_thread_and_its_user() -> None:
 
 
 def test_a_lookup_retains_a_file_that_is_removed_before_it_is_opened() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"x" * 100_000)
         node = (await fs.lookup(ROOT, 1, b"f")).node
         await other.unlink("/f")
@@ -328,7 +328,7 @@ def test_a_lookup_retains_a_file_that_is_removed_before_it_is_opened() -> None:
 
 
 def test_what_this_machine_has_published_since_the_lookup_is_read() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         handle = (
@@ -347,7 +347,7 @@ def test_a_lookup_that_no_open_follows_holds_nothing_for_long(
 ) -> None:
     monkeypatch.setattr(opening, "OPEN_S", 0.0)
 
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"x" * 100_000)
         await fs.lookup(ROOT, 1, b"f")
         await other.write_bytes("/g", b"")
@@ -361,7 +361,7 @@ def test_a_lookup_that_no_open_follows_holds_nothing_for_long(
 
 
 def test_permission_is_that_of_the_lookup() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/f", b"secret")
         await other.chmod("/f", 0o604)
         node = (await fs.lookup(USER, 1, b"f")).node
@@ -378,7 +378,7 @@ def test_permission_is_that_of_the_lookup() -> None:
 
 
 def test_a_new_file_is_found_in_a_directory_that_took_the_place_of_another() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.mkdir("/d")
         old = (await fs.lookup(ROOT, 1, b"d")).node
@@ -394,7 +394,7 @@ def test_a_new_file_is_found_in_a_directory_that_took_the_place_of_another() -> 
 
 
 def test_a_program_can_work_in_a_directory_that_was_moved() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.mkdir("/d")
         await other.write_bytes("/d/f", b"here")
@@ -418,7 +418,7 @@ def test_a_program_can_work_in_a_directory_that_was_moved() -> None:
 def test_an_open_succeeds_after_it_was_stale_once() -> None:
     """The kernel looks the path up only once again."""
 
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         _, opened = await fs.create(OTHER_THREAD, 1, b"new", 0o644, 0, os.O_RDWR)

@@ -1,4 +1,4 @@
-"""Files and directories through `Operations`, on a cluster inside the test's process."""
+"""Files and directories through `LiveFilesystem`, on a cluster inside the test's process."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ from nokv.types.values import At, ChunkMap, Extent, InodeFlag
 from nokv_fuse.files import file as files
 from nokv_fuse.files import publishing
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.files.reading import BodyReader
-from nokv_fuse.fs import directories
-from nokv_fuse.fs.io import FALLOC_FL_KEEP_SIZE as KEEP_SIZE
-from nokv_fuse.fs.io import FALLOC_FL_PUNCH_HOLE as PUNCH_HOLE
-from nokv_fuse.fs.io import FALLOC_FL_ZERO_RANGE as ZERO_RANGE
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.files.read_ahead import BodyReader
+from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.live import readdir as directories
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.read_write import FALLOC_FL_KEEP_SIZE as KEEP_SIZE
+from nokv_fuse.live.read_write import FALLOC_FL_PUNCH_HOLE as PUNCH_HOLE
+from nokv_fuse.live.read_write import FALLOC_FL_ZERO_RANGE as ZERO_RANGE
 from nokv_fuse.metadata import nodes
 from nokv_fuse.metadata.cache import LOOKUPS_MAX
 from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Changes, Entry, Who
@@ -52,13 +52,13 @@ from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Changes, Entry, 
 ROOT = Who(0, 0, 1)
 USER = Who(1000, 1000, 0)
 
-Test = Callable[[Cluster, AsyncClient, Operations], Awaitable[None]]
+Test = Callable[[Cluster, AsyncClient, LiveFilesystem], Awaitable[None]]
 
 
 def run(test: Test, **how: Any) -> None:
     async def main() -> None:
         async with client(1) as (cluster, fs):
-            operations = Operations(fs, **how)
+            operations = LiveFilesystem(fs, **how)
             await test(cluster, fs, operations)
             await operations.close()
 
@@ -66,7 +66,7 @@ def run(test: Test, **how: Any) -> None:
 
 
 async def write(
-    fs: Operations, handle: int, offset: int, data: bytes, *, append: bool = False
+    fs: LiveFilesystem, handle: int, offset: int, data: bytes, *, append: bool = False
 ) -> None:
     """WRITE, as the direct binding does it."""
     if append or not fs.write_at_once(handle, offset, data, clear_set_id=False):
@@ -75,7 +75,7 @@ async def write(
 
 
 async def make(
-    fs: Operations, name: bytes, data: bytes = b"", flags: int = os.O_RDWR, who: Who = ROOT
+    fs: LiveFilesystem, name: bytes, data: bytes = b"", flags: int = os.O_RDWR, who: Who = ROOT
 ) -> tuple[Entry, int]:
     """Create a file with unpublished contents, and return it with its handle."""
     entry, opened = await fs.create(who, 1, name, 0o644, 0, flags)
@@ -84,17 +84,17 @@ async def make(
     return entry, opened.handle
 
 
-async def close(fs: Operations, handle: int) -> None:
+async def close(fs: LiveFilesystem, handle: int) -> None:
     """close(2) of the last descriptor, as the direct binding does it."""
     try:
-        if not fs.is_idle(handle):
+        if not fs.flush_at_once(handle):
             await fs.flush(handle, 0)
     finally:
         if not fs.release_at_once(handle):
             await fs.release(handle, 0)
 
 
-async def names(fs: Operations, node: int = 1, cookie: int = 0) -> list[bytes]:
+async def names(fs: LiveFilesystem, node: int = 1, cookie: int = 0) -> list[bytes]:
     handle = (await fs.opendir(ROOT, node)).handle
     found = [one.name for one in await fs.readdir(handle, cookie, plus=False)]
     await fs.releasedir(handle)
@@ -102,7 +102,7 @@ async def names(fs: Operations, node: int = 1, cookie: int = 0) -> list[bytes]:
 
 
 def test_close_does_not_change_the_ctime_that_a_program_saw() -> None:
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", b"one")
 
         async def ctimes() -> set[int]:
@@ -125,7 +125,7 @@ def test_close_does_not_change_the_ctime_that_a_program_saw() -> None:
 
 
 def test_a_file_from_its_creation_to_its_removal() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         directory = await fs.mkdir(ROOT, 1, b"d", 0o777, 0o022)
         assert directory.attr.mode & 0o777 == 0o755
@@ -154,7 +154,7 @@ def test_a_file_from_its_creation_to_its_removal() -> None:
 
 
 def test_the_copy_in_a_clone_is_another_file() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.mkdir("/d")
         await client.write_bytes("/d/f", b"a")
@@ -172,7 +172,7 @@ def test_the_copy_in_a_clone_is_another_file() -> None:
 
 
 def test_open_notices_that_another_node_replaced_the_file_or_a_directory_above() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.mkdir("/d")
         await client.write_bytes("/d/f", b"old")
@@ -195,7 +195,7 @@ def test_open_notices_that_another_node_replaced_the_file_or_a_directory_above()
 
 
 def test_the_kernel_keeps_pages_of_an_unchanged_file() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/f", b"one")
         entry = await fs.lookup(ROOT, 1, b"f")
@@ -215,7 +215,7 @@ def test_the_kernel_keeps_pages_of_an_unchanged_file() -> None:
 
 
 def test_create_opens_what_another_node_has_just_created() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/f", b"theirs")
         await client.write_bytes("/secret", b"theirs", mode=0o600)
@@ -232,7 +232,7 @@ def test_create_opens_what_another_node_has_just_created() -> None:
 
 
 def test_files_in_a_new_directory_cost_no_reads_of_it() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         directory = (await fs.mkdir(ROOT, 1, b"d", 0o755, 0)).node
         await fs.setattr(ROOT, directory, Changes(mode=0o700), None)
         await fs.mkdir(ROOT, directory, b"below", 0o755, 0)
@@ -259,7 +259,7 @@ def test_files_in_a_new_directory_cost_no_reads_of_it() -> None:
 
 
 def test_a_moved_directory_changes_the_links_of_both_parents() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         source, target = [(await fs.mkdir(ROOT, 1, name, 0o755, 0)).node for name in (b"a", b"b")]
         await fs.mkdir(ROOT, source, b"d", 0o755, 0)
@@ -275,7 +275,7 @@ def test_attributes_in_a_large_directory(monkeypatch: pytest.MonkeyPatch) -> Non
     """They follow the first names only if a program uses them."""
     monkeypatch.setattr(directories, "ATTRIBUTES_MAX", 5)
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.bulk_create("/", [f"{number:03}" for number in range(300)])
 
@@ -295,7 +295,7 @@ def test_attributes_in_a_large_directory(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_a_listing_continues_in_spite_of_changes() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         for name in "bdfh":
             await client.write_bytes(f"/{name}", b"")
@@ -320,7 +320,7 @@ def test_a_listing_continues_in_spite_of_changes() -> None:
 
 
 def test_permission_counts_when_a_file_is_opened() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.chmod("/", 0o777)
         entry, opened = await fs.create(USER, 1, b"f", 0o444, 0, os.O_RDWR)
@@ -334,7 +334,7 @@ def test_permission_counts_when_a_file_is_opened() -> None:
 
 
 def test_the_groups_of_the_caller_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.mkdir("/shared", mode=0o2770)
         await client.chown("/shared", gid=77)
@@ -351,7 +351,7 @@ def test_the_groups_of_the_caller_count(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_write_clears_the_set_id_bits() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"f", b"a")
         await close(fs, handle)
@@ -369,7 +369,7 @@ def test_a_write_clears_the_set_id_bits() -> None:
 
 
 def test_every_handle_sees_unpublished_writes() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, writer = await make(fs, b"f", b"hello")
         reader = (await fs.open(ROOT, entry.node, os.O_RDONLY)).handle
@@ -383,7 +383,7 @@ def test_every_handle_sees_unpublished_writes() -> None:
 
 
 def test_an_open_file_follows_what_other_nodes_publish() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/log", b"one\n")
         entry = await fs.lookup(ROOT, 1, b"log")
@@ -399,7 +399,7 @@ def test_an_open_file_follows_what_other_nodes_publish() -> None:
 def test_the_kernel_drops_pages_that_another_node_has_changed() -> None:
     dropped: list[int] = []
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"f", b"0123456789" * 1000)
         await fs.fsync(handle)
@@ -430,7 +430,7 @@ def test_the_kernel_drops_the_end_of_a_file_before_it_knows_that_it_grew() -> No
     """It has filled its last page with zeros, which programs would read as a part of the file."""
     dropped: list[tuple[int, int, int, bytes]] = []
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"log", bytes(5000))
         await write(fs, handle, 0, b"here", append=True)
@@ -461,7 +461,7 @@ def test_the_kernel_drops_the_end_of_a_file_before_it_knows_that_it_grew() -> No
 
 
 def test_a_read_includes_what_the_kernel_learns_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"log", b"one")
         await fs.fsync(handle)
@@ -481,7 +481,7 @@ def test_a_read_includes_what_the_kernel_learns_meanwhile(monkeypatch: pytest.Mo
 
 
 def test_writes_are_published_without_a_close(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         await make(fs, b"f", b"hello")
         while not any(isinstance(one.op, Publish) for one in cluster.commands):
             cluster.arrived.clear()
@@ -495,7 +495,9 @@ def test_writes_are_published_without_a_close(monkeypatch: pytest.MonkeyPatch) -
 LOST = pytest.mark.allow_logs("changes of .* were lost")
 
 
-async def make_limited(client: AsyncClient, fs: Operations, size_bytes: int) -> tuple[Entry, int]:
+async def make_limited(
+    client: AsyncClient, fs: LiveFilesystem, size_bytes: int
+) -> tuple[Entry, int]:
     """Create `/d/f` in a directory with a quota, and return it with its handle."""
     await client.mkdir("/d")
     await client.set_quota("/d", size_bytes=size_bytes)
@@ -507,7 +509,7 @@ async def make_limited(client: AsyncClient, fs: Operations, size_bytes: int) -> 
 @LOST
 @pytest.mark.parametrize("append", [False, True])
 def test_a_full_quota_refuses_only_what_does_not_fit(*, append: bool) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, handle = await make_limited(client, fs, 50)
         accepted, offset = b"", 0
@@ -530,7 +532,7 @@ def test_a_full_quota_refuses_only_what_does_not_fit(*, append: bool) -> None:
 
 @LOST
 def test_fsync_reports_what_was_lost_although_a_write_did(monkeypatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(fs, b"f", b"accepted")
         await client.set_quota("/", size_bytes=5)
@@ -553,7 +555,7 @@ def test_fsync_reports_what_was_lost_although_a_write_did(monkeypatch) -> None:
 @LOST
 @pytest.mark.parametrize("how", ["rename", "link"])
 def test_a_file_with_lost_changes_gets_no_new_name(how: str) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"new", b"accepted")
 
@@ -578,7 +580,7 @@ def test_a_file_with_lost_changes_gets_no_new_name(how: str) -> None:
 
 @LOST
 def test_a_rename_fails_right_after_a_failed_close(monkeypatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/good", b"good")
         _, handle = await make(fs, b"new", b"accepted")
@@ -591,13 +593,13 @@ def test_a_rename_fails_right_after_a_failed_close(monkeypatch) -> None:
         assert await client.read_bytes("/good") == b"good"
         await fs.rename(ROOT, 1, b"new", 1, b"failed", 0)
 
-    monkeypatch.setattr("nokv_fuse.files.table.IGNORED_S", 3600)
+    monkeypatch.setattr("nokv_fuse.files.open_files.IGNORED_S", 3600)
     run(test)
 
 
 @LOST
 def test_every_open_handle_reports_a_refused_publish_once() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, first = await make_limited(client, fs, 10)
         other = (await fs.open(ROOT, entry.node, os.O_RDWR)).handle
@@ -619,7 +621,7 @@ def test_every_open_handle_reports_a_refused_publish_once() -> None:
 def test_times_have_the_order_of_the_changes(ahead_s: int) -> None:
     """`make` compares them, also if the clock of the machine differs from that of the cluster."""
 
-    async def test(_: Cluster, __: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, __: AsyncClient, fs: LiveFilesystem) -> None:
         fs.requests.clock.wall_ns = lambda: time.time_ns() + ahead_s * 10**9
         source, handle = await make(fs, b"source")  # has the time of its CREATE
         await close(fs, handle)
@@ -633,7 +635,7 @@ def test_times_have_the_order_of_the_changes(ahead_s: int) -> None:
 
 
 def test_times_and_modes_travel_with_the_contents() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", b"hello")
         sent = len(cluster.commands)
         await fs.setattr(ROOT, entry.node, Changes(uid=5, gid=6), None)
@@ -655,7 +657,7 @@ def test_times_and_modes_travel_with_the_contents() -> None:
 
 
 def test_the_mode_of_a_new_file_counts_before_its_publish() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"f", flags=os.O_RDONLY)
         await fs.setattr(ROOT, entry.node, Changes(mode=0o666), None)
@@ -669,7 +671,7 @@ def test_the_mode_of_a_new_file_counts_before_its_publish() -> None:
 
 
 def test_an_access_list_replaces_an_unpublished_mode() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"f", b"a")
         await fs.setattr(ROOT, entry.node, Changes(mode=0o600), None)
@@ -685,7 +687,7 @@ def test_an_access_list_replaces_an_unpublished_mode() -> None:
 
 
 def test_access_lists_are_asked_for_only_where_there_are_some() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entries = ((1, 6, -1), (2, 7, 5), (4, 4, -1), (0x10, 7, -1), (0x20, 4, -1))
         acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in entries)
         await client.write_bytes("/f", b"")
@@ -707,7 +709,7 @@ def test_access_lists_are_asked_for_only_where_there_are_some() -> None:
 
 
 def test_chmod_of_a_published_file_takes_effect_at_once() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", b"hello")
         await fs.fsync(handle)
         await write(fs, handle, 0, b"J")
@@ -722,7 +724,7 @@ def test_chmod_of_a_published_file_takes_effect_at_once() -> None:
 
 
 def test_appends_of_several_nodes_do_not_overlap() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"log", flags=os.O_WRONLY | os.O_APPEND)
         for number in range(20):
@@ -742,7 +744,7 @@ def test_appends_of_several_nodes_do_not_overlap() -> None:
 def test_appended_lines_that_were_read_stay_where_they_are() -> None:
     """A program that follows a log reads each line once, also if two nodes append."""
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(fs, b"log")
         for number in range(5):
@@ -760,7 +762,7 @@ def test_appended_lines_that_were_read_stay_where_they_are() -> None:
 def test_the_first_append_is_sent_at_once_and_the_next_ones_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"log", flags=os.O_WRONLY | os.O_APPEND)
         await write(fs, handle, 0, b"one", append=True)
         while not any(isinstance(one.op, Publish) for one in cluster.commands):
@@ -778,7 +780,7 @@ def test_the_first_append_is_sent_at_once_and_the_next_ones_together(
 
 
 def test_a_truncation_spares_later_appends_of_other_nodes() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/log", b"yesterday")
         entry = await fs.lookup(ROOT, 1, b"log")
@@ -792,7 +794,7 @@ def test_a_truncation_spares_later_appends_of_other_nodes() -> None:
 
 @LOST
 def test_a_truncation_of_an_immutable_file_is_refused() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/f", b"a")
         await client.set_flags("/f", 1)
@@ -807,7 +809,7 @@ def test_a_truncation_of_an_immutable_file_is_refused() -> None:
 def test_a_large_file_needs_little_memory() -> None:
     size, piece = 8 * 1024 * 1024, 256 * 1024
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"f")
         rng = random.Random(1)
         data = rng.randbytes(size)
@@ -824,7 +826,7 @@ def test_a_large_file_needs_little_memory() -> None:
 
 
 def test_an_unlinked_open_file_lives_on() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", b"x" * 10_000)
         await fs.fsync(handle)
         await write(fs, handle, 5, b"unpublished")
@@ -848,7 +850,7 @@ def test_an_unlinked_open_file_lives_on() -> None:
 
 
 def test_a_file_that_is_unlinked_during_its_upload_lives_on() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del client
         _, handle = await make(fs, b"f", b"x" * 50_000)
         gate = cluster.store.hold("put")
@@ -865,7 +867,7 @@ def test_a_file_that_is_unlinked_during_its_upload_lives_on() -> None:
 
 
 def test_a_full_disk_refuses_writes_to_an_unlinked_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster, client
         entry, handle = await make(fs, b"f", b"before")
         await fs.unlink(ROOT, 1, b"f")
@@ -883,7 +885,7 @@ def test_a_full_disk_refuses_writes_to_an_unlinked_file(monkeypatch: pytest.Monk
 
 
 def test_a_replaced_open_file_lives_on() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, old = await make(fs, b"f", b"old")
         await fs.fsync(old)
@@ -901,7 +903,7 @@ def test_a_replaced_open_file_lives_on() -> None:
 
 @pytest.mark.allow_logs("session .* has ended")
 def test_open_files_continue_in_the_next_session() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         data = random.Random(1).randbytes(10_000)
         _, handle = await make(fs, b"f", data)
         await fs.fsync(handle)
@@ -919,7 +921,7 @@ def test_open_files_continue_in_the_next_session() -> None:
 @pytest.mark.parametrize("trashed", ["/d", "/d/f"])
 @LOST
 def test_a_writer_learns_that_its_file_came_back_without_its_writes(trashed: str) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.publish("/d", {"f": b"old"})
         directory = await fs.lookup(ROOT, 1, b"d")
@@ -938,7 +940,7 @@ def test_a_writer_learns_that_its_file_came_back_without_its_writes(trashed: str
 
 
 def test_sizes_beyond_the_limit_are_refused() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster, client
         entry, handle = await make(fs, b"f")
         with pytest.raises(FileTooLarge):
@@ -951,7 +953,7 @@ def test_sizes_beyond_the_limit_are_refused() -> None:
 
 @LOST
 def test_a_store_that_fails_is_an_input_output_error() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del client
         _, handle = await make(fs, b"f", b"x" * 50_000)
         cluster.store.fail("put", error=ObjectStoreDenied)
@@ -962,7 +964,7 @@ def test_a_store_that_fails_is_an_input_output_error() -> None:
 
 
 def test_a_sync_of_a_few_pages_does_not_wait_for_the_store() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"journal", b"x" * 10_000)
         gate = cluster.store.hold("put")
         await fs.fsync(handle)
@@ -979,7 +981,7 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
     known: dict[bytes, int] = {}
     dropped: list[bytes] = []
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
 
         await client.mkdir("/d")
@@ -1003,7 +1005,7 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_copy_of_a_range_moves_no_data() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         data = random.Random(1).randbytes(20_000)
         _, source = await make(fs, b"f", data)
         _, target = await make(fs, b"g", b"start")
@@ -1016,7 +1018,7 @@ def test_a_copy_of_a_range_moves_no_data() -> None:
 
 
 def test_the_kernel_copies_an_open_file_that_was_removed() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.write_bytes("/f", b"old")
         source = (await fs.open(ROOT, (await fs.lookup(ROOT, 1, b"f")).node, os.O_RDONLY)).handle
@@ -1030,7 +1032,7 @@ def test_the_kernel_copies_an_open_file_that_was_removed() -> None:
 
 
 def test_fallocate_lets_the_file_grow() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(fs, b"f", b"a")
         await fs.fallocate(handle, 1, 0, 9)
@@ -1048,7 +1050,7 @@ def test_fallocate_lets_the_file_grow() -> None:
 
 
 def test_holes_are_made_and_found() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         _, handle = await make(fs, b"f", b"x" * 20_000)
         await write(fs, handle, 5, b"y")
@@ -1079,7 +1081,7 @@ def test_holes_are_made_and_found() -> None:
 def test_a_hole_in_a_full_chunk() -> None:
     """Its map has to get smaller first."""
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         pieces = {10 * i: b"%04d" % i for i in range(EXTENTS_PER_CHUNK_MAX)}
         extents = tuple(Extent(at, len(data), data=data) for at, data in pieces.items())
@@ -1096,7 +1098,7 @@ def test_a_hole_in_a_full_chunk() -> None:
 
 
 def test_requests_wait_for_the_cluster_and_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"f", b"x" * 10_000)
         cluster.store.fail("put", times=2)
         leader, cluster.leader = cluster.leader, None
@@ -1115,7 +1117,7 @@ def test_requests_wait_for_the_cluster_and_the_store(monkeypatch: pytest.MonkeyP
 
 
 def test_requests_fail_after_the_wait() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del client
         cluster.leader = None
         with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
@@ -1126,7 +1128,7 @@ def test_requests_fail_after_the_wait() -> None:
 
 @pytest.mark.parametrize("flag", [InodeFlag.IMMUTABLE, InodeFlag.APPEND])
 def test_a_write_fails_at_once_if_the_open_file_has_got_a_flag(flag: InodeFlag) -> None:
-    async def test(_: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entry, handle = await make(fs, b"f", b"old")
         await fs.set_flags(ROOT, entry.node, flag)
         with pytest.raises(Immutable):
@@ -1140,7 +1142,7 @@ def test_a_write_fails_at_once_if_the_open_file_has_got_a_flag(flag: InodeFlag) 
 
 
 def test_df_counts_a_directory_that_was_rolled_back() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         await client.publish("/d", {"f": bytes(8192)})
         await client.snapshots.create("/d", "s")
         await client.rollback("/d", "s")
@@ -1152,7 +1154,7 @@ def test_df_counts_a_directory_that_was_rolled_back() -> None:
 
 
 def test_df_offers_no_more_than_the_disk_of_a_local_store(tmp_path: Path) -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         volume = replace(client.volume, kind="local", bucket=str(tmp_path))
         with mock.patch.object(type(client.core), "volume", volume):
@@ -1163,7 +1165,7 @@ def test_df_offers_no_more_than_the_disk_of_a_local_store(tmp_path: Path) -> Non
 
 
 def test_df_shows_the_quota_of_a_directory() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await client.mkdir("/d")
         await client.write_bytes("/d/f", b"x" * 4096)
@@ -1189,7 +1191,7 @@ def test_random_programs_read_what_they_wrote(seed: int, monkeypatch: pytest.Mon
     store fails.
     """
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         rng = random.Random(seed)
         expected = [b"", b""]
         nodes, handles = [], []
@@ -1248,7 +1250,7 @@ def test_programs_that_run_at_the_same_time(seed: int, monkeypatch: pytest.Monke
     """Each program owns a region of a file, and appends to a log that another mount appends to."""
     programs, region = 5, 4000
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, first = await make(fs, b"f")
         log, _ = await make(fs, b"log")

@@ -15,17 +15,17 @@ from nokv.client import AsyncClient, ClientConfig
 from nokv.errors import ObjectStoreDenied
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 
 MIB = 1 << 20
-Test = Callable[[Cluster, AsyncClient, Operations], Awaitable[None]]
+Test = Callable[[Cluster, AsyncClient, LiveFilesystem], Awaitable[None]]
 
 
 def run(test: Test, memory_bytes: int = 256 * MIB) -> None:
     async def main() -> None:
         config = ClientConfig(deadline_s=20.0, cache_bytes=0)
         async with client(1, config=config) as (cluster, fs):
-            operations = Operations(fs, memory=Memory(memory_bytes))
+            operations = LiveFilesystem(fs, memory=Memory(memory_bytes))
             await test(cluster, fs, operations)
             await operations.close()
             assert (operations.memory.written_bytes, operations.memory.block_bytes) == (0, 0)
@@ -47,7 +47,7 @@ def record(cluster: Cluster) -> list[int]:
     return lengths
 
 
-async def opened(client: AsyncClient, fs: Operations, data: bytes) -> int:
+async def opened(client: AsyncClient, fs: LiveFilesystem, data: bytes) -> int:
     """Publish a file and open it for reading."""
     await client.write_bytes("/f", data)
     entry = await fs.lookup(ROOT, 1, b"f")
@@ -57,7 +57,7 @@ async def opened(client: AsyncClient, fs: Operations, data: bytes) -> int:
 def test_a_sequential_reader_gets_whole_blocks_ahead() -> None:
     data = random.Random(1).randbytes(30 * MIB + 100)
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = await opened(client, fs, data)
         lengths = record(cluster)
         found = bytearray()
@@ -76,7 +76,7 @@ def test_a_sequential_reader_gets_whole_blocks_ahead() -> None:
 def test_random_reads_fetch_one_sub_block() -> None:
     data, rng = random.Random(2).randbytes(32 * MIB), random.Random(3)
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = await opened(client, fs, data)
         lengths = record(cluster)
         places = [rng.randrange(len(data) // 4096) * 4096 for _ in range(100)]
@@ -97,7 +97,7 @@ def test_processes_that_map_one_file_read_each_byte_once(piece: int) -> None:
     """
     data, rng = random.Random(4).randbytes(48 * MIB), random.Random(5)
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = await opened(client, fs, data)
         lengths = record(cluster)
         missing = set(range(len(data) // piece))
@@ -119,7 +119,7 @@ def test_processes_that_map_one_file_read_each_byte_once(piece: int) -> None:
 
 
 def test_a_new_generation_drops_what_was_read_ahead() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         handle = await opened(client, fs, b"a" * 12 * MIB)
         for offset in range(0, 4 * MIB, MIB):
@@ -134,7 +134,7 @@ def test_a_new_generation_drops_what_was_read_ahead() -> None:
 
 
 def test_an_error_ahead_concerns_only_who_reads_there() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = await opened(client, fs, bytes(12 * MIB))
         cluster.store.fail("get", 3, times=1, error=ObjectStoreDenied)
         for offset in range(0, 4 * MIB, MIB):
@@ -157,7 +157,7 @@ def test_an_error_ahead_concerns_only_who_reads_there() -> None:
 def test_many_files_share_the_memory(memory_bytes: int) -> None:
     size, piece = 2 * MIB, 128 * 1024
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         handle = await opened(client, fs, bytes(8 * MIB))
         most = 0

@@ -17,8 +17,8 @@ from tests.unit.fuse.test_top import mounted
 from nokv.client import AsyncClient
 from nokv.errors import Stale
 from nokv.types.commands import ReserveNames, TrimEvents
-from nokv_fuse.fs import trail
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live import path_history as trail
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes
 
 Change = Callable[[AsyncClient], Awaitable[object]]
@@ -100,7 +100,7 @@ async def accept(fs: AsyncClient) -> None:
     await fs.runs.accept((await fs.runs.start("/a/run")).name)
 
 
-async def look_up(fs: Operations, top: str) -> int:
+async def look_up(fs: LiveFilesystem, top: str) -> int:
     node = 1
     for name in LOG.removeprefix(top).strip("/").split("/"):
         node = (await fs.lookup(ROOT, node, name.encode())).node
@@ -111,7 +111,7 @@ def run(
     make: Change,
     change: Change,
     top: str,
-    test: Callable[[Operations, int, int], Awaitable[None]],
+    test: Callable[[LiveFilesystem, int, int], Awaitable[None]],
     *,
     looks: bool,
 ) -> None:
@@ -166,7 +166,7 @@ STATES = pytest.mark.parametrize(
 def test_a_writer_goes_on_after_a_removal(
     make: Change, top: str, change: Change, *, looks: bool
 ) -> None:
-    async def test(fs: Operations, node: int, handle: int) -> None:
+    async def test(fs: LiveFilesystem, node: int, handle: int) -> None:
         for offset in (3, 6):
             await write(fs, handle, offset, b"new")
             await fs.fsync(handle)
@@ -187,7 +187,7 @@ def test_a_writer_goes_on_after_a_removal(
 def test_a_writer_fails_after_a_replacement(
     make: Change, top: str, change: Change, *, looks: bool
 ) -> None:
-    async def test(fs: Operations, _: int, handle: int) -> None:
+    async def test(fs: LiveFilesystem, _: int, handle: int) -> None:
         await write(fs, handle, 3, b"new")
         with pytest.raises(Stale):
             await fs.fsync(handle)
@@ -198,7 +198,7 @@ def test_a_writer_fails_after_a_replacement(
 
 
 def test_attributes_of_a_removed_file_change_unless_its_name_may_be_meant() -> None:
-    async def test(_: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         own, handle = await create(fs, b"own", b"data")
         await fs.fsync(handle)
         await fs.unlink(ROOT, 1, b"own")
@@ -328,7 +328,7 @@ def test_a_rename_by_another_machine_hides_no_replacement(
 
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_a_replacement_is_reported_without_any_event() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.publish("/a", {"run/b/c/log": b"old"})
         handle = (await fs.open(ROOT, await look_up(fs, "/"), os.O_RDWR)).handle
         await rename_away(other)
@@ -396,7 +396,7 @@ async def remove_file_and_publish(fs: AsyncClient, path: str) -> None:
 @pytest.mark.parametrize("make", [plain, cloned])
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_no_way_to_move_a_file_hides_a_replacement(steps: str, end, make: Change) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         cluster.internal(ReserveNames())
         await other.mkdir("/a")
         await make(other)

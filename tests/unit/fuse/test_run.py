@@ -11,7 +11,8 @@ from tests.unit.client.loopback import cluster, served
 
 from nokv.client.connect import connect
 from nokv.errors import ConfigError
-from nokv_fuse.process.serve import Settings, run
+from nokv_fuse.process.serve import run
+from nokv_fuse.settings import Settings
 
 
 def test_a_mount_does_not_hide_its_own_files(

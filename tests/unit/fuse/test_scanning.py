@@ -12,7 +12,7 @@ from tests.unit.fuse.test_operations import ROOT, close, write
 from nokv.client import AsyncClient
 from nokv.errors import NotFound
 from nokv.types.reads import ReadDir
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import cache
 from nokv_fuse.values import Changes, Who
 
@@ -25,7 +25,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "PAGE_NS", 1 << 60)
 
 
-async def prepare(other: AsyncClient, fs: Operations) -> int:
+async def prepare(other: AsyncClient, fs: LiveFilesystem) -> int:
     """Create many files in a directory, and return its node."""
     await other.mkdir("/d")
     await other.bulk_create("/d", [b"%04d" % number for number in range(FILES)])
@@ -34,7 +34,7 @@ async def prepare(other: AsyncClient, fs: Operations) -> int:
 
 @pytest.mark.parametrize("who", [ROOT, USER])
 def test_names_in_order_are_read_in_pages(who: Who) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         directory, before = await prepare(other, fs), cluster.reads
         for number in range(FILES):
             entry = await fs.lookup(who, directory, b"%04d" % number)
@@ -48,7 +48,7 @@ def test_names_in_order_are_read_in_pages(who: Who) -> None:
 
 
 def test_attributes_in_order_are_read_in_pages() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         directory = await prepare(other, fs)
         await other.link("/d/0500", "/link")
         nodes = [(await fs.lookup(USER, directory, b"%04d" % n)).node for n in range(FILES)]
@@ -68,7 +68,7 @@ def test_attributes_in_order_are_read_in_pages() -> None:
 
 @pytest.mark.parametrize("renames", [False, True])
 def test_a_page_does_not_count_a_name_that_this_mount_has_removed(renames: bool) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         directory = await prepare(other, fs)
         await other.link("/d/0100", "/link")
@@ -84,7 +84,7 @@ def test_a_page_does_not_count_a_name_that_this_mount_has_removed(renames: bool)
 
 
 def test_single_names_cost_no_large_pages() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         directory, before = await prepare(other, fs), cluster.reads
         for number in (*range(0, FILES, 7), *range(FILES - 1, 0, -7)):
             await fs.lookup(ROOT, directory, b"%04d" % number)
@@ -95,7 +95,7 @@ def test_single_names_cost_no_large_pages() -> None:
 
 
 def test_a_page_does_not_hide_what_this_mount_changes() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         directory = await prepare(other, fs)
         for number in range(30):

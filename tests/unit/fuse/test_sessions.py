@@ -15,7 +15,7 @@ from nokv.client import AsyncClient
 from nokv.errors import ObjectMissing, Stale
 from nokv.types.commands import Atomic, Publish
 from nokv_fuse.bindings.metrics import Metrics
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 
 pytestmark = pytest.mark.allow_logs("session .* has ended")
 
@@ -25,7 +25,7 @@ DATA = random.Random(1).randbytes(50_000)
 def test_a_read_continues_in_the_next_session() -> None:
     """Its objects may be gone by then, because nothing kept them any more."""
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"f", DATA)
         await fs.fsync(handle)
         gate = cluster.store.hold("get")
@@ -41,7 +41,7 @@ def test_a_read_continues_in_the_next_session() -> None:
 
 
 def test_an_upload_is_repeated_in_the_next_session() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"f", DATA)
         gate = cluster.store.hold("put")
         syncing = asyncio.ensure_future(fs.fsync(handle))
@@ -56,7 +56,7 @@ def test_an_upload_is_repeated_in_the_next_session() -> None:
 
 
 def test_a_read_waits_for_the_store() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del client
         _, handle = await make(fs, b"f", DATA)
         await fs.fsync(handle)
@@ -68,7 +68,7 @@ def test_a_read_waits_for_the_store() -> None:
 
 @pytest.mark.allow_logs("f is damaged")
 def test_a_damaged_object_is_counted() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del client
         _, handle = await make(fs, b"f", DATA * 100)
         await fs.fsync(handle)
@@ -83,7 +83,7 @@ def test_a_damaged_object_is_counted() -> None:
 def test_a_read_gives_up_although_an_attempt_hangs() -> None:
     """So does the one with which the kernel repeats it."""
 
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         await client.write_bytes("/f", DATA * 100)
         node = (await fs.lookup(ROOT, 1, b"f")).node
         handle = (await fs.open(ROOT, node, os.O_RDONLY)).handle
@@ -99,7 +99,7 @@ def test_a_read_gives_up_although_an_attempt_hangs() -> None:
 
 
 def test_what_the_old_session_has_published_is_not_published_again() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"log", flags=os.O_WRONLY | os.O_APPEND)
         session = await client.session_id()
         cluster.faults = [Fault.CUT_AFTER]
@@ -119,7 +119,7 @@ def test_what_the_old_session_has_published_is_not_published_again() -> None:
 
 
 def test_a_file_without_a_name_outlives_its_session_as_long_as_its_objects() -> None:
-    async def test(cluster: Cluster, client: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         _, handle = await make(fs, b"f", DATA * 100)
         await fs.fsync(handle)
         assert await fs.read(handle, 0, 9) == DATA[:9]

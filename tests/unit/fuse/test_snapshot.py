@@ -15,12 +15,12 @@ from tests.unit.fuse.test_top import read
 from nokv.client import AsyncClient
 from nokv.errors import NotADirectory, PermissionDenied, ReadOnly, SnapshotGone
 from nokv.types.locks import LockKind
-from nokv_fuse.fs.operations import FOREVER_S, Operations
-from nokv_fuse.fs.top import find_in_snapshot
-from nokv_fuse.process.lease import LEASE_S, kept, renew
-from nokv_fuse.values import FOPEN_KEEP_CACHE, Changes, Lock
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_in_snapshot
+from nokv_fuse.snapshot.lease import LEASE_S, leased, renew
+from nokv_fuse.values import FOPEN_KEEP_CACHE, FOREVER_S, Changes, Lock
 
-Test = Callable[[AsyncClient, Operations], Awaitable[None]]
+Test = Callable[[AsyncClient, LiveFilesystem], Awaitable[None]]
 
 
 def run(test: Test) -> None:
@@ -36,7 +36,7 @@ def run(test: Test) -> None:
             await fs.write_bytes("/a/f", b"new")
             await fs.remove_tree("/a/d")
             await fs.remove_tree("/a/clone")
-            operations = Operations(fs, await find_in_snapshot(fs, "s", "/"))
+            operations = LiveFilesystem(fs, await find_in_snapshot(fs, "s", "/"))
             await test(fs, operations)
             await operations.close()
 
@@ -44,11 +44,11 @@ def run(test: Test) -> None:
 
 
 def test_a_snapshot_shows_the_old_state() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         assert await names(fs) == [b".", b"..", b"clone", b"d", b"f"]
         assert await read(fs, b"f") == (b"old" * 3000)[:100]
         assert await read(fs, b"d", b"g") == await read(fs, b"clone", b"g") == b"below"
-        below = Operations(client, await find_in_snapshot(client, "s", "/a/d"))
+        below = LiveFilesystem(client, await find_in_snapshot(client, "s", "/a/d"))
         assert await read(below, b"g") == b"below"
         with pytest.raises(NotADirectory):
             await find_in_snapshot(client, "s", "/a/f")
@@ -59,7 +59,7 @@ def test_a_snapshot_shows_the_old_state() -> None:
 
 
 def test_the_kernel_may_keep_everything() -> None:
-    async def test(_: AsyncClient, fs: Operations) -> None:
+    async def test(_: AsyncClient, fs: LiveFilesystem) -> None:
         entry = await fs.lookup(ROOT, 1, b"f")
         assert entry.valid_s == FOREVER_S
         for expected in (0, FOPEN_KEEP_CACHE):
@@ -71,8 +71,8 @@ def test_the_kernel_may_keep_everything() -> None:
 
 
 def test_files_differ_from_those_of_the_live_tree_and_of_clones() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
-        live = Operations(client)
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
+        live = LiveFilesystem(client)
         directory = (await live.lookup(ROOT, 1, b"a")).node
         found = {(await live.lookup(ROOT, directory, b"f")).ino}
         found.add((await fs.lookup(ROOT, 1, b"f")).ino)
@@ -80,14 +80,14 @@ def test_files_differ_from_those_of_the_live_tree_and_of_clones() -> None:
             directory = (await fs.lookup(ROOT, 1, name)).node
             found.add((await fs.lookup(ROOT, directory, b"g")).ino)
         assert len(found) == 4
-        again = Operations(client, await find_in_snapshot(client, "s", "/"))
+        again = LiveFilesystem(client, await find_in_snapshot(client, "s", "/"))
         assert (await again.lookup(ROOT, 1, b"f")).ino in found
 
     run(test)
 
 
 def test_nothing_can_be_changed() -> None:
-    async def test(_: AsyncClient, fs: Operations) -> None:
+    async def test(_: AsyncClient, fs: LiveFilesystem) -> None:
         file = (await fs.lookup(ROOT, 1, b"f")).node
         handle = (await fs.open(ROOT, file, os.O_RDONLY)).handle
         for change in (
@@ -117,11 +117,11 @@ def test_nothing_can_be_changed() -> None:
 
 
 def test_permissions_are_those_of_the_snapshot() -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         await client.chmod("/a/f", 0o600)
         await client.snapshots.create("/a", "closed")
         await client.chmod("/a/f", 0o644)
-        fs = Operations(client, await find_in_snapshot(client, "closed", "/"))
+        fs = LiveFilesystem(client, await find_in_snapshot(client, "closed", "/"))
         file = (await fs.lookup(USER, 1, b"f")).node
         with pytest.raises(PermissionDenied):
             await fs.open(USER, file, os.O_RDONLY)
@@ -130,11 +130,11 @@ def test_permissions_are_those_of_the_snapshot() -> None:
 
 
 def test_the_mount_renews_the_lease() -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         for name, ttl_s in (("short", 60.0), ("long", 5 * LEASE_S), ("held", None)):
             await client.snapshots.create("/a", name, ttl_s=ttl_s, hold=ttl_s is None)
             snapshot = await client.snapshots.get(name)
-            async with kept(client, snapshot):
+            async with leased(client, snapshot):
                 left_s = (await client.snapshots.get(name)).left_s
             if ttl_s is None:
                 assert left_s is None
@@ -146,7 +146,7 @@ def test_the_mount_renews_the_lease() -> None:
 
 
 def test_a_snapshot_that_has_ended() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         file = (await fs.lookup(ROOT, 1, b"f")).node
         snapshot = await client.snapshots.get("s")
         await client.snapshots.delete("s")

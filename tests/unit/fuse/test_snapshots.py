@@ -17,10 +17,10 @@ from nokv.client.cluster.options import Options
 from nokv.client.paths import components
 from nokv_fuse.bindings.direct import Binding
 from nokv_fuse.cluster import Requests
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.snapshots import LIST, SnapshotDirectory
-from nokv_fuse.fs.top import find_top
 from nokv_fuse.kernel.protocol import HEADER, Opcode
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_top
+from nokv_fuse.snapshot.dot_nokv import LIST, SnapshotDirectory
 from nokv_fuse.values import Who
 
 NUMBER = struct.Struct("<Q")
@@ -29,7 +29,7 @@ NUMBER = struct.Struct("<Q")
 class Kernel:
     """Sends one request at a time."""
 
-    def __init__(self, binding_to: Operations, snapshots: SnapshotDirectory) -> None:
+    def __init__(self, binding_to: LiveFilesystem, snapshots: SnapshotDirectory) -> None:
         self.binding = Binding(binding_to, self.take, snapshots)
         self.reply: asyncio.Future[tuple[bytes, int]]
         self.sent = 0
@@ -67,7 +67,7 @@ class Kernel:
         return data
 
 
-Test = Callable[[AsyncClient, Operations, SnapshotDirectory, Kernel], Awaitable[None]]
+Test = Callable[[AsyncClient, LiveFilesystem, SnapshotDirectory, Kernel], Awaitable[None]]
 
 
 def run(test: Test) -> None:
@@ -82,8 +82,8 @@ def run(test: Test) -> None:
                 await fs.snapshots.create(path, name)
             await fs.write_bytes("/a/d/f", b"new")
             top = await find_top(Requests(fs.core, Options(60.0)), components("/a/"))
-            live = Operations(fs, top)
-            snapshots = SnapshotDirectory(fs, live, b"/a", 60.0)
+            live = LiveFilesystem(fs, top)
+            snapshots = SnapshotDirectory(fs, live, live)
             kernel = Kernel(live, snapshots)
             await test(fs, live, snapshots, kernel)
             await kernel.binding.finish()
@@ -94,7 +94,7 @@ def run(test: Test) -> None:
 
 def test_snapshots_are_directories() -> None:
     async def test(
-        client: AsyncClient, live: Operations, snapshots: SnapshotDirectory, kernel: Kernel
+        client: AsyncClient, live: LiveFilesystem, snapshots: SnapshotDirectory, kernel: Kernel
     ) -> None:
         assert await kernel.read(b".nokv/snapshots/top/d/f") == b"old"
         assert await kernel.read(b".nokv/snapshots/below/f") == b"old"
@@ -137,7 +137,7 @@ def test_the_snapshots_of_a_closed_directory_are_hidden() -> None:
 
 
 def test_a_name_that_would_be_hidden_is_refused() -> None:
-    async def test(client: AsyncClient, live: Operations, _: object, kernel: Kernel) -> None:
+    async def test(client: AsyncClient, live: LiveFilesystem, _: object, kernel: Kernel) -> None:
         directory = await kernel.walk(b"d")
         for opcode, node, body in (
             (Opcode.RENAME, 1, NUMBER.pack(1) + b"d\0.nokv\0"),

@@ -11,7 +11,7 @@ from tests.unit.fuse.test_operations import ROOT, close, make, write
 
 from nokv.types.formats import CTIME_FORMAT, FOREIGN_FORMAT, STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes
 
 CALLS = {
@@ -24,7 +24,7 @@ CALLS = {
 }
 
 
-async def times(fs: Operations) -> tuple[int, int, int]:
+async def times(fs: LiveFilesystem) -> tuple[int, int, int]:
     attr = (await fs.lookup(ROOT, 1, b"f")).attr
     return attr.atime_ns, attr.mtime_ns, attr.ctime_ns
 
@@ -37,7 +37,7 @@ async def times(fs: Operations) -> tuple[int, int, int]:
 def test_times_after_a_close(state_format: int, calls: str, *, is_new: bool) -> None:
     async def main() -> None:
         async with cluster(1, state_format=state_format) as running, running.connect() as client:
-            writer, other = Operations(client), Operations(client)
+            writer, other = LiveFilesystem(client), LiveFilesystem(client)
             entry, handle = await make(writer, b"f", b"" if is_new else b"old")
             if not is_new:
                 await close(writer, handle)

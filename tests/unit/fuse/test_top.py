@@ -15,15 +15,15 @@ from nokv.client.cluster.options import Options
 from nokv.client.paths import components
 from nokv.errors import NotADirectory, NotFound, Stale
 from nokv_fuse.cluster import Requests
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.top import find_top
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_top
 
-Test = Callable[[AsyncClient, Operations], Awaitable[None]]
+Test = Callable[[AsyncClient, LiveFilesystem], Awaitable[None]]
 
 
-async def mounted(fs: AsyncClient, path: str, **options: float) -> Operations:
+async def mounted(fs: AsyncClient, path: str, **options: float) -> LiveFilesystem:
     top = await find_top(Requests(fs.core, Options(60.0)), components(path))
-    return Operations(fs, top, **options)
+    return LiveFilesystem(fs, top, **options)
 
 
 def run(test: Test) -> None:
@@ -41,7 +41,7 @@ def run(test: Test) -> None:
     asyncio.run(main())
 
 
-async def read(fs: Operations, *path: bytes) -> bytes:
+async def read(fs: LiveFilesystem, *path: bytes) -> bytes:
     """Look a path up, and read the file."""
     node = 1
     for name in path:
@@ -53,7 +53,7 @@ async def read(fs: Operations, *path: bytes) -> bytes:
 
 
 def test_only_the_directory_is_visible() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         assert await names(fs) == [b".", b"..", b"d", b"f"]
         assert await read(fs, b"d", b"g") == b"below"
         _, handle = await make(fs, b"new", b"written")
@@ -67,7 +67,7 @@ def test_only_the_directory_is_visible() -> None:
 
 
 def test_the_directory_may_be_in_a_clone() -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         await client.clone("/a", "/b")
         fs = await mounted(client, "/b/top")
         _, handle = await make(fs, b"new", b"in the clone")
@@ -80,7 +80,7 @@ def test_the_directory_may_be_in_a_clone() -> None:
 
 
 def test_the_mount_stays_with_a_renamed_directory() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         await client.rename("/a", "/moved")
         await client.rename("/moved/top", "/elsewhere")
         await fs.follow_top()
@@ -114,7 +114,7 @@ async def remove_and_make_again(client: AsyncClient) -> None:
 def test_the_mount_goes_on_with_the_directory_that_replaces_its_root(
     replace: Callable[[AsyncClient], Awaitable[None]],
 ) -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         assert await read(fs, b"f") == b"old"
         for _ in range(2):
             await replace(client)
@@ -134,7 +134,7 @@ def test_the_mount_goes_on_with_the_directory_that_replaces_its_root(
 def test_a_writer_learns_that_the_root_of_the_mount_was_replaced(
     replace: Callable[[AsyncClient], Awaitable[None]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = (await fs.open(ROOT, (await fs.lookup(ROOT, 1, b"f")).node, os.O_WRONLY)).handle
         await replace(client)
         await fs.follow_top()
@@ -149,7 +149,7 @@ def test_a_writer_learns_that_the_root_of_the_mount_was_replaced(
 
 
 def test_the_mount_leaves_a_clone_that_was_moved_to_the_trash() -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         await client.clone("/a/top", "/b")
         fs = await mounted(client, "/b")
         await client.publish("/b", {"f": b"new"}, mode="replace", trash=True)
@@ -165,19 +165,19 @@ def test_the_mount_leaves_a_clone_that_was_moved_to_the_trash() -> None:
 @pytest.mark.parametrize("gone", ["/w", "/w/inner"])
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_a_writer_learns_that_its_workspace_went_to_the_trash(top: str, gone: str) -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         await client.workspaces.create("/w")
         await client.workspaces.create("/w/inner")
         await client.mkdir("/w/inner/d")
         found = await find_top(Requests(client.core, Options(5)), components(top or "/"))
-        fs, node = Operations(client, top=found, valid_s=0), 1
+        fs, node = LiveFilesystem(client, top=found, valid_s=0), 1
         for name in () if top else (b"w", b"inner", b"d"):
             node = (await fs.lookup(ROOT, node, name)).node
         handle = (await fs.create(ROOT, node, b"log", 0o644, 0, os.O_WRONLY))[1].handle
         await write(fs, handle, 0, b"one")
         await fs.fsync(handle)
         await client.publish(gone, {}, "replace", trash=True)
-        assert not fs.is_idle(handle)
+        assert not fs.flush_at_once(handle)
         for store in (fs.fsync(handle), fs.flush(handle, 0)):
             with pytest.raises(Stale):
                 await store
@@ -187,7 +187,7 @@ def test_a_writer_learns_that_its_workspace_went_to_the_trash(top: str, gone: st
 
 
 def test_the_space_of_a_mount_is_limited_by_all_quotas_above() -> None:
-    async def test(client: AsyncClient, fs: Operations) -> None:
+    async def test(client: AsyncClient, fs: LiveFilesystem) -> None:
         await client.set_quota("/a/top", size_bytes=1 << 30, entries=50)
         await client.set_quota("/a", size_bytes=1 << 20)
         space = await fs.statfs(ROOT, 1)
@@ -197,7 +197,7 @@ def test_the_space_of_a_mount_is_limited_by_all_quotas_above() -> None:
 
 
 def test_what_cannot_be_mounted() -> None:
-    async def test(client: AsyncClient, _: Operations) -> None:
+    async def test(client: AsyncClient, _: LiveFilesystem) -> None:
         with pytest.raises(NotADirectory, match="/a/top/f"):
             await mounted(client, "/a/top/f")
         with pytest.raises(NotFound):

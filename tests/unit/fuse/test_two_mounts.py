@@ -13,7 +13,7 @@ from tests.unit.fuse.test_operations import ROOT, close, write
 
 from nokv.errors import NotFound, Stale
 from nokv.types.values import FileType
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes, Entry
 
 NAMES = (b"a", b"b", b"c")
@@ -28,7 +28,7 @@ def until_s(entry: Entry) -> float:
 class Kernel:
     """The kernel in front of one mount: it uses names that it knows, and looks up again once."""
 
-    def __init__(self, operations: Operations) -> None:
+    def __init__(self, operations: LiveFilesystem) -> None:
         self.fs = operations
         self.known: dict[bytes, tuple[int, float]] = {}
         """Nodes, and until when they may be used."""
@@ -67,7 +67,7 @@ class Kernel:
 def test_what_one_mount_closes_the_other_one_opens(seed: int) -> None:
     async def main() -> None:
         async with client(1) as (cluster, one), cluster.connect() as other:
-            kernels = [Kernel(Operations(fs)) for fs in (one, other)]
+            kernels = [Kernel(LiveFilesystem(fs)) for fs in (one, other)]
             rng = random.Random(seed)
             expected: dict[bytes, bytes] = {}
             for _ in range(250):
@@ -132,7 +132,7 @@ def test_what_one_mount_closes_the_other_one_opens(seed: int) -> None:
 class Walker:
     """The kernel's walk through directories: each name is valid for a while."""
 
-    def __init__(self, operations: Operations) -> None:
+    def __init__(self, operations: LiveFilesystem) -> None:
         self.fs = operations
         self.known: dict[tuple[int, bytes], tuple[int, float]] = {}
 
@@ -165,7 +165,7 @@ class Walker:
 def test_files_below_directories_that_others_rename(seed: int) -> None:
     async def main() -> None:
         async with client(1) as (_, fs):
-            walker, rng = Walker(Operations(fs)), random.Random(seed)
+            walker, rng = Walker(LiveFilesystem(fs)), random.Random(seed)
             tree = {"a": {"x": b"0"}, "b": {"x": b"1"}, "c": {"x": b"2"}}
             for name, files in tree.items():
                 await fs.mkdir(f"/{name}")
@@ -201,7 +201,7 @@ def test_a_link_that_leads_elsewhere_is_looked_up_again(how: str) -> None:
 
     async def main() -> None:
         async with client(1) as (cluster, one), cluster.connect() as fs:
-            here = Operations(one)
+            here = LiveFilesystem(one)
             await fs.symlink("old", "/now")
             await fs.symlink("new", "/next")
             node = (await here.lookup(ROOT, 1, b"now")).node
@@ -229,7 +229,7 @@ def test_a_link_that_leads_elsewhere_is_looked_up_again(how: str) -> None:
 def test_a_truncation_reaches_the_open_file_of_the_other_mount() -> None:
     async def main() -> None:
         async with client(1) as (cluster, one), cluster.connect() as other:
-            here, there = Operations(one, valid_s=0.0), Operations(other)
+            here, there = LiveFilesystem(one, valid_s=0.0), LiveFilesystem(other)
             entry, opened = await here.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
             await write(here, opened.handle, 0, b"0123456789")
             await here.fsync(opened.handle)
@@ -246,7 +246,7 @@ def test_a_truncation_reaches_the_open_file_of_the_other_mount() -> None:
 def test_a_truncation_removes_what_the_other_mount_has_just_stored() -> None:
     async def main() -> None:
         async with client(1) as (cluster, one), cluster.connect() as other:
-            here = Operations(one)
+            here = LiveFilesystem(one)
             entry, opened = await here.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
             await here.fsync(opened.handle)
             await other.write_bytes("/f", b"0123456789")

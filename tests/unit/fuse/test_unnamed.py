@@ -15,14 +15,14 @@ from nokv.client import AsyncClient
 from nokv.errors import AlreadyExists, NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.mounts import PATH_XATTR
 from nokv.types.locks import LockKind
-from nokv_fuse.fs.operations import Operations
+from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes, Lock
 
 MIB = 1 << 20
 
 
 def test_a_file_appears_with_all_its_contents() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         await other.write_bytes("/taken", b"")
         commands = len(cluster.commands)
         entry, opened = await fs.create_unnamed(USER, 1, 0o666, 0o022, os.O_RDWR)
@@ -54,7 +54,7 @@ def test_a_file_appears_with_all_its_contents() -> None:
 
 @pytest.mark.parametrize("name", [b"f", b"taken"])
 def test_writes_during_a_link_are_kept(name: bytes) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.write_bytes("/taken", b"")
         entry, opened = await fs.create_unnamed(ROOT, 1, 0o600, 0, os.O_RDWR)
@@ -77,7 +77,7 @@ def test_writes_during_a_link_are_kept(name: bytes) -> None:
 
 
 def test_a_file_without_a_name_ends_with_its_last_close() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster, other
         entry, opened = await fs.create_unnamed(ROOT, 1, 0o600, 0, os.O_RDWR)
         again = (await fs.open(ROOT, entry.node, os.O_RDWR)).handle  # through /proc/self/fd
@@ -95,7 +95,7 @@ def test_a_file_without_a_name_ends_with_its_last_close() -> None:
 @pytest.mark.parametrize("earlier", [0, 1])
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_writes_to_a_directory_that_was_rolled_back_fail(earlier: int) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         await other.mkdir("/d/below", parents=True)
         for name in ("/d/a", "/d/below/b"):
@@ -130,7 +130,7 @@ def test_writes_to_a_directory_that_was_rolled_back_fail(earlier: int) -> None:
 @pytest.mark.parametrize("size", [5000, 5 * MIB])
 @pytest.mark.parametrize("change", ["fsync", "flush", "other"])
 def test_a_changed_file_remains_readable_if_another_machine_removes_it(change, size) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, opened = await fs.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
         data = os.urandom(size)
@@ -151,7 +151,7 @@ def test_a_changed_file_remains_readable_if_another_machine_removes_it(change, s
 @pytest.mark.parametrize("is_name_cached", [False, True])
 @pytest.mark.allow_logs("changes of .* were lost")
 def test_a_file_that_is_back_from_the_trash_stores_writes(is_name_cached: bool) -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         old, held = await fs.create(ROOT, 1, b"f", 0o644, 0, os.O_RDWR)
         await write(fs, held.handle, 0, b"before")
@@ -176,7 +176,7 @@ def test_a_file_that_is_back_from_the_trash_stores_writes(is_name_cached: bool) 
 
 
 def test_a_command_sees_what_programs_have_written() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, opened = await fs.create(ROOT, 1, b"f", 0o600, 0, os.O_RDWR)
         await write(fs, opened.handle, 0, b"data")
@@ -189,7 +189,7 @@ def test_a_command_sees_what_programs_have_written() -> None:
 
 
 def test_a_file_without_a_name_waits_for_no_shard() -> None:
-    async def test(cluster: Cluster, other: AsyncClient, fs: Operations) -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster, other
         entry, opened = await fs.create_unnamed(ROOT, 1, 0o600, 0, os.O_RDWR)
         await write(fs, opened.handle, 0, b"data")

@@ -224,9 +224,11 @@ def _mount(options: argparse.Namespace) -> int:
 
     from nokv.mounts import check, check_absent_names
     from nokv.wire.address import is_loopback, parse_address
-    from nokv_fuse.fs.operations import VALID_S
-    from nokv_fuse.process.link import split
-    from nokv_fuse.process.serve import LOG_FORMAT, Settings, avoid, limits_of, run
+    from nokv_fuse.live.context import VALID_S
+    from nokv_fuse.process.keeper_channel import split
+    from nokv_fuse.process.serve import LOG_FORMAT, run
+    from nokv_fuse.process.startup_checks import avoid
+    from nokv_fuse.settings import Settings, limits_of
 
     check_memory(options.memory)
     if options.metrics and not is_loopback(parse_address(options.metrics)[0]):
@@ -285,8 +287,8 @@ def _mount(options: argparse.Namespace) -> int:
     )
     _keep_keys(directory)
     avoid(directory)  # for the keeper and its successors too
-    link = split(directory, started) if options.binding == "direct" else None
-    if uvloop.run(run(connecting, source, directory, ready, how, link)):
+    channel = split(directory, started) if options.binding == "direct" else None
+    if uvloop.run(run(connecting, source, directory, ready, how, channel)):
         sys.stderr.write(f"nokv: some changes of {output.shown(options.subdir)} were lost\n")
         return EXIT_FAILED
     return 0
@@ -537,7 +539,7 @@ def _report_loss(options: argparse.Namespace, mounted: Mounted, cause: str) -> i
 
 async def _is_incomplete(options: argparse.Namespace, mounted: Mounted, path: str) -> bool:
     from nokv.client.inner import at
-    from nokv_fuse.process.workspace import is_incomplete
+    from nokv_fuse.writeback.workspace import is_incomplete
 
     assert mounted.written is not None
     async with connect_to(options, options.timeout, caller=Caller()) as fs:

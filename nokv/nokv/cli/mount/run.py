@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
     from nokv.client import AsyncClient, Difference
     from nokv.client.inner import Run
-    from nokv_fuse.process.private import Program
+    from nokv_fuse.process.mount_namespace import Program
 
 WRITE_BACK_ENV: Final = "NOKV_WRITE_BACK"
 
@@ -350,7 +350,7 @@ def _begin(options: argparse.Namespace) -> int:
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
         raise ConfigError(message, hint="pip install 'nokv[mount]'") from None
-    from nokv_fuse.process.private import Program
+    from nokv_fuse.process.mount_namespace import Program
 
     options.cache_metadata = caches_metadata(options)
     options.wants_write_back = is_on(WRITE_BACK_ENV) or options.write_back
@@ -429,7 +429,7 @@ def _place(on: str, here: mount_paths.Place | None) -> Place:
 
 async def _work(program: Program, options: argparse.Namespace, place: Place) -> int:
     """Make the copy, run the program in it, and show what it changed."""
-    from nokv_fuse.process.serve import limits_of
+    from nokv_fuse.settings import limits_of
 
     limits = {"umask": own_umask()}
     serving = limits_of(WAIT_S, write_back=options.wants_write_back)
@@ -498,7 +498,7 @@ async def _merge_at_end(fs: AsyncClient, run: Run, options: argparse.Namespace) 
 
 async def _writes_back(mount: AsyncClient, options: argparse.Namespace) -> bool:
     """Return whether the mount writes back. Only the option insists on it, not the variable."""
-    from nokv_fuse.process.workspace import too_old
+    from nokv_fuse.writeback.workspace import too_old
 
     if options.wants_write_back and not await mount.core.speaks(WRITE_BACK_FORMAT):
         if options.write_back:
@@ -541,9 +541,10 @@ async def _serve(
     """
     from nokv.client.inner import Options, components
     from nokv_fuse.cluster import Requests
-    from nokv_fuse.fs.top import Cover, find_top
     from nokv_fuse.kernel.device import Device
-    from nokv_fuse.process.serve import Settings, answer, with_token
+    from nokv_fuse.live.mount_root import Cover, find_top
+    from nokv_fuse.process.serve import answer
+    from nokv_fuse.settings import Settings, with_token
 
     requests = Requests(mount.core, Options(WAIT_S))
     cover, copy = None, components(run.copy)
@@ -583,7 +584,7 @@ async def _serve(
         if not answering.done():
             _say("processes of the command go on without the copy")
             device.stop()
-        return code, bool((await answering).table.shared.losses)
+        return code, bool((await answering).live.table.shared.losses)
     finally:
         renewing.cancel()
         for number in SIGNALS:

@@ -19,7 +19,7 @@ from nokv.cli.arguments import add_flag, filled
 from nokv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
-    from nokv_fuse.bindings.metrics import Stats, WriteBackStats
+    from nokv_fuse.stats import Stats, WriteBackStats
 
 ANSWER_S: Final = 5.0
 """A mount that does not answer for this long hangs."""
@@ -75,7 +75,7 @@ def read(directory: str) -> Stats:
         Unavailable: the mount's process has died, or does not answer.
     """
     from nokv.mounts import DIED, FILESYSTEM, STATS_XATTR, mount_table, real_path
-    from nokv_fuse.bindings.metrics import Stats
+    from nokv_fuse.stats import Stats
 
     found: list[bytes | OSError] = []
 

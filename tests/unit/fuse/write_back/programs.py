@@ -1,4 +1,4 @@
-"""System calls by path on `Operations`, and the tree that the cluster has."""
+"""System calls by path on a `Filesystem`, and the tree that the cluster has."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from nokv.types.reads import ReadDir
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.write_back import GetWriteBack
 from nokv_fuse.cluster import Requests
-from nokv_fuse.fs.operations import Operations
-from nokv_fuse.fs.top import find_top
+from nokv_fuse.filesystem import Filesystem
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import find_top
 from nokv_fuse.values import Changes, Entry, Who, os_error
+from nokv_fuse.writeback.filesystem import WriteBackFilesystem
 
 DIRECTORY, REGULAR = FileType.DIRECTORY, FileType.REGULAR
 
@@ -51,9 +53,10 @@ def delegation(cluster: Cluster, top: str) -> Any:
 class Program:
     """Does what the kernel does for a program, but caches nothing."""
 
-    def __init__(self, fs: Operations) -> None:
+    def __init__(self, fs: Filesystem) -> None:
         self.fs, self.who = fs, ROOT
-        self.journal: Any = fs.journal
+        self.journal: Any = fs.journal if fs.writes_back else None
+        self.live: Any = fs.live if fs.writes_back else fs
         self._given: list[int] = []
 
     def _node(self, entry: Entry) -> int:
@@ -62,8 +65,8 @@ class Program:
 
     def forget(self) -> None:
         """Forget the nodes that no handle uses."""
-        opened = [self.fs.nodes.get(one.node) for one in self.fs.table.handles.values()]
-        used = {one.id for node in opened for one in (node, *self.fs.nodes.directories(node))}
+        opened = [self.live.nodes.get(one.node) for one in self.live.table.handles.values()]
+        used = {one.id for node in opened for one in (node, *self.live.nodes.directories(node))}
         for node in self._given:
             if node not in used:
                 self.fs.forget(node, 1)
@@ -176,10 +179,13 @@ class Program:
 
 
 @asynccontextmanager
-async def mounted(fs: AsyncClient, path: str, **how: Any) -> AsyncIterator[Program]:
+async def mounted(
+    fs: AsyncClient, path: str, *, write_back: bool = True, **how: Any
+) -> AsyncIterator[Program]:
     """Show a directory, by default with write-back."""
     top = await find_top(Requests(fs.core, Options(20.0)), components(path))
-    operations = Operations(fs, top, **({"write_back": True, "wait_s": 20.0} | how))
+    live = LiveFilesystem(fs, top, **({"wait_s": 20.0} | how))
+    operations = WriteBackFilesystem(live) if write_back else live
     try:
         yield Program(operations)
     finally:

@@ -15,9 +15,10 @@ from tests.unit.fuse.write_back.programs import Program, committed, delegation, 
 from nokv.server.net.rpc import Call
 from nokv.types.locks import LockKind
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.values import Changes, Lock, Who
-from nokv_fuse.writeback import batch, journal
+from nokv_fuse.writeback import batch
+from nokv_fuse.writeback import commit_journal as journal
 
 SIZES = 1, 100, 5000, 70_000
 TURNS = 0, 0, 3, 30
@@ -188,8 +189,8 @@ async def compete(seed: int, steps: int, patch: pytest.MonkeyPatch) -> None:
                 for n, one in enumerate(writers):
                     one.p.who = Who(0, 0, n + 1)
                     group.create_task(one.run(steps))
-        assert (p.fs.memory.written_bytes, p.fs.table.shared.losses) == (0, 0)
-        assert not p.fs.table.files
+        assert (p.live.memory.written_bytes, p.live.table.shared.losses) == (0, 0)
+        assert not p.live.table.files
         assert not delegation(cluster, "/w").is_incomplete
         assert await other.read_bytes("/w/log") == log.content
         names = {path: content for one in writers for path, content in one.names.items()}

@@ -26,7 +26,9 @@ from nokv.client import AsyncClient
 from nokv.types.commands import TIME_NOW
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST
 from nokv_fuse.values import Changes
-from nokv_fuse.writeback import batch, journal, loading
+from nokv_fuse.writeback import batch
+from nokv_fuse.writeback import commit_journal as journal
+from nokv_fuse.writeback import overlay_loader as loading
 
 MODES = 0o777, 0o777, 0o755, 0o700, 0o2777, 0o1777, 0o6775, 0o444
 SIZES = 1, 10, 100, 3000, 5000, 70_000, 300_000
@@ -100,7 +102,7 @@ class Pair:
                 "write": (12, lambda p, h: p.write(h, offset, data)),
                 "append": (4, lambda p, h: p.write(h, 0, data, append=True)),
                 "read": (5, Program.read),
-                "fstat": (2, lambda p, h: p.attr(p.fs.table.handles[h].node)),
+                "fstat": (2, lambda p, h: p.attr(p.live.table.handles[h].node)),
                 "close": (3 * len(self.handles), Program.close),
             }
         (kind,) = rng.choices(list(calls), [weight for weight, _ in calls.values()])
@@ -119,7 +121,7 @@ class Pair:
                 answer = os.strerror(error.errno)
             answers.append(plain(answer) if hasattr(answer, "nlink") else answer)
             if program.journal is None:
-                await program.fs.table.shared.finish()
+                await program.live.table.shared.finish()
                 self.states.append(self.tree("/plain"))
             if rng.random() < 0.3:
                 program.forget()
@@ -177,7 +179,7 @@ async def compare(seed: int, steps: int, patch: pytest.MonkeyPatch) -> None:
                 elif chance < 0.05:
                     await back.journal.give_back()
             await check_end(cluster, other, back)
-        assert not back.fs.memory.written_bytes
+        assert not back.live.memory.written_bytes
         assert back.journal.batches_total
         assert not delegation(cluster, "/back").is_held
         assert not delegation(cluster, "/back").is_incomplete

@@ -28,17 +28,19 @@ from nokv.wire.rpc import Query, QueryReply
 from nokv_fuse.bindings import calls
 from nokv_fuse.files.file import File
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.fs.logged.files import LoggedFiles
-from nokv_fuse.fs.logged.names import LoggedNames
-from nokv_fuse.fs.logged.routes import Routes
-from nokv_fuse.fs.logged.shown import Shown
-from nokv_fuse.kernel.notices import Notices
+from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Lock
-from nokv_fuse.writeback import batch, image, journal, storing
+from nokv_fuse.writeback import batch, overlay
+from nokv_fuse.writeback import commit_journal as journal
+from nokv_fuse.writeback import upload as storing
 from nokv_fuse.writeback.batch import Batch
-from nokv_fuse.writeback.image import Image
-from nokv_fuse.writeback.journal import Journal
+from nokv_fuse.writeback.commit_journal import Journal
+from nokv_fuse.writeback.files import OverlayFiles
+from nokv_fuse.writeback.filesystem import WriteBackFilesystem
+from nokv_fuse.writeback.names import OverlayNames
+from nokv_fuse.writeback.overlay import Overlay
+from nokv_fuse.writeback.reads import OverlayReads
 
 pytestmark = pytest.mark.allow_logs("session .* has ended", "were lost", "nothing was lost")
 
@@ -68,7 +70,7 @@ class Scene(NamedTuple):
 
     async def end_session(self) -> None:
         """Let the session end in the cluster, and the client notice it."""
-        core = self.p.fs.requests.core
+        core = self.p.live.requests.core
         session = core.session_now
         self.cluster.expire(session.id)
         session._lapsed = True
@@ -415,7 +417,7 @@ async def test_attributes_through_the_handle_of_replaced_contents(s: Scene) -> N
 
 
 @scene()
-async def test_a_request_whose_image_ends_before_its_read(s: Scene) -> None:
+async def test_a_request_whose_overlay_ends_before_its_read(s: Scene) -> None:
     await s.other.mkdir("/w/d")
     await s.p.put("a")
     directory = await s.p.find("d")
@@ -441,7 +443,7 @@ async def test_what_others_did_between_two_delegations(s: Scene) -> None:
 
 @scene()
 async def test_a_name_that_the_kernel_had_before_the_delegation(s: Scene) -> None:
-    s.p.fs.table.cache.used_ns = int(LONG_S * 1e9)
+    s.p.live.table.cache.used_ns = int(LONG_S * 1e9)
     for _ in range(3):
         node = await s.p.find("old")
     await s.other.rename("/w/old", "/w/older")
@@ -453,11 +455,11 @@ async def test_a_name_that_the_kernel_had_before_the_delegation(s: Scene) -> Non
 
 
 @scene(delegates=lambda: True)
-async def test_the_metadata_cache_does_not_fill_the_image(s: Scene) -> None:
+async def test_the_metadata_cache_does_not_fill_the_overlay(s: Scene) -> None:
     """Its listings lack the attributes of directories, and of files with several names."""
     await s.other.mkdir("/w/a/b", parents=True)
     await s.other.link("/w/old", "/w/a/b/link")
-    cached = s.p.fs.requests
+    cached = s.p.live.requests
     for _ in range(4):
         await s.p.get("a/b/link")
         while cached._tasks:
@@ -487,7 +489,7 @@ async def test_a_refused_batch_stops_the_view(s: Scene) -> None:
         await fails(errno.EIO, call)
     await s.p.fs.close()
     assert (s.names(), s.state.is_held, s.state.is_incomplete) == (set(), False, True)
-    assert (s.p.fs.table.shared.losses, s.p.fs.memory.written_bytes) == (1, 0)
+    assert (s.p.live.table.shared.losses, s.p.live.memory.written_bytes) == (1, 0)
 
 
 @scene()
@@ -537,15 +539,15 @@ async def test_a_new_session_goes_on(s: Scene) -> None:
 async def test_a_batch_whose_answer_ended_with_its_session(s: Scene) -> None:
     handle = await s.p.create("a")
     await s.p.write(handle, 0, DATA)
-    send = storing.Stored.send
+    send = storing.BatchUpload.send
 
     async def unanswered(*args: Any) -> Any:
-        s.patch.setattr(storing.Stored, "send", send)
+        s.patch.setattr(storing.BatchUpload, "send", send)
         await send(*args)
         await s.end_session()
         args[0].session.check()
 
-    s.patch.setattr(storing.Stored, "send", unanswered)
+    s.patch.setattr(storing.BatchUpload, "send", unanswered)
     await s.p.sync()
     assert [one.number for one in s.batches()] == [1, 1]
     assert await s.p.read(handle) == await s.other.read_bytes("/w/a") == DATA
@@ -617,7 +619,7 @@ async def test_only_committed_names_are_evicted(s: Scene) -> None:
     names = sorted(map(str, range(300)))
     for name in names:
         await s.p.put(name)
-        assert s.p.journal.image.size <= 110
+        assert s.p.journal.overlay.size <= 110
     assert await s.p.listdir("") == [*names, "old"]
 
 
@@ -637,7 +639,10 @@ RULES = {
         J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
     "a hard write is published": Rule(
-        Routes._in_order, "await file.publish()", "None", test_a_change_from_elsewhere_recalls
+        WriteBackFilesystem._change_directly,
+        "await file.publish()",
+        "None",
+        test_a_change_from_elsewhere_recalls,
     ),
     "an idle mount returns": Rule(
         J._commit_all, "+ IDLE_S", "+ 1e9", test_an_idle_mount_commits_and_returns
@@ -645,15 +650,15 @@ RULES = {
     "an idle mount asks": Rule(
         J._pause, "self._recalled()", "pass", test_an_idle_mount_notices_a_recall
     ),
-    "the image ends with the delegation": Rule(
+    "the overlay ends with the delegation": Rule(
         J._run, "self._drop()", "pass", test_what_others_did_between_two_delegations
     ),
     "an open file may be behind": Rule(
-        Shown._is_current, "is_behind or ", "", test_what_others_did_between_two_delegations
+        OverlayReads._is_current, "is_behind or ", "", test_what_others_did_between_two_delegations
     ),
     "the kernel's names may be old": Rule(
-        LoggedFiles.open,
-        "shown.check_path(image, found)",
+        OverlayFiles.open,
+        "self.check_path(overlay, found)",
         "pass",
         test_a_name_that_the_kernel_had_before_the_delegation,
     ),
@@ -674,47 +679,50 @@ RULES = {
         test_later_changes_do_not_enter_a_sealed_batch,
     ),
     "crowded chunks": Rule(
-        storing.Stored.send,
+        storing.BatchUpload.send,
         "result.code != ResultTooLarge.code",
         "True",
         test_a_crowded_chunk_is_compacted,
     ),
     "a crossed map": Rule(
-        File.refresh, "and self._shared.drain", "and False", test_a_read_that_a_batch_crosses
+        File.refresh, "and self._shared.journal", "and False", test_a_read_that_a_batch_crosses
     ),
     "the map before the last name": Rule(
-        LoggedNames._keep_readable,
+        OverlayNames._keep_readable,
         "if file and",
         "if False and",
         test_a_removed_file_remains_readable,
     ),
-    "permissions": Rule(image.need, "if caller.uid and", "if False and", random_programs),
-    "quotas": Rule(Image._charge, "raise Hard", "pass", test_a_full_quota_loses_nothing),
+    "permissions": Rule(overlay.need, "if caller.uid and", "if False and", random_programs),
+    "quotas": Rule(Overlay._charge, "raise NeedsCluster", "pass", test_a_full_quota_loses_nothing),
     "a hard change reports its publish": Rule(
-        Routes._in_order, "raise error", "pass", test_a_full_quota_loses_nothing
+        WriteBackFilesystem._change_directly, "raise error", "pass", test_a_full_quota_loses_nothing
     ),
     "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
     "hard changes are forgotten": Rule(
         J.paused, "await self._forget(changed)", "pass", random_programs
     ),
     "hard changes exclude others": Rule(
-        J.changeable, " or self._hard:", ":", test_no_change_is_logged_during_a_hard_one
+        J.changeable, " or self._direct_changes:", ":", test_no_change_is_logged_during_a_hard_one
     ),
     "changes outside drain": Rule(
-        Routes.changing,
-        "await self._journal.drain()",
+        WriteBackFilesystem._change,
+        "await self.journal.drain()",
         "pass",
         test_a_change_outside_follows_the_journal,
     ),
     "publishes drain": Rule(
-        File.publish, "await shared.drain()", "pass", test_a_change_outside_follows_the_journal
+        File.publish,
+        "await shared.journal.drain(synced=True)",
+        "pass",
+        test_a_change_outside_follows_the_journal,
     ),
     "paths of nested views": Rule(
         J.drain_moves, "await self.drain()", "pass", test_a_nested_view_below_a_renamed_directory
     ),
     "locks drain": Rule(
-        Routes.after_drain,
-        "await self._journal.drain(synced=synced)",
+        WriteBackFilesystem.lock,
+        "await self.journal.drain()",
         "pass",
         test_a_lock_of_a_new_file_excludes_other_machines,
     ),

@@ -1,1 +1,0 @@
-"""The filesystem operations, by subject."""

@@ -1,0 +1,143 @@
+"""Get and set the attributes of inodes: stat, chmod, chown, truncate, utimes, chattr, access."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from msgspec.structs import replace
+
+from nokv.client.inner import expect
+from nokv.errors import Stale
+from nokv.types.commands import SetAttr
+from nokv.types.results import Made
+from nokv_fuse.files.file import File
+from nokv_fuse.live.context import Context
+from nokv_fuse.metadata.nodes import Node
+from nokv_fuse.values import ROOT_NODE, UNCHANGED, Changes, Entry, Who
+
+
+class Attributes(Context):
+    """The operations on attributes."""
+
+    async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
+        """Return the attributes of an inode."""
+        del handle
+        found, entries, files = self.nodes.get(node), self.entries, self.table.files
+        if (entry := entries.cached(found)) is not None:
+            return await entries.current(entry)
+        file, asked = files.get(node), self.cache.ask(found, time.monotonic_ns())
+        if file is not None and file.contents.unnamed:
+            return entries.local(file)
+        if node == ROOT_NODE:
+            await self.tree.check_root()
+        reply = None
+        if file is None:
+            reply = await self.lookups.scanned(who, self.permissions.caller(who, found), found)
+        if reply is None:
+            try:
+                reply = await self.requests.attributes(found.at)
+            except Stale:
+                if node not in files:
+                    raise
+                files[node].lose_name()
+                return entries.local(files[node])
+            if found.is_directory or node in files:
+                self.cache.keep(asked, reply.attr)
+        return await entries.current(entries.received(found, reply.attr, reply.hole_bytes))
+
+    def getattr_at_once(self, node: int) -> Entry | None:
+        """Return what `getattr` would, or None if that has to wait."""
+        file = self.table.files.get(node)
+        return None if file and file.hides_bytes else self.entries.cached(self.nodes.get(node))
+
+    async def setattr(self, who: Who, node: int, changes: Changes, handle: int | None) -> Entry:
+        """Set attributes.
+
+        The size of an open file changes here first, like its contents. Times travel with
+        unpublished contents, owner and mode with those of a new file. All others are set at once.
+        """
+        self.tree.need_writable()
+        if changes == UNCHANGED:  # chown(2) with neither owner nor group
+            return await self.getattr(who, node, handle)
+        truncates = changes.size is not None
+        if handle is not None:
+            self.table.use(handle, writes=truncates)
+        found, file = self.nodes.get(node), self.table.files.get(node)
+        if file is None or file.is_retired:
+            return await self._commit_attributes(who, found, changes)
+        file.truncations += truncates
+        try:
+            return await self._setattr_open(who, file, changes, handle)
+        finally:
+            file.truncations -= truncates
+
+    def setattr_at_once(
+        self, who: Who, node: int, changes: Changes, handle: int | None
+    ) -> Entry | None:
+        """Do what `setattr` would. Return None, and do nothing, if that may have to wait."""
+        file = self.table.files.get(node)
+        if file is None or file.is_retired or changes.size is not None or changes == UNCHANGED:
+            return None
+        if not file.contents.can_wait(who.uid, changes):
+            return None
+        self.tree.need_writable()
+        if handle is not None:
+            self.table.use(handle)
+        file.set(changes)
+        return self.entries.local(file)
+
+    async def _setattr_open(
+        self, who: Who, file: File, changes: Changes, handle: int | None
+    ) -> Entry:
+        """Set attributes of an open file."""
+        if changes.size is not None:
+            if handle is None:
+                await self.permissions.check(who, file.node, os.W_OK)
+            if not file.contents.removes(changes.size):
+                await file.renew()  # it may have more bytes by now
+            await file.truncate(changes.size, clear_set_id=who.uid != 0)
+            if handle is None:
+                await file.must_publish()
+        changes = changes._replace(size=None)
+        given = {name for name, value in changes._asdict().items() if value is not None}
+        if not given or file.contents.can_wait(who.uid, changes):
+            if given:
+                file.set(changes)
+            return self.entries.local(file)
+        if file.contents.has_unpublished(given):
+            await file.publish()  # a later publish would undo the change
+        try:
+            return await self._commit_attributes(who, file.node, changes)
+        except Stale:
+            if self.lookups.has_name(file.node):  # chmod(2) has to find the file that has it now
+                raise
+        file.lose_name()
+        file.set(changes)
+        return self.entries.local(file)
+
+    async def _commit_attributes(self, who: Who, node: Node, changes: Changes) -> Entry:
+        """Set attributes with a command of their own."""
+        asked = self.cache.ask(node, time.monotonic_ns())
+        result = await self.permissions.change(who, SetAttr(node.at, *changes), node)
+        attr = expect(result.value, Made).attr
+        if node.is_directory:
+            self.cache.keep(asked, attr, is_result=True)
+        entry = await self.entries.current(self.entries.received(node, attr))
+        # After a new size, only a read shows the holes.
+        return replace(entry, valid_s=0.0) if changes.size else entry
+
+    async def set_flags(self, who: Who, node: int, flags: int) -> None:
+        """Set the inode flags (`nokv.types.values.InodeFlag`)."""
+        found, file = self.nodes.get(node), self.table.files.get(node)
+        if file is not None:
+            await file.publish()  # the cluster would refuse it afterwards
+        result = await self.permissions.change(who, SetAttr(found.at, flags=flags), found)
+        self.entries.received(found, expect(result.value, Made).attr)
+
+    async def access(self, who: Who, node: int, mask: int) -> None:
+        """Check the caller's permissions. The kernel asks only if it does not check them."""
+        if mask & os.W_OK:
+            self.tree.need_writable()
+        if mask:
+            await self.permissions.check(who, self.nodes.get(node), mask)

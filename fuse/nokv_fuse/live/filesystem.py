@@ -1,0 +1,62 @@
+"""The filesystem of a plain mount, which joins the groups of operations in this folder."""
+
+from __future__ import annotations
+
+from nokv_fuse.filesystem import Filesystem
+from nokv_fuse.live.locks import FileLocks
+from nokv_fuse.live.open_create import Opening
+from nokv_fuse.live.read_write import ReadWrite
+from nokv_fuse.live.readdir import Directories
+from nokv_fuse.live.rename_unlink import RenameUnlink
+from nokv_fuse.live.xattrs import Xattrs
+from nokv_fuse.metadata.delegated_reads import DelegatedRequests
+from nokv_fuse.stats import CacheStats, Stats
+
+
+class LiveFilesystem(Opening, RenameUnlink, Directories, ReadWrite, FileLocks, Xattrs, Filesystem):
+    """Commits each change of a name before it returns, and written bytes at fsync or close.
+
+    `Context` describes the arguments.
+    """
+
+    def forget(self, node: int, count: int) -> None:
+        """Subtract from the lookup count of a node."""
+        self.nodes.forget(node, count)
+
+    async def follow_top(self) -> None:
+        """Switch to the directory that has replaced the root."""
+        await self.replacements.follow_top()
+
+    def stats(self) -> Stats:
+        """Return the state of caches and connections."""
+        requests, core = self.requests, self.requests.core
+        cache = None
+        if (disk := core.storage.disk) is not None:
+            sizes = disk.folder.usage.used_bytes, disk.folder.usage.limit_bytes
+            reads = disk.hits, disk.hit_bytes, disk.misses
+            cache = CacheStats(str(disk.folder.path), *sizes, *reads, disk.error)
+        delegations, hits = None, 0
+        if isinstance(requests, DelegatedRequests):
+            delegations, hits = len(requests.delegations), requests.hits
+        return Stats(
+            unpublished_bytes=self.memory.written_bytes,
+            open_files=len(self.table.handles),
+            session_s=core.session_now.left_s if core.session_now is not None else 0.0,
+            nodes={node.address: node.live is not None for node in core.router.nodes},
+            store_attempts=core.storage.outcomes.attempts,
+            store_failures=core.storage.outcomes.failures,
+            store_error=core.storage.outcomes.error,
+            damaged_reads=core.storage.outcomes.damaged,
+            cache=cache,
+            delegations=delegations,
+            metadata_hits=hits,
+        )
+
+    async def close(self) -> None:
+        """Publish what is pending, close all files, and return the delegations."""
+        try:
+            await self.table.close()
+        finally:
+            if isinstance(self.requests, DelegatedRequests):
+                await self.requests.close()
+            self.invalidator.close()

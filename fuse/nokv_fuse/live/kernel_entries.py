@@ -1,0 +1,120 @@
+"""Turns the cluster's attributes into entries for the kernel, with the unpublished changes."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from nokv.types.values import Attr
+from nokv_fuse.files.contents import with_ctime
+from nokv_fuse.files.file import File
+from nokv_fuse.files.open_files import OpenFiles
+from nokv_fuse.metadata.cache import Cache
+from nokv_fuse.metadata.nodes import Node, Nodes, st_ino
+from nokv_fuse.values import Entry, stored_bytes
+
+
+@dataclass
+class Entries:
+    """Makes every `Entry`, and notes in nodes, cache and open files what the kernel gets."""
+
+    nodes: Nodes
+    cache: Cache
+    table: OpenFiles
+    snapshot: int
+    """The id of the snapshot that goes into st_ino, or 0."""
+    owner: tuple[int, int] | None
+    """The uid and gid to show for everything, because a user namespace has no others."""
+    forgets_directories: bool = False
+    """Whether `forget_surplus` includes directories."""
+
+    def named(self, attr: Attr, parent: int, name: bytes, hole_bytes: int | None = None) -> Entry:
+        """Return the entry of a name, which counts as a lookup."""
+        now_ns = time.monotonic_ns()
+        self.table.seen(attr)
+        node = self.nodes.give(attr, parent, name, now_ns)
+        self.forget_surplus()
+        return self.received(node, attr, hole_bytes, now_ns)
+
+    def listed(
+        self, attr: Attr, parent: int, name: bytes, hole_bytes: int, valid_s: float, now_ns: int
+    ) -> Entry | None:
+        """Return the entry of a listed name, or None if the kernel has to look it up."""
+        if self.nodes.is_outdated(attr):
+            return None
+        files = self.table.files
+        if files:
+            self.table.seen(attr)
+        node = self.nodes.give(attr, parent, name, now_ns)
+        if node.id not in files:
+            self.cache.give(node, attr, hole_bytes, now_ns)
+            ino, shown = st_ino(attr.view, attr.inode, self.snapshot), with_ctime(attr, node.ctimes)
+            return Entry(node.id, ino, self._owned(shown), valid_s, None, attr.size - hole_bytes)
+        entry = self.received(node, attr, hole_bytes, now_ns)
+        if files[node.id].hides_bytes:  # LOOKUP shows the bytes first
+            self.nodes.forget(node.id, 1)
+            return None
+        return entry
+
+    def received(
+        self, node: Node, attr: Attr, hole_bytes: int | None = None, now_ns: int = 0
+    ) -> Entry:
+        """Return attributes that the cluster has just sent."""
+        self.cache.give(node, attr, hole_bytes, now_ns or time.monotonic_ns())
+        file = self.table.files.get(node.id)
+        if file is not None:
+            file.seen(attr)
+            if hole_bytes is not None:
+                file.contents.count(node.holes)
+        return self._shown(node, attr, self.cache.valid_s)
+
+    def cached(self, node: Node) -> Entry | None:
+        """Return the attributes of an inode if they are known and still valid."""
+        kept, file = self.cache.attributes(node, time.monotonic_ns()), self.table.files.get(node.id)
+        if kept is None or (file and (file.contents.unnamed or not file.contents.is_counted)):
+            return None
+        return self._shown(node, *kept)
+
+    def local(self, file: File) -> Entry:
+        """Return the attributes without asking the cluster. The kernel must not keep them."""
+        return self._shown(file.node, file.contents.attr, 0.0, file)
+
+    def from_overlay(self, node: Node, attr: Attr, hole_bytes: int, now_ns: int) -> Entry:
+        """Return attributes that write-back has in memory."""
+        self.cache.give(node, attr, hole_bytes, now_ns)
+        file = self.table.files.get(node.id)
+        stored = attr.size - hole_bytes if file is None else file.stored_bytes
+        shown = self._owned(with_ctime(attr, node.ctimes if file is None else file.contents.ctimes))
+        return Entry(
+            node.id, st_ino(attr.view, attr.inode), shown, self.cache.valid_s, None, stored
+        )
+
+    async def current(self, entry: Entry) -> Entry:
+        """Return an entry when the kernel may learn the size of the file."""
+        file = self.table.files.get(entry.node)
+        if file is None or not file.hides_bytes:
+            return entry
+        await file.show_bytes()
+        return replace(
+            entry, attr=self._owned(file.contents.shown()), stored_bytes=file.stored_bytes
+        )
+
+    def forget_surplus(self) -> None:
+        """Make the kernel forget old files if it knows too many."""
+        if old := self.nodes.surplus(with_directories=self.forgets_directories):
+            closed = [one for one in old if one.id not in self.table.files]
+            self.table.shared.kernel.forget_files(closed)
+
+    def _shown(self, node: Node, attr: Attr, valid_s: float, file: File | None = None) -> Entry:
+        file = file or self.table.files.get(node.id)
+        if file is not None:
+            attr, stored = file.contents.shown(), file.stored_bytes
+        else:
+            attr, stored = with_ctime(attr, node.ctimes), stored_bytes(attr, node.holes)
+        ino = st_ino(attr.view, attr.inode, self.snapshot)
+        return Entry(node.id, ino, self._owned(attr), valid_s, stored_bytes=stored)
+
+    def _owned(self, attr: Attr) -> Attr:
+        return attr if self.owner is None else replace(attr, uid=self.owner[0], gid=self.owner[1])

@@ -1,0 +1,71 @@
+"""The locks of fcntl(2) and flock(2), and what a program sees after it has got one."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+
+from nokv.errors import Stale
+from nokv.types.locks import LockKind
+from nokv_fuse.files.file import File
+from nokv_fuse.live.context import Context
+from nokv_fuse.values import Lock, os_error
+
+
+class FileLocks(Context):
+    """The operations on locks. `Locking` sets them in the cluster."""
+
+    async def lock(self, handle: int, lock: Lock, *, wait: bool) -> None:
+        """Lock a range of a file. See `Locking.lock`.
+
+        Nobody writes to the files of a snapshot, so all locks to read them are granted.
+        """
+        if self.tree.snapshot:
+            if lock.write:
+                raise os_error(errno.ENOLCK)
+            return
+        opened, file = self.table.use(handle)
+        if file.node.is_retired:
+            message = "the file was replaced while it was open"
+            raise Stale(message)
+        file.was_locked, is_guarded = True, file.locks.guarded
+        if lock.kind == LockKind.RECORD:
+            opened.lock_owners.add(lock.owner)
+        async with file.closing:
+            pass
+        await self.locking.lock(opened, file, lock, wait=wait, alone=file.node.is_named(b"-shm"))
+        if not is_guarded and opened in file.handles:
+            await self._revalidate(file)
+            file.check_lock(opened)
+
+    async def _revalidate(self, file: File) -> None:
+        """Make the kernel drop what other machines have changed: pages, attributes and names.
+
+        After a lock, programs check that the file still has a name, or is the one at its path.
+        """
+        node, shared = file.node, self.table.shared
+        asked = self.cache.ask(node, time.monotonic_ns())
+        is_at_path = await file.renew(self.nodes.path(node))
+        self.cache.locked(asked, file.contents.attr, self.nodes.directories(node))
+        shared.kernel.forget_attributes(node.id)
+        shared.requests.commands += 1  # listings and scans drop what they have read ahead
+        if (node.links or not is_at_path) and (names := await self.lookups.outdated_names(node)):
+            await shared.kernel.forget_names(names)
+
+    async def unlock(self, handle: int, lock: Lock) -> None:
+        """Release the owner's locks in a range."""
+        opened, file = self.table.get(handle)
+        await self.locking.unlock(file, lock)
+        file.check_lock(opened)
+
+    def interrupt(self, request: asyncio.Task[None]) -> None:
+        """Fail a request with EINTR if it waits for a lock."""
+        self.locking.interrupt(request)
+
+    async def test_lock(self, handle: int, lock: Lock) -> Lock | None:
+        """Return a lock that conflicts with another one, or None."""
+        if self.tree.snapshot:
+            return None
+        file = self.table.use(handle)[1]
+        return await self.locking.test(file, lock, alone=file.node.is_named(b"-shm"))

@@ -1,0 +1,135 @@
+"""Look up names and create them: lookup, readlink, mknod, mkdir, symlink, link."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from nokv.client.inner import expect
+from nokv.types.commands import Link, Mkdir, Mknod, Op, Symlink
+from nokv.types.limits import NAME_BYTES_MAX
+from nokv.types.results import Done, Made, Result
+from nokv.types.values import At, Attr
+from nokv_fuse.live.attributes import Attributes
+from nokv_fuse.metadata.nodes import NOWHERE, Node
+from nokv_fuse.values import FAILURES, ROOT_NODE, Entry, Who, io_error, lost_in_crash
+
+
+class Names(Attributes):
+    """The operations that find or add a name."""
+
+    async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
+        """Return the inode of a name."""
+        directory, tree = self.nodes.get(parent), self.tree
+        directory.is_searched = True
+        if parent == ROOT_NODE and time.monotonic() > tree.checked_s + self.cache.valid_s:
+            await tree.check_root()
+        if tree.is_covered(parent, name):
+            return await self._private_copy(parent, name)
+        caller = self.permissions.caller(who, directory)
+        found = await self.lookups.look_up(who, caller, directory, name)
+        if tree.is_original(found.attr):
+            return await self._private_copy(parent, name)
+        entry = self.entries.named(found.attr, parent, name, found.hole_bytes)
+        entry = await self.entries.current(entry)
+        return replace(entry, name_s=self.lookups.keep(who, self.nodes.get(entry.node), found))
+
+    async def _private_copy(self, parent: int, name: bytes) -> Entry:
+        """Return the directory that is shown in the place of the original."""
+        assert self.tree.cover is not None
+        reply = await self.requests.attributes(At(path=self.tree.cover.copy))
+        entry = self.entries.named(reply.attr, parent, name)
+        self.nodes.get(entry.node).is_top = True
+        return entry
+
+    def known_absent_s(self, parent: int, name: bytes) -> float:
+        """Return how long a name counts as absent without `lookup`; 0: it may exist."""
+        directory = self.nodes.get(parent)
+        if len(name) > NAME_BYTES_MAX or directory.is_elsewhere:
+            return 0.0
+        return self.cache.absent_s(directory, name, time.monotonic_ns())
+
+    async def readlink(self, who: Who, node: int) -> bytes:
+        """Return the target of a symbolic link."""
+        found = self.nodes.get(node)
+        return await self.lookups.read_link(who, self.permissions.caller(who, found), found)
+
+    async def mknod(
+        self, who: Who, parent: int, name: bytes, mode: int, rdev: int, umask: int
+    ) -> Entry:
+        """Create a file, FIFO, socket or device."""
+        directory = self.nodes.get(parent)
+        return await self._make(who, directory, name, Mknod(directory.at, name, mode, rdev, umask))
+
+    async def mkdir(self, who: Who, parent: int, name: bytes, mode: int, umask: int) -> Entry:
+        """Create a directory."""
+        directory, sent_ns = self.nodes.get(parent), time.monotonic_ns()
+        op = Mkdir(directory.at, name, mode & 0o7777, umask)
+        entry = await self._make(who, directory, name, op)
+        made = self.nodes.get(entry.node)
+        self.cache.made(made, entry.attr, sent_ns)
+        # Another program may have found it before this result came, and made names in it. Only
+        # the cluster checks the permissions of a squashed caller.
+        if made.lookups == 1 and not who.is_squashed:
+            self.cache.was_empty(made, sent_ns)
+        return entry
+
+    async def symlink(self, who: Who, parent: int, name: bytes, target: bytes) -> Entry:
+        """Create a symbolic link."""
+        directory = self.nodes.get(parent)
+        return await self._make(who, directory, name, Symlink(directory.at, name, target))
+
+    async def link(self, who: Who, node: int, parent: int, name: bytes) -> Entry:
+        """Give a file another name."""
+        directory, found = self.nodes.get(parent), self.nodes.get(node)
+        if found.view == NOWHERE:
+            return await self._link_unnamed(who, found, directory, name)
+        await self.table.complete([found])
+        return await self._make(who, directory, name, Link(found.at, directory.at, name))
+
+    async def _link_unnamed(self, who: Who, node: Node, directory: Node, name: bytes) -> Entry:
+        """Give a file of O_TMPFILE its first name."""
+        self.lookups.check_parent(who, directory)
+        await self.permissions.check(who, directory, os.W_OK | os.X_OK)
+        if node.id not in self.table.files:
+            raise lost_in_crash()
+        self.cache.making(directory, name)
+        try:
+            with self.cache.changing(directory):
+                attr = await self.locking.name(self.table.files[node.id], directory.at, name)
+        except FAILURES as error:
+            raise io_error(error) from error
+        self.nodes.settle(node, attr)
+        return self.entries.named(attr, directory.id, name)
+
+    async def _make(self, who: Who, directory: Node, name: bytes, op: Op) -> Entry:
+        return self.entries.named(
+            await self._add_name(who, directory, name, op), directory.id, name
+        )
+
+    async def _add_name(self, who: Who, directory: Node, name: bytes, op: Op) -> Attr:
+        """Run a command that makes a name, and return the attributes of its inode."""
+        self.cache.making(directory, name)
+        result = await self._change_names(who, op, [directory], links=isinstance(op, Mkdir))
+        return expect(result.value, Made).attr
+
+    async def _change_names(
+        self, who: Who, op: Op, parents: list[Node], moved: Sequence[Node] = (), links: int = 0
+    ) -> Result:
+        """Run a command that changes names in directories, which get `links` more links.
+
+        The kernel then asks for their attributes. They are known unless a directory was `moved`.
+        """
+        for one in parents:
+            self.lookups.check_parent(who, one)
+        before = [self.cache.ask(one, time.monotonic_ns()) for one in parents]
+        result = await self.permissions.change(who, op, *parents, *moved)
+        value = result.value
+        time_ns = value.time_ns if isinstance(value, Done) else expect(value, Made).attr.ctime_ns
+        if time_ns and not any(one.is_directory for one in moved):
+            for asked in before:
+                self.cache.names_changed(asked, time_ns, links)
+        return result

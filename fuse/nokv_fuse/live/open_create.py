@@ -1,0 +1,141 @@
+"""Open and create files."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Final
+
+from nokv.errors import AlreadyExists, Stale
+from nokv.types.commands import Create
+from nokv.types.values import DEFAULT_LIST, Attr, FileType
+from nokv_fuse.files.contents import SET_GID
+from nokv_fuse.files.file import File
+from nokv_fuse.live.fsync_close import Closing
+from nokv_fuse.live.lookup_mkdir_link import Names
+from nokv_fuse.live.permissions import check_flags
+from nokv_fuse.metadata.lookup import OPEN_S
+from nokv_fuse.metadata.nodes import NOWHERE, Node
+from nokv_fuse.values import ACL_BITS, Entry, Opened, Who
+
+ACCESS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)
+"""The permissions for each access mode of open(2). The last mode is for ioctl(2) only."""
+
+
+class Opening(Names, Closing):
+    """The operations that return a handle of a file."""
+
+    async def open(self, who: Who, node: int, flags: int) -> Opened:
+        """Open a file.
+
+        Raises:
+            Stale: the name that the kernel knows leads elsewhere now. The kernel looks it up again,
+                but only once, so the thread's next call succeeds.
+        """
+        writes, truncates = flags & os.O_ACCMODE != os.O_RDONLY, flags & os.O_TRUNC
+        if writes or truncates:
+            self.tree.need_writable()
+        found = self.nodes.get(node)
+        asked = self.cache.ask(found, time.monotonic_ns() - int(OPEN_S * 1e9))  # by its LOOKUP
+        is_retry = self.lookups.is_retrying(who.pid)
+        file, known = await self._find_file(who, found, flags, is_retry=is_retry)
+        # Threads outside of this PID namespace share the number 0, and so each other's retries.
+        if found.is_retired and (writes or truncates or not is_retry or not who.pid):
+            raise self.lookups.stale(who.pid)
+        attr = file.contents.attr
+        is_sparse = file.contents.stored_bytes < file.contents.size
+        # The kernel would read no further than the old size, and show no holes.
+        if is_sparse or not self.cache.kernel_has(found, attr, time.monotonic_ns()):
+            if attr.version >= found.version:
+                self.cache.keep(asked, attr)  # the kernel asks for them next
+            self.kernel.forget_attributes(node)
+        opened = self.table.open(file, flags, writes=writes)
+        if truncates:
+            try:
+                await file.truncate(0, clear_set_id=who.uid != 0)
+            except OSError:
+                await self.release(opened.handle, 0)
+                raise
+        elif flags & os.O_ACCMODE != os.O_WRONLY:
+            await file.show_bytes(from_start=attr.version > known)
+        return opened
+
+    async def _find_file(
+        self, who: Who, node: Node, flags: int, *, is_retry: bool
+    ) -> tuple[File, int]:
+        """Return the present file of a node, and the newest version that was known before."""
+        caller, files = self.permissions.caller(who, node), self.table.files
+        body, access = await self.lookups.open(who, caller, node, is_open=node.id in files)
+        if body is not None:
+            try:
+                check_flags(body.attr, flags)
+                await self.permissions.check(who, node, ACCESS[flags & os.O_ACCMODE], access)
+            except BaseException:
+                body.close()
+                raise
+        file = files.get(node.id)
+        known = max(node.version, file.contents.attr.version if file is not None else 0)
+        if body is None:
+            if file is None:
+                raise Stale
+            file.lose_name()
+        elif file is None:
+            if node.is_retired:
+                if not is_retry:
+                    body.close()
+                    raise self.lookups.stale(who.pid)
+                self.nodes.revive(node)
+            file = self.table.add(node, body.attr, body)
+        else:
+            self.table.seen(body.attr)
+            file.seen(body.attr)
+            file.count_holes(body)
+            body.close()
+        return file, known
+
+    async def create(
+        self, who: Who, parent: int, name: bytes, mode: int, umask: int, flags: int
+    ) -> tuple[Entry, Opened]:
+        """Create a file and open it.
+
+        Without O_EXCL, open a file that another node has created since the kernel's lookup.
+        """
+        directory = self.nodes.get(parent)
+        op = Create(directory.at, name, mode & 0o7777, umask)
+        try:
+            attr = await self._add_name(who, directory, name, op)
+        except AlreadyExists:
+            if flags & os.O_EXCL:
+                raise
+            entry = await self.lookup(who, parent, name)
+            try:
+                if entry.attr.mode >> 12 != FileType.REGULAR:
+                    raise Stale from None  # the kernel looks it up again and opens it as it is
+                return entry, await self.open(who, entry.node, flags)
+            except OSError:
+                self.nodes.forget(entry.node, 1)
+                raise
+        entry = self.entries.named(attr, parent, name)
+        node = self.nodes.get(entry.node)
+        self.cache.made(node, attr, time.monotonic_ns())
+        file = self.table.files.get(node.id) or self.table.add(node, attr, fresh=True)
+        return entry, self.table.open(file, flags, writes=True)
+
+    async def create_unnamed(
+        self, who: Who, parent: int, mode: int, umask: int, flags: int
+    ) -> tuple[Entry, Opened]:
+        """Create and open a file without a name (O_TMPFILE), which only this mount knows.
+
+        `link` can give it a name.
+        """
+        self.tree.need_writable()
+        directory = (await self.getattr(who, parent, None)).attr
+        gid = directory.gid if directory.mode & SET_GID else who.gid
+        if not directory.acls & ACL_BITS[DEFAULT_LIST]:
+            mode &= ~umask
+        mode, inode = FileType.REGULAR << 12 | mode & 0o7777, next(self.table.numbers)
+        times = (self.requests.clock.now_ns(),) * 3
+        attr = Attr(NOWHERE, inode, mode, who.uid, gid, 0, 0, *times, 0, 0)
+        file = self.table.add(self.nodes.add(attr), attr)
+        file.lose_name()
+        return self.entries.local(file), self.table.open(file, flags, writes=True)

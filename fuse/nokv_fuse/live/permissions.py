@@ -1,0 +1,80 @@
+"""Who a request counts as in the cluster, and whether that caller may open an inode."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+
+from nokv.errors import Immutable, PermissionDenied
+from nokv.types.commands import Op, SetAttr
+from nokv.types.limits import GROUPS_MAX
+from nokv.types.reads import Access
+from nokv.types.results import Result
+from nokv.types.values import Attr, Caller, InodeFlag
+from nokv_fuse.cluster import Requests
+from nokv_fuse.files.open_files import OpenFiles
+from nokv_fuse.kernel.callers import Callers
+from nokv_fuse.metadata.cache import Cache
+from nokv_fuse.metadata.nodes import Node, Nodes
+from nokv_fuse.values import Who
+
+
+@dataclass
+class Permissions:
+    """Acts in the cluster with the rights of the calling process."""
+
+    requests: Requests
+    nodes: Nodes
+    cache: Cache
+    table: OpenFiles
+    _callers: Callers = field(default_factory=lambda: Callers(time.monotonic_ns))
+
+    def caller(self, who: Who, *nodes: Node, gid: int | None = None) -> Caller:
+        """Return the caller of a request about inodes. `gid`: a group that the request names."""
+        own = self.requests.core.caller
+        if own.grant is not None:
+            return own
+        return self._callers.get(who, self._groups(nodes, gid) if who.uid else ())
+
+    def _groups(self, nodes: Sequence[Node], gid: int | None) -> Iterator[int]:
+        """Yield the groups that may decide about a request."""
+        if gid is not None:
+            yield gid
+        for node in chain(nodes, *map(self.nodes.directories, nodes)):
+            yield node.gid
+            yield from node.acl_groups
+
+    async def change(self, who: Who, op: Op, *nodes: Node) -> Result:
+        """Run a command that changes these inodes."""
+        gid = op.gid if isinstance(op, SetAttr) else None
+        with self.cache.changing(*nodes):
+            return await self.requests.do(op, self.caller(who, *nodes, gid=gid))
+
+    async def check(self, who: Who, node: Node, mask: int, known: int | None = None) -> None:
+        """Check the permission of others than root. The last lookup may have returned it."""
+        if not who.uid:
+            return
+        file = self.table.files.get(node.id)
+        if file is not None and file.contents.fresh:
+            await file.publish()  # owner and mode may not be published yet
+            known = None
+        if mask & os.W_OK and self.requests.core.caller.token:
+            known = None  # the mode does not show a read scope
+        if known is not None and not mask & ~known:
+            return
+        caller = self.caller(who, node)
+        # With so many groups, the lookup may have lacked that of the file.
+        if known is not None and len(caller.groups) < GROUPS_MAX:
+            raise PermissionDenied
+        await self.requests.read(Access(node.at, mask), object, caller)
+
+
+def check_flags(attr: Attr, flags: int) -> None:
+    """Refuse flags of open(2) that the cluster would refuse later, after the file was closed."""
+    writes = flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC
+    appends = flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND
+    if writes and (attr.flags & InodeFlag.IMMUTABLE or (attr.flags and not appends)):
+        raise Immutable

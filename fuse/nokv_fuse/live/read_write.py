@@ -1,0 +1,190 @@
+"""Read and write the bytes of open files: also holes, and copies without moving data."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from typing import Final
+
+from nokv.client.inner import EAGER_CHUNKS, expect
+from nokv.errors import (
+    FileTooLarge,
+    GenerationMismatch,
+    Immutable,
+    NotSupported,
+    Stale,
+)
+from nokv.objects.interface import Data
+from nokv.types.commands import GenerationIs
+from nokv.types.copies import Copied, CopyRange
+from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
+from nokv_fuse.cluster import ROOT
+from nokv_fuse.files.file import File
+from nokv_fuse.files.holes import seek
+from nokv_fuse.files.publishing import clear
+from nokv_fuse.live.permissions import check_flags
+from nokv_fuse.live.statfs import StatFs
+from nokv_fuse.values import FAILURES, os_error
+
+FALLOC_FL_KEEP_SIZE: Final = 0x01
+FALLOC_FL_PUNCH_HOLE: Final = 0x02
+FALLOC_FL_ZERO_RANGE: Final = 0x10
+
+
+class ReadWrite(StatFs):
+    """The operations on the contents of open files."""
+
+    async def read(self, handle: int, offset: int, size: int) -> Data:
+        """Return a range of bytes, shorter only at the end of the file."""
+        file = self.table.use(handle)[1]
+        try:
+            return await file.read(offset, size)
+        except FAILURES as error:
+            raise self.requests.read_error(error, file.path) from error
+
+    def read_at_once(self, handle: int, offset: int, size: int) -> Data | None:
+        """Return what `read` would, or None if that may have to wait."""
+        return self.table.use(handle)[1].read_at_once(offset, size)
+
+    async def write(
+        self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
+    ) -> int:
+        """Write bytes and return their number. They are published later.
+
+        Args:
+            handle: the open file.
+            offset: the position; ignored by `append`.
+            data: the bytes.
+            append: write at the end of the file, also if other nodes append to it meanwhile.
+            clear_set_id: clear the set-id bits.
+        """
+        opened, file = self.table.use(handle, writes=True)
+        opened.check_write()
+        if not data:
+            return 0
+        if offset + len(data) > FILE_BYTES_MAX:
+            raise FileTooLarge
+        valid_s = self.replacements.valid_s
+        if file.contents.unnamed and time.monotonic() >= opened.checked_s + valid_s:
+            await self.replacements.check(opened, file)  # loggers never call fsync(2)
+            opened.checked_s = time.monotonic()
+        if file.contents.attr.flags:
+            await self._check_new_flags(file, append=append)
+        node, fits = file.node, True
+        if node.is_named(b"-wal"):
+            await self.locking.bind(opened, file)
+        if node.name is not None:
+            fits = await self.quotas.accept(len(data), node.name[0], lambda: self.tree.above(node))
+        if not fits:  # what was written before must not be refused together with these bytes
+            await file.publish()
+            opened.check_write()
+        await file.write(offset, data, append=append, clear_set_id=clear_set_id)
+        if not fits and await file.publish() is not None:
+            opened.check()
+        return len(data)
+
+    def write_at_once(self, handle: int, offset: int, data: bytes, *, clear_set_id: bool) -> bool:
+        """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
+        opened, file = self.table.use(handle)
+        node, contents, n_bytes = file.node, file.contents, len(data)
+        if opened.error or file.was_locked or contents.unnamed or contents.attr.flags:
+            return False
+        if (
+            node.name is None
+            or node.is_named(b"-wal")
+            or not 0 < n_bytes <= FILE_BYTES_MAX - offset
+        ):
+            return False
+        if not (file.has_room(n_bytes) and self.quotas.accept_at_once(n_bytes, node.name[0])):
+            return False
+        file.keep(offset, data, append=False, clear_set_id=clear_set_id)
+        return True
+
+    async def _check_new_flags(self, file: File, *, append: bool) -> None:
+        """Refuse a write if chattr(1) has protected the file since it was opened."""
+        flags = os.O_WRONLY | (os.O_APPEND if append else 0)
+        try:
+            check_flags(file.contents.attr, flags)
+        except Immutable:  # another machine may have cleared the flag
+            if found := await self.requests.find(file.at):
+                file.seen(found.attr)
+                check_flags(found.attr, flags)
+
+    async def fallocate(self, handle: int, mode: int, offset: int, length: int) -> None:
+        """Make a hole in a file, or check that there is room for a range.
+
+        Nothing is reserved. Without KEEP_SIZE, the file grows to the end of the range.
+        """
+        clears = mode & (FALLOC_FL_PUNCH_HOLE | FALLOC_FL_ZERO_RANGE)
+        if mode & ~FALLOC_FL_KEEP_SIZE & ~clears:
+            message = f"fallocate with mode {mode}"
+            raise NotSupported(message)
+        file, end = self.table.use(handle, writes=True)[1], offset + length
+        if clears:
+            await self._clear(file, offset, end)
+        if mode & FALLOC_FL_PUNCH_HOLE:
+            return
+        more_bytes = max(0, end - file.contents.size)
+        if more_bytes > FILE_BYTES_MAX:
+            raise FileTooLarge
+        await self._need_space(file.node.id, more_bytes)
+        if more_bytes and not mode & FALLOC_FL_KEEP_SIZE:
+            await file.truncate(end, clear_set_id=False)
+
+    async def _clear(self, file: File, offset: int, end: int) -> None:
+        """Publish a file, and let a range of it read as zeros."""
+        await file.must_publish()
+        length = min(end, file.contents.size) - offset
+        try:
+            if length > 0 and not file.contents.unnamed:
+                cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
+                file.contents.seen(cleared)
+                file.touch()
+        except Stale:
+            file.lose_name()
+        if file.contents.unnamed:
+            raise NotSupported  # programs then write zeros
+
+    async def lseek(self, handle: int, offset: int, whence: int) -> int:
+        """Return where the next data (SEEK_DATA) or hole (SEEK_HOLE) of a file begins.
+
+        Large files and those without a name consist of data, as far as programs learn.
+        """
+        file = self.table.use(handle)[1]
+        await file.publish()
+        size = file.contents.size
+        if offset >= size:
+            raise os_error(errno.ENXIO)
+        reader = None
+        if not file.contents.unnamed and size <= EAGER_CHUNKS * CHUNK_BYTES:
+            reader = await file.refresh()
+        if reader is None:
+            return offset if whence == os.SEEK_DATA else size
+        return seek(await reader.body.lookup(0, 1), reader.body.size, offset, whence)
+
+    async def copy_file_range(
+        self, source: int, offset: int, target: int, target_offset: int, length: int
+    ) -> int:
+        """Copy a range without moving data, and return the number of copied bytes.
+
+        After EOPNOTSUPP, the kernel copies by reading and writing.
+        """
+        if self.tree.snapshot:
+            raise os_error(errno.EOPNOTSUPP)
+        here, there = self.table.use(source)[1], self.table.use(target, writes=True)[1]
+        for file in (here, there):
+            await file.must_publish()
+            if file.contents.unnamed:
+                raise os_error(errno.EOPNOTSUPP)
+        op = CopyRange(here.node.at, there.node.at, offset, target_offset, length)
+        unchanged = GenerationIs(here.node.at, here.contents.attr.generation)
+        try:
+            result = await self.requests.do(op, ROOT, there.lock_session, (unchanged,))
+        except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
+            raise os_error(errno.EOPNOTSUPP) from None
+        copied = expect(result.value, Copied)
+        if copied.attr is not None:
+            there.contents.seen(copied.attr)
+            there.touch()
+        return copied.copied_bytes

@@ -1,0 +1,72 @@
+"""Move and remove names: rename, unlink, rmdir."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from nokv.types.commands import Rename, RenameFlag, Rmdir, Unlink
+from nokv_fuse.live.lookup_mkdir_link import Names
+from nokv_fuse.metadata.nodes import Name, Node
+from nokv_fuse.values import Who
+
+
+class RenameUnlink(Names):
+    """The operations that take a name from an inode. Each commits one command."""
+
+    async def unlink(self, who: Who, parent: int, name: bytes) -> None:
+        """Remove a name of a file."""
+        directory, place = self.nodes.get(parent), (parent, name)
+        await self.table.keep_readable(self._known(place))
+        await self._change_names(who, Unlink(directory.at, name), [directory], self._known(place))
+        await self._note_hard_links(place)
+        self.nodes.drop(parent, name)
+
+    async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
+        """Remove an empty directory. Programs that work in it can still ask for its attributes."""
+        self.tree.need_free(parent, name)
+        directory, removed = self.nodes.get(parent), self.nodes.named(parent, name)
+        attr = None
+        if removed is not None:
+            with suppress(OSError):
+                attr = (await self.getattr(who, removed.id, None)).attr
+        await self._change_names(who, Rmdir(directory.at, name), [directory], links=-1)
+        self.nodes.drop(parent, name)
+        if removed is not None and attr is not None:
+            self.cache.removed(removed, attr, time.monotonic_ns())
+
+    async def rename(
+        self, who: Who, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
+    ) -> None:
+        """Move or exchange names, as renameat2(2) does.
+
+        An open file is published first, so that other machines find it complete at its new name.
+        """
+        old, new = (parent, name), (new_parent, new_name)
+        self.tree.need_free(*old)
+        self.tree.need_free(*new)
+        source, target = self.nodes.get(parent), self.nodes.get(new_parent)
+        await self.table.complete(self._known(old))
+        await self.table.keep_readable(self._known(new))
+        self.cache.making(target, new_name)
+        op = Rename(source.at, name, target.at, new_name, flags)
+        parents = [source] if source is target else [source, target]
+        await self._change_names(who, op, parents, self._known(old, new))
+        exchange = bool(flags & RenameFlag.EXCHANGE)
+        if not exchange:
+            await self._note_hard_links(new)
+        self.nodes.move(old, new, exchange=exchange, now_ns=time.monotonic_ns())
+
+    async def _note_hard_links(self, removed: Name) -> None:
+        """Remember the removed name of a written file if it has another, for `Replacements`."""
+        for node in self._known(removed):
+            file = self.table.files.get(node.id)
+            if file is not None and any(one.writes for one in file.handles):
+                node.former = removed
+                with suppress(OSError):  # the removal itself has succeeded
+                    if not await self.requests.find(node.at):
+                        node.former = None
+
+    def _known(self, *names: Name) -> list[Node]:
+        """Return the inodes that the kernel knows under these names."""
+        return [node for name in names if (node := self.nodes.named(*name)) is not None]

@@ -1,0 +1,103 @@
+"""Extended attributes and access lists, and the two through which commands ask the mount."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from nokv.client.inner import join
+from nokv.errors import NoAttribute, NotSupported
+from nokv.mounts import PATH_XATTR, REFRESH_XATTR
+from nokv.types.commands import RemoveXattr, SetXattr
+from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
+from nokv.types.values import ACCESS_LIST
+from nokv_fuse.kernel.callers import groups_in
+from nokv_fuse.live.context import Context
+from nokv_fuse.metadata.nodes import NOWHERE, Node
+from nokv_fuse.values import Who
+
+_LABEL: Final = b"security.selinux"
+_OWN: Final = frozenset({_LABEL, PATH_XATTR.encode(), REFRESH_XATTR.encode()})
+
+
+class Xattrs(Context):
+    """The operations on extended attributes."""
+
+    async def getxattr(self, who: Who, node: int, name: bytes) -> bytes:
+        """Return the value of an extended attribute."""
+        self.check_xattr(node, name)
+        found, now_ns = self.nodes.get(node), time.monotonic_ns()
+        if name == PATH_XATTR.encode():
+            return await self._publish_and_locate(found)
+        if name == REFRESH_XATTR.encode():
+            for one in () if self.tree.snapshot else self.cache.refresh(self.nodes, now_ns):
+                self.kernel.forget_attributes(one.id)
+            return b""
+        caller = self.permissions.caller(who, found)
+        try:
+            data = (await self.requests.read(GetXattr(found.at, name), BytesReply, caller)).data
+        except NoAttribute:
+            self.cache.lacked(found, name, now_ns)
+            raise
+        if name == ACCESS_LIST:
+            found.acl_groups = groups_in(data)
+        return data
+
+    def check_xattr(self, node: int, name: bytes) -> None:
+        """Raise the error of `getxattr` if it is known without asking the cluster."""
+        _refuse_label(name)
+        found = self.nodes.get(node)
+        is_local = found.view == NOWHERE and name != PATH_XATTR.encode()
+        if is_local or self.cache.lacks(found, name, time.monotonic_ns()):
+            raise NoAttribute
+
+    async def _publish_and_locate(self, node: Node) -> bytes:
+        """Publish everything, and return the value of PATH_XATTR."""
+        if self.tree.snapshot:
+            raise NoAttribute
+        # The kernel sends what was written through mappings when it drops the pages.
+        mappable = {one.node for one in self.table.handles.values() if one.reads and one.writes}
+        await asyncio.gather(*map(self.kernel.invalidate, mappable))
+        await self.table.shared.finish()
+        return self.requests.core.router.cluster.encode() + join(await self.tree.path(node))
+
+    async def listxattr(self, who: Who, node: int) -> tuple[bytes, ...]:
+        """Return the names of the extended attributes that the caller may see."""
+        found = self.nodes.get(node)
+        if found.view == NOWHERE:
+            return ()
+        caller = self.permissions.caller(who, found)
+        return (await self.requests.read(ListXattr(found.at), NamesReply, caller)).names
+
+    async def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
+        """Set an extended attribute, or an access control list."""
+        found = self.nodes.get(node)
+        await self._change_xattr(who, found, SetXattr(found.at, name, value, flags))
+
+    async def removexattr(self, who: Who, node: int, name: bytes) -> None:
+        """Remove an extended attribute, or an access control list."""
+        found = self.nodes.get(node)
+        await self._change_xattr(who, found, RemoveXattr(found.at, name))
+
+    async def _change_xattr(self, who: Who, node: Node, op: SetXattr | RemoveXattr) -> None:
+        _refuse_label(op.name)
+        if node.view == NOWHERE:
+            message = "a file gets extended attributes after its name"
+            raise NotSupported(message)
+        file = self.table.files.get(node.id)
+        if file is not None and file.contents.has_unpublished({"mode"}):
+            await file.publish()  # an access list contains the mode
+        self.cache.xattrs_changed(node, (await self.permissions.change(who, op, node)).version)
+
+
+def is_stored(name: bytes) -> bool:
+    """Return False for the names that the mount answers itself."""
+    return name not in _OWN
+
+
+def _refuse_label(name: bytes) -> None:
+    """Raise NotSupported for SELinux labels, which ls(1) requests for each file."""
+    if name == _LABEL:
+        message = "the mount has no SELinux labels"
+        raise NotSupported(message)

@@ -1,0 +1,426 @@
+"""The requests of a mount with `--cache-metadata`: reads of delegated directories come from memory.
+
+Each answer is the one that the cluster would give at that moment. So the rest of the mount does not
+know about this memory. Whatever is uncertain, such as an access list, goes to the cluster.
+For a whole path, memory checks only the caller's permissions for the last directory. The mount
+ignores those further above in any case (`lookup.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from bisect import bisect_right
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final, TypeVar, cast
+
+from msgspec.structs import replace
+
+from nokv.client.inner import (
+    BodyView,
+    Core,
+    OpenBody,
+    Options,
+    Session,
+    boot_ns,
+    expect,
+    open_known,
+    query_version,
+)
+from nokv.errors import NokvError, NotFound
+from nokv.types.commands import Op, Predicate
+from nokv.types.delegations import LEASE_S, Delegate, DelegationReply, GetDelegation
+from nokv.types.formats import DELEGATIONS_FORMAT
+from nokv.types.limits import CHUNK_BYTES, MAPS_MAX, NAME_BYTES_MAX
+from nokv.types.reads import (
+    UNCOUNTED,
+    AttrReply,
+    BodyMaps,
+    BodyMapsReply,
+    BytesReply,
+    DirEntry,
+    DirPage,
+    Read,
+    ReadDir,
+    ReadLink,
+)
+from nokv.types.results import Made, Result
+from nokv.types.shards import shard_of
+from nokv.types.values import At, Attr, Caller, FileType
+from nokv.wire.rpc import RecallsReply
+from nokv_fuse.cluster import ROOT, Requests
+from nokv_fuse.metadata.delegations import Delegations, Grant
+from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS, DirectoryCache, entry_of
+from nokv_fuse.metadata.listing import PAGE_PLUS
+from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
+from nokv_fuse.values import HIDDEN, access_of
+
+T = TypeVar("T")
+
+TASKS_MAX: Final = 16
+"""Directories that are requested or read in the background at the same time."""
+
+GRANT_BYTES: Final = 8192
+"""Memory for each delegation that the mount may have."""
+
+PAUSE_S: Final = 0.2
+"""Between two polls that failed."""
+
+_REGULAR: Final = int(FileType.REGULAR)
+
+
+class DelegatedRequests(Requests):
+    """Answers reads from memory where it can, and asks for the directories that programs use."""
+
+    def __init__(
+        self,
+        core: Core,
+        options: Options,
+        nodes: Nodes,
+        directories: DirectoryCache,
+        on_recall: Callable[[At, int], None],
+    ) -> None:
+        super().__init__(core, options)
+        limit = max(1, directories.limit_bytes // GRANT_BYTES)
+        self.delegations: Final = Delegations(secrets.randbits(62) + 1, limit, directories.drop)
+        self._on_recall = on_recall
+        """Called if others change a directory that programs use, from a version on."""
+        self.hits = 0
+        self._nodes = nodes
+        self._directories = directories
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._poller: asyncio.Task[None] | None = None
+        self._resumed = asyncio.Event()
+        """Set when the first poll after a pause has ended."""
+
+    async def close(self) -> None:
+        """End the lease, so that no writer waits for it."""
+        for task in filter(None, (*self._tasks, self._poller)):
+            task.cancel()
+        self._resumed.set()
+        if self._poller is not None:
+            with suppress(NokvError):
+                last = self.delegations.poll(boot_ns(), is_last=True)
+                await self.core.router.call_leader(last, PAUSE_S)
+
+    # ------------------------------------------------------------ the lease
+
+    def _may_answer(self) -> bool:
+        if self.delegations.has_lease(boot_ns()):
+            return True
+        if self._poller is None:
+            self._resumed.clear()
+            self._poller = asyncio.get_running_loop().create_task(self._poll())
+        return False
+
+    async def _resume(self) -> bool:
+        """Return whether memory may answer. After a pause, wait for one poll instead of a read."""
+        if self._may_answer():
+            return True
+        await self._resumed.wait()
+        return self._may_answer()
+
+    async def _poll(self) -> None:
+        delegations = self.delegations
+        while True:
+            sent_ns = boot_ns()
+            poll = delegations.poll(sent_ns)
+            if poll.is_last:
+                self._poller = None
+                self._resumed.set()
+                self._start(self.core.router.call_leader(poll, LEASE_S))
+                return
+            try:
+                reply = expect(await self.core.router.call_leader(poll, LEASE_S), RecallsReply)
+            except NokvError:
+                self._resumed.set()
+                await asyncio.sleep(PAUSE_S)
+                continue
+            now_ns = boot_ns()
+            for at in delegations.polled(reply, sent_ns):
+                # Recalls from before a pause are long over.
+                if reply.directories and self._resumed.is_set():
+                    if not delegations.is_quiet(at, now_ns):
+                        self._on_recall(at, poll.cursor)
+                    delegations.back_off(at, now_ns)
+            self._resumed.set()
+
+    def _start(self, work: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[object]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            with suppress(OSError):  # the reads of programs go to the cluster, and report it
+                task.result()
+
+    # ------------------------------------------------------------ getting directories
+
+    def _missed(self, attr: Attr | At, weight: int = 1) -> None:
+        """Count a read about a directory that memory could not answer."""
+        at, node = At(attr.view, attr.inode), self._nodes.of(attr)
+        if node is None or shard_of(at.view, at.inode) or len(self._tasks) >= TASKS_MAX:
+            return
+        if self.core.router.format < DELEGATIONS_FORMAT:
+            return
+        path = at if node.is_top else self._nodes.path(node)
+        grant = self.delegations.granted(at)
+        if grant is not None and grant.path == path:
+            grant.missed += weight
+            self._load_if_worth(grant)
+        elif path is not None and self.delegations.missed(at, weight, boot_ns()):
+            self._start(self._ask(self.delegations.begin(at, path)))
+
+    async def _ask(self, grant: Grant) -> None:
+        delegations, at = self.delegations, grant.at
+        request, version = GetDelegation(grant.path, delegations.holder), 0
+        try:
+            if not await self._resume():
+                return
+            if not delegations.is_current(grant):  # the first poll drops everything
+                grant = delegations.begin(at, grant.path)
+            version, reply = await query_version(self.core, self.options, request)
+            if not expect(reply, DelegationReply).is_held:
+                op = Delegate(at.view, at.inode, delegations.holder)
+                await self.core.propose(op, (), self.options.deadline_s)
+                version, reply = await query_version(self.core, self.options, request)
+            if delegations.confirm(grant, expect(reply, DelegationReply), version):
+                self._load_if_worth(grant)
+        finally:
+            if grant.attr is None and delegations.is_current(grant):
+                delegations.end(at)
+                delegations.back_off(at, boot_ns())
+                if version:
+                    self._on_recall(at, version)
+
+    def _load_if_worth(self, grant: Grant) -> None:
+        assert grant.attr is not None
+        entries = grant.attr.children
+        is_worth = grant.missed * ENTRIES_PER_MISS >= entries and self._directories.has_room(
+            entries
+        )
+        if is_worth and not grant.is_loading and self._directories.order(grant.at) is None:
+            grant.is_loading, grant.missed = True, 0
+            self._start(self._load(grant))
+
+    async def _load(self, grant: Grant) -> None:
+        """Read a whole directory, and the maps of its files of one chunk, while there is room."""
+        at, directories, names, files = grant.at, self._directories, list[bytes](), list[At]()
+        try:
+            after, more = b"", True
+            while more:
+                page = await super().read(ReadDir(at, after, PAGE_PLUS, plus=True), DirPage)
+                if not self.delegations.is_current(grant):
+                    return
+                after, more = page.after, page.more
+                for one in page.entries:
+                    names.append(one.name)
+                    attr = self._keep(grant, one).attr
+                    if attr and one.file_type == _REGULAR and 0 < attr.size <= CHUNK_BYTES:
+                        files.append(At(one.view, one.inode))
+            directories.keep_order(at, names)
+            while files and directories.has_room(MAPS_MAX):
+                reply = await super().read(BodyMaps(tuple(files[:MAPS_MAX])), BodyMapsReply)
+                if not self.delegations.is_current(grant):
+                    return
+                del files[: len(reply.maps)]
+                for found in filter(None, reply.maps):
+                    directories.keep_map(at, found.attr, found.chunks, 0, found.next_chunk)
+        finally:
+            grant.is_loading = False
+
+    def _keep(self, grant: Grant, entry: DirEntry) -> DirEntry:
+        if entry.attr is not None and not _is_covered(grant, entry.attr):
+            entry = replace(entry, attr=None)
+        self._directories.keep_name(grant.at, entry.name, entry)
+        return entry
+
+    def _keep_reply(self, grant: Grant | None, name: bytes, reply: AttrReply) -> None:
+        if grant is not None and self.delegations.is_current(grant):
+            entry = self._keep(grant, entry_of(name, reply))
+            if entry.attr is not None and reply.chunks is not None:
+                self._directories.keep_map(grant.at, entry.attr, reply.chunks)
+
+    async def do(
+        self,
+        op: Op,
+        caller: Caller = ROOT,
+        session: Session | None = None,
+        predicates: tuple[Predicate, ...] = (),
+    ) -> Result:
+        """Run a command. Programs that change a directory mostly go on, so do not ask for it."""
+        for field in ("parent", "source", "target"):
+            if isinstance(at := getattr(op, field, None), At):
+                self.delegations.back_off(at, boot_ns())
+        result = await super().do(op, caller, session, predicates)
+        if isinstance(result.value, Made) and (attr := result.value.attr).mode >> 12 == DIRECTORY:
+            self.delegations.back_off(At(attr.view, attr.inode), boot_ns())
+        return result
+
+    # ------------------------------------------------------------ answers
+
+    def holds(self, at: At) -> bool:
+        """Return whether a directory is certainly where it was when it was delegated."""
+        return self.delegations.granted(at) is not None and self._may_answer()
+
+    async def _usable(self, at: At, caller: Caller, mask: int) -> Grant | None:
+        """Return the delegation of a directory, if memory may answer this caller now."""
+        if self.delegations.granted(at) is None or not (self._may_answer() or await self._resume()):
+            return None
+        grant = self.delegations.granted(at)
+        is_open = grant and grant.attr and (access_of(grant.attr, caller) or 0) & mask == mask
+        return grant if is_open else None
+
+    def _named(self, grant: Grant, name: bytes) -> AttrReply | None:
+        """Return what a name leads to; None: unknown. Raises NotFound."""
+        entry = self._directories.entry(grant.at, name)
+        if entry is None:
+            is_listed = self._directories.order(grant.at) is not None and name != HIDDEN
+            if (is_listed and len(name) <= NAME_BYTES_MAX) or self._directories.is_absent(
+                grant.at, name
+            ):
+                self.hits += 1
+                raise NotFound
+            return None
+        if entry.file_type == DIRECTORY:
+            below = self.delegations.granted(At(entry.view, entry.inode))
+            return AttrReply(below.attr) if below and below.attr else None
+        if entry.attr is None or entry.hole_bytes == UNCOUNTED:
+            return None
+        return AttrReply(entry.attr, hole_bytes=entry.hole_bytes)
+
+    def _open(self, grant: Grant, attr: Attr) -> OpenBody | None:
+        chunks = self._directories.whole_map(grant.at, attr)
+        view = None if chunks is None else BodyView(grant.since, attr, chunks)
+        return view and open_known(self.core, self.options, view)
+
+    async def look_up(
+        self, directory: At, name: bytes, path: At | None, caller: Caller, *, with_map: bool = True
+    ) -> tuple[AttrReply, OpenBody | None]:
+        """Look up a name in a directory that was found at `path`."""
+        grant = await self._usable(directory, caller, os.X_OK)
+        if grant is not None and path not in (None, grant.path):
+            grant = None
+        if grant is not None and (known := self._named(grant, name)) is not None:
+            attr, access = known.attr, access_of(known.attr, caller)
+            if not with_map or attr.mode >> 12 != _REGULAR:
+                self.hits += 1
+                return known, None
+            if access and access & os.R_OK and (body := self._open(grant, attr)) is not None:
+                self.hits += 1
+                return AttrReply(attr, access, hole_bytes=known.hole_bytes), body
+        try:
+            reply, body = await super().look_up(directory, name, path, caller, with_map=with_map)
+        except NotFound:
+            if grant is not None and self.delegations.is_current(grant):
+                self._directories.keep_name(grant.at, name, None)
+            raise
+        finally:
+            if not directory.path:
+                self._missed(directory)
+        self._keep_reply(grant, name, reply)
+        if reply.attr.mode >> 12 == DIRECTORY:
+            self._missed(reply.attr)
+        return reply, body
+
+    def _name_of(self, at: At) -> tuple[At, bytes] | None:
+        """Return the directory and the name that an address probably stands for."""
+        if at.path:
+            is_plain = at.path[-1] not in (b".", b"..") and not at.follow
+            return (At(at.view, at.inode, at.path[:-1]), at.path[-1]) if is_plain else None
+        node = self._nodes.of(at)
+        directory = node and node.name and self._nodes.known(node.name[0])
+        return (directory.at, node.name[1]) if node and node.name and directory else None
+
+    async def _find(self, at: At, caller: Caller) -> tuple[Grant | None, bytes, AttrReply | None]:
+        """Return the directory and the name of an address, and what it leads to if known."""
+        place = self._name_of(at)
+        grant = place and await self._usable(place[0], caller, os.X_OK if at.path else 0)
+        if not place or not grant:
+            return None, b"", None
+        if at.path:
+            return grant, place[1], self._named(grant, place[1])
+        with suppress(NotFound):  # the handle may be that of a file whose name has ended
+            found = self._named(grant, place[1])
+            if found is not None and At(found.attr.view, found.attr.inode) == at:
+                return grant, place[1], found
+        return grant, b"", None
+
+    def _missed_inode(self, attr: Attr) -> None:
+        self._missed(attr if attr.mode >> 12 == DIRECTORY else At(attr.view, attr.parent))
+
+    async def attributes(self, at: At, caller: Caller = ROOT) -> AttrReply:
+        """Return what an address leads to. For a directory, `is_original` is unknown."""
+        grant = None if at.path else await self._usable(at, caller, 0)
+        if grant is not None and grant.attr is not None:
+            self.hits += 1
+            return AttrReply(grant.attr)
+        grant, name, reply = await self._find(at, caller)
+        if reply is not None:
+            self.hits += 1
+            return reply
+        reply = await super().attributes(at, caller)
+        if at.path:
+            self._keep_reply(grant, name, reply)
+        self._missed_inode(reply.attr)
+        return reply
+
+    async def body(self, at: At) -> OpenBody:
+        """Open the contents of a file."""
+        grant, _, known = await self._find(at, ROOT)
+        is_file = known is not None and known.attr.mode >> 12 == _REGULAR
+        if grant and known and is_file and (body := self._open(grant, known.attr)) is not None:
+            self.hits += 1
+            return body
+        body = await super().body(at)
+        is_kept = grant and self.delegations.is_current(grant) and _is_covered(grant, body.attr)
+        if grant and is_kept and body.chunks is not None:
+            self._directories.keep_map(grant.at, body.attr, body.chunks)
+        self._missed_inode(body.attr)
+        return body
+
+    async def read(self, request: Read, kind: type[T], caller: Caller = ROOT) -> T:
+        """Read the present state."""
+        if isinstance(request, ReadDir):
+            return cast("T", await self._read_dir(request, caller))
+        if isinstance(request, ReadLink):
+            return cast("T", await self._read_link(request, caller))
+        return await super().read(request, kind, caller)
+
+    async def _read_dir(self, request: ReadDir, caller: Caller) -> DirPage:
+        grant = await self._usable(request.at, caller, os.R_OK)
+        if grant and grant.attr and (order := self._directories.order(grant.at)) is not None:
+            self.hits += 1
+            start = bisect_right(order, request.after)
+            names = order[start : start + request.limit]
+            entries = [cast("DirEntry", self._directories.entry(grant.at, name)) for name in names]
+            if not request.plus:
+                entries = [replace(one, attr=None) for one in entries]
+            more, after = start + len(names) < len(order), names[-1] if names else request.after
+            return DirPage(tuple(entries), more, grant.attr, after)
+        page = await super().read(request, DirPage, caller)
+        self._missed(page.directory, 1 + len(page.entries) // 4)
+        return page
+
+    async def _read_link(self, request: ReadLink, caller: Caller) -> BytesReply:
+        grant, _, known = await self._find(request.at, caller)
+        if grant is None or known is None:
+            return await super().read(request, BytesReply, caller)
+        link = At(known.attr.view, known.attr.inode)
+        if (target := self._directories.value(grant.at, link, b"")) is not None:
+            self.hits += 1
+            return BytesReply(target)
+        reply = await super().read(request, BytesReply, caller)
+        if self.delegations.is_current(grant):
+            self._directories.keep_value(grant.at, link, b"", reply.data)
+        return reply
+
+
+def _is_covered(grant: Grant, attr: Attr) -> bool:
+    """Return whether a delegation protects the attributes and the map of an inode."""
+    is_file = attr.mode >> 12 != DIRECTORY and attr.nlink == 1
+    return is_file and (attr.view, attr.parent) == (grant.at.view, grant.at.inode)

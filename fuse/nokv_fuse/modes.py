@@ -1,0 +1,77 @@
+"""Builds the filesystem for each mode of a mount: plain, cached, write-back and snapshot."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from nokv.client import AsyncClient
+from nokv_fuse.files.memory import Memory
+from nokv_fuse.filesystem import Filesystem
+from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.live.context import Context
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import Cover, Top
+from nokv_fuse.metadata.nodes import Touch
+from nokv_fuse.settings import Settings
+from nokv_fuse.snapshot.dot_nokv import SnapshotDirectory
+from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
+from nokv_fuse.writeback.commit_journal import Journal
+from nokv_fuse.writeback.filesystem import WriteBackFilesystem
+
+
+class Mount(NamedTuple):
+    """The parts of a mount that its process needs."""
+
+    fs: Filesystem
+    """Answers the requests for the mounted directory."""
+    live: Context
+    """Its nodes and open files."""
+    journal: Journal | None = None
+    snapshots: SnapshotDirectory | None = None
+
+    @property
+    def has_lost_changes(self) -> bool:
+        """Whether write-back has failed."""
+        return self.journal is not None and self.journal.failure is not None
+
+
+def live_mount(
+    client: AsyncClient,
+    top: Top,
+    how: Settings,
+    kernel: Notices,
+    touch: Touch,
+    cover: Cover | None,
+    owner: tuple[int, int] | None,
+) -> Mount:
+    """Build a mount whose permissions the cluster checks. `Context` describes the arguments."""
+    live = LiveFilesystem(
+        client,
+        top,
+        valid_s=how.valid_s,
+        absent_s=how.absent_s,
+        memory=Memory(how.memory_bytes),
+        wait_s=how.wait_s,
+        cover=cover,
+        owner=owner,
+        kernel=kernel,
+        delegates=how.cache_metadata,
+        touch=touch,
+    )
+    if top.snapshot is not None:
+        return Mount(live, live)
+    if how.write_back:
+        fs = WriteBackFilesystem(live)
+        return Mount(fs, live, fs.journal, SnapshotDirectory(client, fs, live))
+    return Mount(live, live, None, SnapshotDirectory(client, live, live))
+
+
+def snapshot_mount(
+    client: AsyncClient, top: Top, how: Settings, kernel: Notices, touch: Touch
+) -> Mount:
+    """Build the mount of a snapshot that all users may read. The kernel checks the permissions."""
+    memory = Memory(how.memory_bytes)
+    fs = SnapshotFilesystem(
+        client, top, memory=memory, kernel=kernel, wait_s=how.wait_s, touch=touch
+    )
+    return Mount(fs, fs)

@@ -1,0 +1,77 @@
+"""The options of a mount. Successors of other builds read them by their names."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final, NamedTuple
+
+from nokv.client.inner import AnyPath
+from nokv.errors import UsageError
+from nokv.types.values import Caller
+from nokv_fuse.kernel.callers import as_token
+from nokv_fuse.live.context import MEMORY_BYTES, VALID_S
+from nokv_fuse.writeback.workspace import SESSION_S
+
+SMALL_OBJECTS_BYTES: Final = 4 << 20
+"""Cache for small objects. A database that several machines change consists of many, and each
+change makes the mount read the file again. Larger reads only use `--memory`."""
+
+DIRECT: Final = "direct"
+"""The binding of this package, as opposed to `pyfuse3`."""
+
+
+class Settings(NamedTuple):
+    """How a mount behaves."""
+
+    wait_s: float
+    """How long programs wait for a cluster or store that does not answer."""
+    subdir: AnyPath = "/"
+    """The directory of the namespace that is the root of the mount."""
+    snapshot: str = ""
+    """Show the state in this snapshot, and renew its lease."""
+    squash: str = ""
+    """Treat `root` or `all` users as nobody, or all as the `UID:GID` of a token."""
+    is_private: bool = False
+    """Only this user may enter, and only the cluster checks permissions."""
+    valid_s: float = VALID_S
+    """How long the kernel may cache names and attributes."""
+    absent_s: float = 0.0
+    """How long the kernel may remember that a name is absent."""
+    memory_bytes: int = MEMORY_BYTES
+    """Limit for what was written and not stored yet, and for what was read ahead."""
+    read_only: bool = False
+    force: bool = False
+    """With `write_back`: clear the mark of an incomplete workspace."""
+    noexec: bool = False
+    """Refuse to run programs that are in the mount."""
+    metrics: str = ""
+    """A loopback address to serve metrics at."""
+    binding: str = DIRECT
+    """What connects to the kernel, `direct` or `pyfuse3`."""
+    cache_metadata: bool = False
+    """Keep directories in memory, which the cluster recalls before it changes them."""
+    write_back: bool = False
+    """Answer the changes of a view from memory, and commit them in batches."""
+    cluster: str = ""
+    """For a successor: the addresses that the user gave."""
+    cache_size: int | None = None
+    """For a successor: that of the disk cache, if the user gave one."""
+
+
+def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:
+    """Return the fields of `ClientConfig` for the client that serves a mount."""
+    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
+
+
+def with_token(how: Settings, caller: Caller) -> Settings:
+    """Return the settings with which all processes act as the caller's token, if it has one.
+
+    Only root's mount lets others in, as far as the modes allow. Any other one is private.
+    """
+    if not caller.token:
+        return how
+    if how.squash:
+        message = "--squash has no effect with a token: all programs act as the token's user"
+        raise UsageError(message, hint="leave it out")
+    return how._replace(squash=as_token(caller), is_private=bool(os.geteuid()))

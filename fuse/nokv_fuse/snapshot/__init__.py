@@ -1,0 +1,1 @@
+"""Snapshots in a mount: `nokv mount --snapshot`, and the directory `.nokv/snapshots`."""

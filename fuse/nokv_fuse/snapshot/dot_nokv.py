@@ -1,0 +1,231 @@
+"""The directory `.nokv` at the root of a mount: `.nokv/snapshots/NAME` shows the snapshot NAME.
+
+Each snapshot that programs use has its own `LiveFilesystem`, with its own range of node ids.
+So requests of the live tree and of snapshots cannot be confused.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.client import AsyncClient
+from nokv.client.inner import Options, Snapshots, components, join
+from nokv.errors import InvalidArgument, NoAttribute, NotFound, PermissionDenied, ReadOnly
+from nokv.types.limits import GROUPS_MAX
+from nokv.types.values import At, Attr, Caller, FileType
+from nokv.types.views import SnapshotReply
+from nokv_fuse.filesystem import Filesystem, SnapshotTrees
+from nokv_fuse.kernel.callers import NOBODY, groups
+from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.live.context import VALID_S, Context
+from nokv_fuse.live.filesystem import LiveFilesystem
+from nokv_fuse.live.mount_root import Top
+from nokv_fuse.metadata.listing import PAGE
+from nokv_fuse.metadata.nodes import INO_BIT, st_ino
+from nokv_fuse.stats import Stats
+from nokv_fuse.values import (
+    FAILURES,
+    HIDDEN,
+    ROOT_NODE,
+    TREE_BITS,
+    Entry,
+    Listed,
+    Opened,
+    Space,
+    Who,
+    io_error,
+)
+
+OWN: Final = 1 << TREE_BITS
+"""The ids of the directories that exist only in the mount begin here."""
+TOP: Final = OWN | 1
+LIST: Final = OWN | 2
+
+
+class SnapshotDirectory(SnapshotTrees):
+    """Answers requests for `.nokv` and `.nokv/snapshots`.
+
+    It shows the snapshots of the mounted directory and of directories below it.
+
+    Args:
+        fs: the client, whose caller must be root.
+        mounted: the filesystem of the mounted directory.
+        live: its state. The snapshots share its memory.
+    """
+
+    def __init__(self, fs: AsyncClient, mounted: Filesystem, live: Context) -> None:
+        self._fs = fs
+        self._live = live
+        self._mounted = mounted
+        self._path = join(live.tree.top.path)
+        self._wait_s = live.requests.options.deadline_s
+        self._touch = live.nodes.touch
+        self._trees: dict[int, LiveFilesystem] = {}
+        """The snapshots that the kernel knows, by the high bits of their ids."""
+        self._numbers: dict[int, int] = {}
+        """These high bits by the id of the snapshot."""
+        self._lookups: dict[int, int] = {}
+        """How often the kernel got the root of each of them."""
+        self._next = (OWN >> TREE_BITS) + 1
+        self._listings: dict[int, list[tuple[bytes, int]]] = {}
+        """The name and st_ino of each entry, by handle."""
+        self._next_handle = 1
+        self._begun_ns = time.time_ns()
+
+    def route(self, node: int, *names: tuple[int, bytes]) -> Filesystem | None:
+        """Return the filesystem that answers a request about a node and these names."""
+        if node >> TREE_BITS == OWN >> TREE_BITS or (ROOT_NODE, HIDDEN) in names:
+            return self
+        return self.tree(node) if node >> TREE_BITS else self._mounted
+
+    def stats(self) -> Stats:
+        """Return the figures of the whole mount."""
+        return self._mounted.stats()
+
+    def tree(self, node: int) -> LiveFilesystem | None:
+        """Return what answers requests for a node in a snapshot."""
+        return self._trees.get(node >> TREE_BITS)
+
+    def forget(self, node: int, count: int) -> None:
+        """Take back `count` entries of any node. The last one of a root closes its snapshot."""
+        number = node >> TREE_BITS
+        if not number:
+            self._mounted.forget(node, count)
+            return
+        if number not in self._trees:
+            return
+        if node != number << TREE_BITS | ROOT_NODE:
+            self._trees[number].forget(node, count)
+            return
+        self._lookups[number] -= count
+        self._touch(number)
+        if self._lookups[number] <= 0:
+            del self._trees[number], self._lookups[number]
+            self._numbers = {key: one for key, one in self._numbers.items() if one != number}
+
+    async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
+        """Return `.nokv`, the list of snapshots, or the root of one."""
+        if (parent, name) == (ROOT_NODE, HIDDEN):
+            return self._entry(TOP)
+        if (parent, name) == (TOP, b"snapshots"):
+            return self._entry(LIST)
+        if parent != LIST:
+            raise NotFound
+        try:
+            snapshot = await self._seen_by(who).get(name.decode())
+            is_public = await self._is_public(snapshot)
+        except (UnicodeDecodeError, InvalidArgument, PermissionDenied):
+            raise NotFound from None
+        except FAILURES as error:
+            raise io_error(error) from error
+        base = components(self._path)
+        if components(snapshot.path)[: len(base)] != base:
+            raise NotFound
+        # The kernel would give a remembered name to all users, with the attributes below it.
+        return replace(await self._enter(who, snapshot), valid_s=VALID_S if is_public else 0.0)
+
+    def _seen_by(self, who: Who) -> Snapshots:
+        """Return the snapshots that a process may read."""
+        caller = Caller(who.uid, who.gid, groups(who)[:GROUPS_MAX] if who.uid else ())
+        return Snapshots(self._fs.core, Options(self._wait_s, caller=caller))
+
+    async def _is_public(self, snapshot: SnapshotReply) -> bool:
+        """Return whether a user without any rights of their own may read a snapshot."""
+        try:
+            await self._seen_by(Who(NOBODY, NOBODY, 0, is_squashed=True)).get(snapshot.name)
+        except PermissionDenied:
+            return False
+        return True
+
+    async def _enter(self, who: Who, snapshot: SnapshotReply) -> Entry:
+        number = self._numbers.get(snapshot.snapshot)
+        if number is None:
+            number, self._next = self._next, self._next + 1
+            self.add(number, snapshot, 0)
+        self._lookups[number] += 1
+        self._touch(number)
+        node = number << TREE_BITS | ROOT_NODE
+        try:
+            return await self._trees[number].getattr(who, node, None)
+        except BaseException:
+            self.forget(node, 1)
+            raise
+
+    def add(self, number: int, snapshot: SnapshotReply, lookups: int) -> None:
+        """Show a snapshot with `number` in the high bits of its ids."""
+        self._trees[number] = LiveFilesystem(
+            *(self._fs, Top((), At(snapshot.view, snapshot.inode), snapshot), number),
+            memory=self._live.memory,
+            wait_s=self._wait_s,
+            kernel=Notices(forget_files=self._live.kernel.forget_files),
+            touch=self._touch,
+        )
+        self._numbers[snapshot.snapshot] = number
+        self._lookups[number] = lookups
+
+    async def getattr(self, who: Who, node: int, handle: int | None) -> Entry:
+        """Return the attributes of a directory that exists only here."""
+        del who, handle
+        return self._entry(node)
+
+    def _entry(self, node: int) -> Entry:
+        times = (self._begun_ns,) * 3
+        attr = Attr(0, node, FileType.DIRECTORY << 12 | 0o555, 0, 0, 2, 0, *times, 1, 0)
+        return Entry(node, INO_BIT | node, attr, VALID_S)
+
+    async def access(self, who: Who, node: int, mask: int) -> None:
+        """Allow everybody to read."""
+        del who, node
+        if mask & os.W_OK:
+            raise ReadOnly
+
+    async def getxattr(self, who: Who, node: int, name: bytes) -> bytes:
+        """Raise NoAttribute: these directories have none."""
+        del who, node, name
+        raise NoAttribute
+
+    async def listxattr(self, who: Who, node: int) -> tuple[bytes, ...]:
+        """Return no names."""
+        del who, node
+        return ()
+
+    async def statfs(self, who: Who, node: int) -> Space:
+        """Return the room in the mounted directory."""
+        del node
+        return await self._mounted.statfs(who, ROOT_NODE)
+
+    async def opendir(self, who: Who, node: int) -> Opened:
+        """Open a directory, and read its names."""
+        names = [(b".", INO_BIT | node), (b"..", INO_BIT | TOP)]
+        if node == TOP:
+            names.append((b"snapshots", INO_BIT | LIST))
+        else:
+            try:
+                found = await self._seen_by(who).list(self._path)
+            except FAILURES as error:
+                raise io_error(error) from error
+            names += [
+                (one.name.encode(), st_ino(one.view, one.inode, one.snapshot)) for one in found
+            ]
+        handle, self._next_handle = self._next_handle, self._next_handle + 1
+        self._listings[handle] = names
+        self._touch(self)
+        return Opened(handle)
+
+    async def readdir(
+        self, handle: int, cookie: int, *, plus: bool, limit: int = PAGE
+    ) -> Iterator[Listed]:
+        """Return up to `limit` names after `cookie`."""
+        del plus
+        names = enumerate(self._listings[handle][cookie : cookie + limit], cookie + 1)
+        return (Listed(name, at, ino, FileType.DIRECTORY, None) for at, (name, ino) in names)
+
+    async def releasedir(self, handle: int) -> None:
+        """Close a directory."""
+        self._listings.pop(handle, None)
+        self._touch(self)
