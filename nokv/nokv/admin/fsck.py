@@ -33,6 +33,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple, cast
@@ -60,6 +61,7 @@ from nokv.errors import (
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, shard_prefix, verify, volume_prefix
+from nokv.paging import Pages
 from nokv.server.worker.garbage_collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
@@ -297,8 +299,7 @@ async def _list(store: ObjectStore, volume: str, shard: int, listed: LmdbKV) -> 
     """Add all objects of a shard to the scratch store. Return their number."""
     after, end = shard_prefix(volume, shard), shard_prefix(volume, shard + 1)
     count = 0
-    while True:
-        page = await store.list(volume_prefix(volume), after)
+    async for page in Pages(partial(store.list, volume_prefix(volume)), after):
         rows: list[tuple[bytes, bytes | None]] = []
         for info, name in blocks_of(page.objects, log):
             if name.shard == shard:
@@ -306,9 +307,9 @@ async def _list(store: ObjectStore, volume: str, shard: int, listed: LmdbKV) -> 
         listed.write(Family.META, rows)
         settle(listed)
         count += len(rows)
-        if not page.more or page.objects[-1].name >= end:
-            return count
-        after = page.objects[-1].name
+        if page.more and page.after >= end:
+            break
+    return count
 
 
 def _listing(length: int, *, named: bool = False) -> bytes:

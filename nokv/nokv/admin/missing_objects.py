@@ -11,6 +11,7 @@ import shutil
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from nokv.errors import InvalidArgument
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
+from nokv.paging import Pages
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
@@ -120,9 +122,7 @@ def _name(named: LmdbKV, record: bytes, objects: Iterable[StoredObject]) -> None
 
 async def _strike(named: LmdbKV, store: ObjectStore, volume: str, shard: int) -> None:
     """Remove the objects that exist in the bucket from the scratch store."""
-    prefix, after = volume_prefix(volume), ""
-    while True:
-        page = await store.list(prefix, after)
+    async for page in Pages(partial(store.list, volume_prefix(volume)), ""):
         found: list[tuple[bytes, bytes | None]] = []
         for info in page.objects:
             try:
@@ -136,9 +136,6 @@ async def _strike(named: LmdbKV, store: ObjectStore, volume: str, shard: int) ->
             found += [(key, None) for key, _ in users]
         named.write(Family.META, found)
         settle(named)
-        if not page.more:
-            return
-        after = page.objects[-1].name
 
 
 def settle(scratch: LmdbKV) -> None:

@@ -6,6 +6,7 @@ import codecs
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from nokv.agent.citations import Citation
@@ -27,6 +28,7 @@ from nokv.errors import (
     PermissionDenied,
     SnapshotGone,
 )
+from nokv.paging import Pages
 from nokv.types.events import EventKind
 from nokv.types.shards import shard_of
 from nokv.types.values import At
@@ -260,9 +262,9 @@ async def _appends(context: Context, cited: Citation, inode: int) -> tuple[int, 
             raise
         own = (one for one in page.events if one.kind == EventKind.PUBLISH and one.inode == inode)
         first = next((one for one in own if one.generation == cited.generation), None)
-    grown, cursor, more = [first.generation], first.version, True
-    while more:
-        page = await context.client.read_events(cursor, EVENTS, join(above))
+    grown = [first.generation]
+    read = partial(context.client.read_events, limit=EVENTS, path=join(above))
+    async for page in Pages(read, first.version, lambda page: page.cursor):
         for event in page.events:
             is_change = event.kind in (EventKind.PUBLISH, EventKind.SETATTR)
             if not is_change or (event.inode_view, event.inode) != (first.inode_view, inode):
@@ -271,7 +273,6 @@ async def _appends(context: Context, cited: Citation, inode: int) -> tuple[int, 
             if kept_bytes < first.size:
                 return first.size, grown
             grown.append(event.generation)
-        cursor, more = page.cursor, page.more
     return first.size, grown
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 
 from nokv.client import Entry
-from nokv.client.inner import PAGE, SKIPPED, ReadHandle, components, entry_of, report_skipped
+from nokv.client.inner import SKIPPED, ReadHandle, components, entry_of, report_skipped
 from nokv.errors import NokvError, NotADirectory, NotFound
+from nokv.paging import Pages
 
 
 async def files_below(
@@ -47,16 +49,12 @@ async def _entries(
     fs: ReadHandle, path: str, after: bytes, skipped: Callable[[NokvError], object] | None
 ) -> AsyncIterator[Entry]:
     """Yield the entries of a directory after a name. Without `skipped`, all errors are raised."""
-    more = True
-    while more:
-        try:
-            page = await fs.read_page(path, after, PAGE, attrs=False)
-        except (NotFound, NotADirectory, *SKIPPED) as error:
-            if skipped is None:
-                raise
-            if isinstance(error, SKIPPED):
-                report_skipped(error, path, skipped)
-            return
-        for found in page.entries:
-            yield entry_of(path, found)
-        after, more = page.after, page.more
+    try:
+        async for page in Pages(partial(fs.read_page, path, attrs=False), after):
+            for found in page.entries:
+                yield entry_of(path, found)
+    except (NotFound, NotADirectory, *SKIPPED) as error:
+        if skipped is None:
+            raise
+        if isinstance(error, SKIPPED):
+            report_skipped(error, path, skipped)

@@ -8,6 +8,7 @@ be a hold without a backup, but never a backup without its hold.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import BinaryIO, Final
 
 import msgspec
@@ -37,6 +38,7 @@ from nokv.errors import (
 )
 from nokv.kv.image import ImageInfo, verify_image
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
+from nokv.paging import Pages
 from nokv.types.reads import BackupRow
 from nokv.types.sources import Source
 
@@ -47,14 +49,8 @@ KNOWN_MAX: Final = 8
 
 async def names_of(store: ObjectStore, prefix: str) -> list[str]:
     """Return the names of all objects below a prefix."""
-    found: list[str] = []
-    after = ""
-    while True:
-        page = await store.list(prefix, after)
-        found += [info.name for info in page.objects]
-        if not page.more:
-            return found
-        after = found[-1]
+    pages = Pages(partial(store.list, prefix), "")
+    return [info.name async for page in pages for info in page.objects]
 
 
 async def read_manifest(store: ObjectStore, where: str) -> Manifest:

@@ -58,7 +58,7 @@ from nokv.client.files.upload import BodyUpload, propose_uploads, uploading
 
 # Handles, and their constants.
 from nokv.client.fs import DIRECTORY_MODE, FIELDS, NOW
-from nokv.client.reads import BELOW_FORMAT, PAGE, ReadHandle, report_skipped
+from nokv.client.reads import BELOW_FORMAT, ReadHandle, report_skipped
 from nokv.client.versions.private_copies import Run
 from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import Watch

@@ -66,6 +66,7 @@ from nokv.errors import (
     TooManyLinks,
 )
 from nokv.objects.transfer.upload import Progress
+from nokv.paging import Pages
 from nokv.types.commands import Op, Predicate
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
@@ -317,12 +318,9 @@ class ReadHandle:
         Raises:
             CursorTooOld: the events after `cursor` were deleted.
         """
-        more = True
-        while more:
-            page = await self.read_events(cursor)
+        async for page in Pages(self.read_events, cursor, lambda page: page.cursor):
             for event in page.events:
                 yield event
-            cursor, more = page.cursor, page.more
 
     def watch(
         self,
@@ -372,12 +370,9 @@ class ReadHandle:
         version, use `pinned`.
         """
         shown = shown_path(path)
-        after, more = b"", True
-        while more:
-            page = await self.read_page(path, after, PAGE, attrs=attrs)
+        async for page in Pages(partial(self.read_page, path, limit=PAGE, attrs=attrs), b""):
             for found in page.entries:
                 yield entry_of(shown, found)
-            after, more = page.after, page.more
 
     async def listdir(self, path: AnyPath = "/") -> list[str]:
         """Return the names in a directory, ordered by their bytes."""

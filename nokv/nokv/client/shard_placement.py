@@ -31,6 +31,7 @@ from nokv.errors import (
     Unavailable,
     quoted,
 )
+from nokv.paging import Pages
 from nokv.types.commands import Create, Rmdir, Unlink
 from nokv.types.reads import (
     AttrReply,
@@ -281,9 +282,8 @@ class ShardSet(Part):
     async def _clear_reserved(self, number: int) -> None:
         """Remove the users' empty directories from a shard's reserved one. Raises NotEmpty."""
         path = decode_name(reserved_at(number))
-        kept, after, more = [], b"", True
-        while more:
-            page = await self._ask(ReadDir(at(path), after), DirPage)
+        kept = []
+        async for page in Pages(lambda after: self._ask(ReadDir(at(path), after), DirPage), b""):
             for entry in page.entries:
                 try:
                     if entry.name.startswith(PRIVATE_PREFIX):
@@ -292,7 +292,6 @@ class ShardSet(Part):
                         await self._do(Rmdir(at(path), entry.name))
                 except (NotEmpty, NotADirectory, NotPermitted, PermissionDenied):
                     kept.append(decode_name(entry.name))
-            after, more = page.after, page.more
         if kept:
             message = f"shard {number} keeps copies or listings in {path}: {', '.join(kept[:5])}"
             hint = f"if nobody needs them, remove them as root: nokv rm -r {quoted(f'{path}/*')}"

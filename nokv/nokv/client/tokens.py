@@ -21,6 +21,7 @@ from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED
 from nokv.client.shard_placement import RESERVED_MODE, reserved_at
 from nokv.errors import AlreadyExists, InvalidArgument, NokvError, NotFound, NotSupported, quoted
+from nokv.paging import Pages
 from nokv.types.commands import Mkdir, RemoveTree, SetAttr
 from nokv.types.formats import RENEWAL_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SCOPES_MAX, TOKEN_TTL_NS_MAX, TOKEN_TTL_NS_MIN
@@ -246,14 +247,13 @@ class Tokens(Part):
         return places
 
 
-async def token_pages(core: Core) -> AsyncIterator[TokensReply]:
+def token_pages(core: Core) -> AsyncIterator[TokensReply]:
     """Yield the tokens in pages, including those that ended in the last week."""
-    after, more = 0, True
-    while more:
-        page = await core.read(ListTokens(after), TokensReply)
-        yield page
-        more = page.more
-        after = id_of(page.rows[-1].digest) if more else after
+    return Pages(
+        lambda after: core.read(ListTokens(after), TokensReply),
+        0,
+        lambda page: id_of(page.rows[-1].digest),
+    )
 
 
 def _info(caller: Caller, places: dict[Scope, str], end_ns: int, now_ns: int) -> TokenInfo:

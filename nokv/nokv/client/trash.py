@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
 from nokv.client.arguments import check, checked_methods
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.confine import inside
+from nokv.client.cluster.core import Core
 from nokv.client.copying.move_between_views import copy_to_trash
 from nokv.client.entries import file_type
 from nokv.client.files.publish import TRASH_FORMAT
@@ -39,6 +41,7 @@ from nokv.errors import (
     PermissionDenied,
     Remedy,
 )
+from nokv.paging import Pages
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of
@@ -102,15 +105,17 @@ class TrashCan(Part):
 
     async def list(self) -> tuple[TrashRow, ...]:
         """Return the caller's entries (all entries for root), ordered by view and age."""
+
+        async def read(core: Core, after: tuple[int, int]) -> TrashPage:
+            return await query(core, self._options, ListTrash(*after), TrashPage)
+
         rows: tuple[TrashRow, ...] = ()
         shards = self._core.shards
         async for core in shards.answering():
-            more, view, after = True, 0, 0
-            while more:
-                page = await query(core, self._options, ListTrash(view, after), TrashPage)
+            pages = Pages(partial(read, core), (0, 0), lambda page: (page.after_view, page.after))
+            async for page in pages:
                 for row in page.rows:
                     rows += (replace(row, path=await shards.path_of(core.shard, row.path)),)
-                more, view, after = page.more, page.after_view, page.after
         return rows
 
     async def restore(self, entry: Entry, path: AnyPath | None = None) -> Attr:

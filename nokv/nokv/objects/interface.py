@@ -54,6 +54,11 @@ class Page(NamedTuple):
     more: bool
     """Whether there are further names. A page with `more` is never empty."""
 
+    @property
+    def after(self) -> str:
+        """The cursor for the next page."""
+        return self.objects[-1].name
+
 
 class ObjectStore(Protocol):
     """A flat map from names to immutable objects.

@@ -18,10 +18,11 @@ from nokv.client.reads import ReadHandle
 from nokv.errors import DeadlineExceeded, NokvError, NotFound, NotReady, Stale
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, session_prefix, volume_prefix
+from nokv.paging import Pages
 from nokv.testing.harness import Harness
 from nokv.types.commands import Command
 from nokv.types.events import EventKind
-from nokv.types.reads import AttrReply, BodiesReply, BodyRow, Event, GetAttr, ListBodies
+from nokv.types.reads import AttrReply, BodiesReply, Event, GetAttr, ListBodies
 from nokv.types.values import At
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import PROTOCOL, DigestReply, Hello, MakeDigest
@@ -41,13 +42,8 @@ SHARD: Final = 0
 
 async def list_names(store: ObjectStore, prefix: str) -> list[str]:
     """Return the names of all objects that start with `prefix`."""
-    found: list[str] = []
-    more = True
-    while more:
-        page = await store.list(prefix, found[-1] if found else "", PAGE)
-        found += [one.name for one in page.objects]
-        more = page.more
-    return found
+    pages = Pages(lambda after: store.list(prefix, after, PAGE), "")
+    return [one.name async for page in pages for one in page.objects]
 
 
 async def list_session(store: ObjectStore, volume: str, session: int) -> list[str]:
@@ -99,12 +95,8 @@ async def compare_bucket(client: Harness, store: ObjectStore, tries: int = TRIES
 
 async def _add_named(core: Core, live: set[str], queued: set[str]) -> None:
     """Add the objects of a shard's current bodies, and those of replaced or removed bodies."""
-    rows: list[BodyRow] = []
-    after, more = b"", True
-    while more:
-        reply = await core.read(ListBodies(after, PAGE), BodiesReply)
-        rows += reply.rows
-        after, more = reply.after, reply.more
+    pages = Pages(lambda after: core.read(ListBodies(after, PAGE), BodiesReply), b"")
+    rows = [row async for page in pages for row in page.rows]
     present: dict[tuple[int, int], int] = {}
     places = asyncio.Semaphore(PARALLEL)
 

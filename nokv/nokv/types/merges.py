@@ -169,6 +169,11 @@ class ChangesReply(Lenient, frozen=True, tag=44):
     after: int
     """0 at the end."""
 
+    @property
+    def more(self) -> bool:
+        """Whether another page follows."""
+        return bool(self.after)
+
 
 class ReadNodes(Strict, frozen=True, tag=69):
     """Return inodes below a pinned directory, with their ancestors. Reply: NodesReply."""
@@ -251,3 +256,8 @@ class NodesReply(Lenient, frozen=True, tag=45):
     """For `ReadNodes`: how many of the first questions this answers; at least one."""
     after: bytes = b""
     """For `ListNodes`: the cursor of the next page; empty at the end."""
+
+    @property
+    def more(self) -> bool:
+        """Whether another page follows."""
+        return bool(self.after)

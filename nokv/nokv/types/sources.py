@@ -241,3 +241,8 @@ class ForeignReply(Lenient, frozen=True, tag=50):
     rows: tuple[ForeignRow, ...]
     after: bytes
     """Empty at the end."""
+
+    @property
+    def more(self) -> bool:
+        """Whether another page follows."""
+        return bool(self.after)

@@ -15,11 +15,12 @@ import nokv
 from nokv._guard import EXTRAS
 
 # component -> the components of this project that it may import, beside itself.
-VOCABULARY = {"nokv.types", "nokv.errors"}
+VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
     "nokv._signals": set(),
     "nokv.concurrency": {"nokv.errors"},
+    "nokv.paging": set(),
     "nokv.types": set(),
     "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},

@@ -16,6 +16,7 @@ from nokv.client.paths import decode_name
 from nokv.client.versions.clones_workspaces import view_pages
 from nokv.client.versions.snapshots import snapshot_pages
 from nokv.errors import NotFound, PermissionDenied
+from nokv.paging import Pages
 from nokv.types.merges import BASE_PREFIX
 from nokv.types.sources import FindForeign, ForeignObject, ForeignReply, ForeignRow, Source
 
@@ -126,10 +127,9 @@ async def foreign_uses(
 async def _rows(
     core: Core, options: Options, scan: FindForeign
 ) -> AsyncGenerator[ForeignRow, None]:
-    while True:
-        page = await query(core, options, scan, ForeignReply)
+    async def read(after: bytes) -> ForeignReply:
+        return await query(core, options, replace(scan, after=after), ForeignReply)
+
+    async for page in Pages(read, scan.after):
         for row in page.rows:
             yield row
-        if not page.after:
-            return
-        scan = replace(scan, after=page.after)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import stat
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeVar
@@ -16,6 +17,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
 from nokv.errors import InvalidArgument, NotFound
+from nokv.paging import Pages
 from nokv.types.commands import Atomic, InnerOp, Mkdir, RemoveTree, Unlink
 from nokv.types.limits import IMPORT_BYTES_MAX
 from nokv.types.merges import ListNodes, NodesReply
@@ -107,11 +109,14 @@ class Filler:
         """Read the tree of an earlier import, at the version of `options`. Call `list` first."""
         following: tuple[str, int] | None = ("", tree.inode)
         count = 0
+
+        async def read(inode: int, after: bytes) -> NodesReply:
+            request = ListNodes(tree, options.at_version, inode, after)
+            return await query(core, options, request, NodesReply)
+
         while following is not None:
-            (path, inode), after = following, b""
-            while True:
-                read = ListNodes(tree, options.at_version, inode, after)
-                page = await query(core, options, read, NodesReply)
+            path, inode = following
+            async for page in Pages(partial(read, inode), b""):
                 entries = [
                     (decode_name(name), one.inode * stat.S_ISDIR(one.mode), one.imported)
                     for one in page.nodes
@@ -121,8 +126,6 @@ class Filler:
                 self._inventory.add_old(path, entries)
                 count += len(entries)
                 self._on_step("comparing", count, 0)
-                if not (after := page.after):
-                    break
             following = self._inventory.next_old()
 
     async def fill(

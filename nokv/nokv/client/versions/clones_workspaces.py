@@ -41,6 +41,7 @@ from nokv.errors import (
     PermissionDenied,
     PredicateFailed,
 )
+from nokv.paging import Pages
 from nokv.types.commands import Op, PinView, RemoveTree, UnpinView, VersionIs
 from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT
 from nokv.types.limits import PAGE_MAX, SYMLINK_HOPS_MAX
@@ -95,12 +96,14 @@ async def pin_view(core: Core, op: PinView, deadline_s: float) -> tuple[Session,
 
 async def view_pages(core: Core, options: Options) -> AsyncIterator[tuple[ViewReply, ...]]:
     """Yield the views of one shard, in pages."""
-    more, after = True, 0
-    while more:
-        page = await query(core, options, ListViews(after), ViewsReply)
+    async for page in Pages(
+        lambda after: query(core, options, ListViews(after), ViewsReply),
+        0,
+        lambda page: page.rows[-1].view,
+    ):
         yield page.rows
-        more = page.more and bool(page.rows)
-        after = page.rows[-1].view if page.rows else after
+        if not page.rows:
+            return
 
 
 async def umask_in(core: Core, options: Options, directory: Components) -> int:
@@ -182,12 +185,14 @@ class Workspaces(Part):
         flattened the view, they include the inherited ones. The cost depends on their number. An
         object used by several files counts several times. Small files have no objects.
         """
-        n_bytes, after, more = 0, b"", True
         core = await self._core.shards.core(shard_of(view))
-        while more:
-            page = await query(core, self._options, ListBodies(after, PAGE_MAX, view), BodiesReply)
+
+        async def read(after: bytes) -> BodiesReply:
+            return await query(core, self._options, ListBodies(after, PAGE_MAX, view), BodiesReply)
+
+        n_bytes = 0
+        async for page in Pages(read, b""):
             n_bytes += sum(sum(row.lengths) for row in page.rows)
-            more, after = page.more, page.after
         return n_bytes
 
     async def is_incomplete(self, path: AnyPath) -> bool:

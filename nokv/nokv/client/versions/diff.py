@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -37,6 +38,7 @@ from nokv.errors import (
     ResultTooLarge,
     Stale,
 )
+from nokv.paging import Pages
 from nokv.types.diffs import (
     Changed,
     Diff,
@@ -235,26 +237,26 @@ class Comparison(Part):
 
     async def _collect(self, left: _Side, right: _Side, rows: list[DiffRow]) -> None:
         """Add the differences of two states, then those of the views below both."""
+
+        async def read(one: _Side, two: _Side, after: bytes) -> DiffReply:
+            request = Diff(one.at, two.at, one.version, two.version, after, PAGE)
+            return await self._ask(request, DiffReply)
+
         waiting = [(left, right, b"", b"")]
         while waiting:
             one, two, old, new = waiting.pop()
-            more, after = True, b""
-            while more:
-                read = Diff(one.at, two.at, one.version, two.version, after, PAGE)
-                try:
-                    page = await self._ask(read, DiffReply)
-                except PermissionDenied:
-                    if not new:
-                        raise
-                    break  # a closed view is left out, like a closed directory
-                for row in page.rows:
-                    put = _placed(row, old, new)
-                    if row.kind == DiffKind.ENTERED:
-                        inner = one.inside(row.before), two.inside(row.after)
-                        waiting.append((*inner, put.old_path, put.path))
-                    else:
-                        _append(rows, put)
-                more, after = page.more, page.after
+            try:
+                async for page in Pages(partial(read, one, two), b""):
+                    for row in page.rows:
+                        put = _placed(row, old, new)
+                        if row.kind == DiffKind.ENTERED:
+                            inner = one.inside(row.before), two.inside(row.after)
+                            waiting.append((*inner, put.old_path, put.path))
+                        else:
+                            _append(rows, put)
+            except PermissionDenied:
+                if not new:  # a closed view below is left out, like a closed directory
+                    raise
 
     async def _replaced(self, left: _Side, right: _Side, rows: list[DiffRow]) -> list[DiffRow]:
         """Compare by name each directory that was replaced by another directory."""
@@ -374,17 +376,12 @@ class Comparison(Part):
     async def _entries(self, side: _Side) -> AsyncIterator[tuple[bytes, Attr]]:
         """Yield (name, attributes) of a directory; stop if it disappears."""
         searched = structs.replace(side.at, path=(*side.at.path, b"."))  # needs x as well as r
-        more, after = True, b""
-        while more:
-            read = ReadDir(searched, after, ENTRIES, plus=True, at_version=side.version)
-            try:
-                page = await self._ask(read, DirPage)
-            except (NotFound, NotADirectory, Stale):
-                return
-            for entry in page.entries:
-                assert entry.attr is not None, "a listing with attributes has them"
-                yield entry.name, entry.attr
-            more, after = page.more, page.after
+        request = partial(ReadDir, searched, limit=ENTRIES, plus=True, at_version=side.version)
+        with suppress(NotFound, NotADirectory, Stale):
+            async for page in Pages(lambda after: self._ask(request(after), DirPage), b""):
+                for entry in page.entries:
+                    assert entry.attr is not None, "a listing with attributes has them"
+                    yield entry.name, entry.attr
 
     async def _expand(self, left: _Side, right: _Side, rows: list[DiffRow]) -> None:
         """Add a row for everything below directories that were added or deleted."""

@@ -26,6 +26,7 @@ from nokv.errors import (
     TooManyLinks,
     VersionNotPinned,
 )
+from nokv.paging import Pages
 from nokv.types.diffs import (
     History,
     HistoryReply,
@@ -88,14 +89,12 @@ class Generation(NamedTuple):
 async def history(core: Core, options: Options, path: AnyPath) -> list[Generation]:
     """Return the generations of a file; see `AsyncClient.history`."""
     rows: dict[tuple[int, int], Showing] = {}
-    more, after = True, b""
-    while more:
-        page = await ask(core, options, History(at(path), after), HistoryReply)
+    pages = Pages(lambda after: ask(core, options, History(at(path), after), HistoryReply), b"")
+    async for page in pages:
         for row in page.rows:
             key = row.generation, row.inode
             known = rows.get(key)
             rows[key] = row if known is None else _both(known, row)
-        more, after = page.more, page.after
     async for row in _at_same_path(core, options, path, list(rows.values())):
         key = row.generation, row.inode
         rows[key] = _both(rows[key], row) if key in rows else row

@@ -35,6 +35,7 @@ from nokv.errors import (
     PermissionDenied,
     TooManyLinks,
 )
+from nokv.paging import Pages
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import SYMLINK_HOPS_MAX, VIEW_DEPTH_MAX
 from nokv.types.logs import FindMerge, FullRecord, LogReply, ReadLog, RecordKind, full_records
@@ -344,11 +345,15 @@ class Logs(Part):
             if not await there.speaks(MERGE_FORMAT):
                 await query(there, options, Access(at, 0o5), object)
                 return [], 0
-            page = await query(there, options, ReadLog(at), LogReply)
-            records = full_records(page)
-            while page.more and records[-1].version > since:
-                page = await query(there, options, ReadLog(at, records[-1].version), LogReply)
+            records: list[FullRecord] = []
+            async for page in Pages(
+                lambda before: query(there, options, ReadLog(at, before), LogReply),
+                0,
+                lambda page: full_records(page)[-1].version,
+            ):
                 records += full_records(page)
+                if records and records[-1].version <= since:
+                    break
             return records, page.dropped
 
         return await on_shard(self._core, options, at, read, ask=True)

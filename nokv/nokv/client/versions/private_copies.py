@@ -62,6 +62,7 @@ from nokv.errors import (
     Unavailable,
     quoted,
 )
+from nokv.paging import Pages
 from nokv.types.commands import Op, RemoveTree
 from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
@@ -197,13 +198,8 @@ class Runs(Part):
         return str(max(numbers, default=1000 * shard) + 1)
 
     async def _names(self, directory: At) -> list[str]:
-        names: list[str] = []
-        more, after = True, b""
-        while more:
-            page = await self._ask(ReadDir(directory, after), DirPage)
-            names += [entry.name.decode() for entry in page.entries]
-            more, after = page.more, page.after
-        return names
+        pages = Pages(lambda after: self._ask(ReadDir(directory, after), DirPage), b"")
+        return [entry.name.decode() async for page in pages for entry in page.entries]
 
     async def list(self) -> tuple[Run, ...]:
         """Return the copies, ordered by name."""

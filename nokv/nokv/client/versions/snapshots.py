@@ -39,6 +39,7 @@ from nokv.errors import (
     PermissionDenied,
     Unavailable,
 )
+from nokv.paging import Pages
 from nokv.types.commands import Op
 from nokv.types.formats import MERGE_FORMAT
 from nokv.types.limits import SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
@@ -90,12 +91,14 @@ def lease_ns(ttl_s: float | None, *, hold: bool) -> int:
 
 async def snapshot_pages(core: Core, options: Options) -> AsyncIterator[tuple[SnapshotReply, ...]]:
     """Yield the snapshots of one shard, in pages."""
-    more, after = True, ""
-    while more:
-        page = await query(core, options, ListSnapshots(after), SnapshotsReply)
+    async for page in Pages(
+        lambda after: query(core, options, ListSnapshots(after), SnapshotsReply),
+        "",
+        lambda page: page.rows[-1].name,
+    ):
         yield page.rows
-        more = page.more and bool(page.rows)
-        after = page.rows[-1].name if page.rows else after
+        if not page.rows:
+            return
 
 
 @asynccontextmanager

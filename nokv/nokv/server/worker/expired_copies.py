@@ -23,6 +23,7 @@ from nokv.client.reserved import snapshot_of
 from nokv.client.tokens import token_pages
 from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
+from nokv.paging import Pages
 from nokv.types.commands import RemoveTree
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.reads import DirEntry, DirPage, GetUsage, ReadDir, UsageReply
@@ -193,13 +194,11 @@ async def _listings(fs: AsyncClient, path: str, imports: DirEntry) -> AsyncItera
 
 
 async def _directories(fs: AsyncClient, directory: At) -> AsyncIterator[DirEntry]:
-    after, more = b"", True
-    while more:
-        try:
-            page = await ask(fs.core, fs.core.options, ReadDir(directory, after), DirPage)
-        except _GONE:
-            return
-        for entry in page.entries:
-            if entry.file_type == FileType.DIRECTORY:
-                yield entry
-        after, more = page.after, page.more
+    async def read(after: bytes) -> DirPage:
+        return await ask(fs.core, fs.core.options, ReadDir(directory, after), DirPage)
+
+    with suppress(*_GONE):
+        async for page in Pages(read, b""):
+            for entry in page.entries:
+                if entry.file_type == FileType.DIRECTORY:
+                    yield entry

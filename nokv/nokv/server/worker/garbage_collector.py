@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from nokv.errors import InvalidArgument, ObjectStoreError
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX, ObjectInfo, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, session_prefix
+from nokv.paging import Pages
 from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.types.commands import Collected, Op, Swept
 from nokv.types.gc import GcTotals
@@ -260,15 +261,14 @@ class Collector:
                     yield Orphan(info, told.session)
 
     async def _sessions(self) -> AsyncIterator[_Told]:
-        after = 0
-        while True:
-            page = await self._node.read(ListSessions(after, SESSIONS_PAGE), SessionsReply)
+        async for page in Pages(
+            lambda after: self._node.read(ListSessions(after, SESSIONS_PAGE), SessionsReply),
+            0,
+            lambda page: page.sessions[-1].session,
+        ):
             for session in page.sessions:
-                after = session.session
                 above = page.above if session is page.sessions[-1] else 0
                 yield _Told(session, above, page.cluster_ns)
-            if not page.more:
-                return
 
     def _end_of(self, told: _Told) -> int:
         """Return the upload number below which all unpublished uploads are old enough to delete.

@@ -16,6 +16,7 @@ from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.publish import in_parallel
+from nokv.paging import Pages
 from nokv.types.merges import (
     ChangesReply,
     FindChanges,
@@ -110,15 +111,16 @@ class Loader:
 
     async def changes(self, left: At, left_version: int, right: At, version: int) -> ChangesReply:
         """Return all pages of `FindChanges` as one."""
-        inodes, closed, after = list[int](), list[int](), 0
-        while True:
-            read = FindChanges(left, left_version, right, version, after, PAGE)
-            page = await self.ask(read, version, ChangesReply)
+
+        async def read(after: int) -> ChangesReply:
+            request = FindChanges(left, left_version, right, version, after, PAGE)
+            return await self.ask(request, version, ChangesReply)
+
+        inodes, closed = list[int](), list[int]()
+        async for page in Pages(read, 0):
             inodes += page.inodes
             closed += page.closed
-            after = page.after
-            if not after:
-                return ChangesReply(tuple(inodes), tuple(closed), 0)
+        return ChangesReply(tuple(inodes), tuple(closed), 0)
 
 
 class Reader:
@@ -184,8 +186,8 @@ class Reader:
                 self._nodes.setdefault(ino, None)
 
     async def _list(self, directory: int) -> None:
-        version, after = self.region.version, b""
-        while after := (await self._take(ListNodes(self._at, version, directory, after))).after:
+        request = partial(ListNodes, self._at, self.region.version, directory)
+        async for _ in Pages(lambda after: self._take(request(after)), b""):
             pass
         self._listed.add(directory)
 
