@@ -45,126 +45,178 @@ class Command(NamedTuple):
     summary: str
 
 
-COMMANDS: Final = {
-    "put": Command(
-        "nokv.cli.namespace.put_get_cat", "copy local files or directories (-r) into the namespace"
-    ),
-    "get": Command(
-        "nokv.cli.namespace.put_get_cat", "copy files or directories (-r) to this machine, verified"
-    ),
-    "cat": Command("nokv.cli.namespace.put_get_cat", "write files to standard output, verified"),
-    "publish": Command(
-        "nokv.cli.namespace.publish", "publish a local directory as one atomic change"
-    ),
-    "export": Command(
-        "nokv.cli.namespace.export", "write a directory to a bucket as plain objects"
-    ),
-    "ls": Command("nokv.cli.namespace.listing", "list directories"),
-    "stat": Command("nokv.cli.namespace.listing", "show all attributes of files and directories"),
-    "tree": Command("nokv.cli.namespace.listing", "show everything below a directory as a tree"),
-    "du": Command("nokv.cli.namespace.listing", "count the entries and bytes below directories"),
-    "mkdir": Command("nokv.cli.namespace.names", "create directories"),
-    "rmdir": Command("nokv.cli.namespace.names", "remove empty directories"),
-    "rm": Command(
-        "nokv.cli.namespace.names", "remove files, or directories with all their contents (-r)"
-    ),
-    "mv": Command("nokv.cli.namespace.names", "rename or move files and directories"),
-    "cp": Command(
-        "nokv.cli.namespace.copy", "copy files within the namespace, without moving any bytes"
-    ),
-    "ln": Command("nokv.cli.namespace.names", "create a hard link, or a symbolic link (-s)"),
-    "chmod": Command("nokv.cli.namespace.chmod_chown", "change permission bits"),
-    "chown": Command("nokv.cli.namespace.chmod_chown", "change the owner and group"),
-    "snapshot": Command("nokv.cli.namespace.snapshot", "create, list, renew and delete snapshots"),
-    "diff": Command(
-        "nokv.cli.namespace.diff", "show what changed between two states of a directory"
-    ),
-    "rollback": Command("nokv.cli.namespace.rollback", "restore a directory from a snapshot"),
-    "history": Command(
-        "nokv.cli.namespace.history_revert", "list the generations of a file that can still be read"
-    ),
-    "revert": Command(
-        "nokv.cli.namespace.history_revert", "restore an earlier generation of a file"
-    ),
-    "clone": Command(
-        "nokv.cli.namespace.clone_workspace",
-        "create a writable copy of a directory of any size at once",
-    ),
-    "merge": Command(
-        "nokv.cli.namespace.merge", "bring the changes of a clone into its origin, or the reverse"
-    ),
-    "log": Command(
-        "nokv.cli.namespace.log", "list the snapshots, rollbacks, accepts and merges of a directory"
-    ),
-    "lineage": Command("nokv.cli.namespace.log", "show what made the present contents of a file"),
-    "workspace": Command(
-        "nokv.cli.namespace.clone_workspace",
-        "create, convert, list and delete workspaces and clones",
-    ),
-    "trash": Command(
-        "nokv.cli.namespace.trash", "list, restore and delete what was removed or replaced"
-    ),
-    "import": Command(
-        "nokv.cli.namespace.imports", "show the objects of a bucket as files, without copying them"
-    ),
-    "source": Command("nokv.cli.namespace.imports", "list, add and remove the sources of imports"),
-    "quota": Command("nokv.cli.namespace.quota", "set, get and clear limits on directories"),
-    "watch": Command("nokv.cli.namespace.watch", "stream changes to a directory"),
-    "mount": Command("nokv.cli.mount.mount", "show the namespace as a filesystem of this machine"),
-    "umount": Command("nokv.cli.mount.mount", "unmount a directory after everything is stored"),
-    "run": Command(
-        "nokv.cli.mount.run",
-        "run a command in a private copy of a directory, then accept, merge or discard it",
-    ),
-    "stats": Command("nokv.cli.mount.stats", "show what a mount does, and how fast"),
-    "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
-    "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
-    "grep": Command("nokv.cli.agent.grep_resolve", "search the contents of files"),
-    "find": Command(
-        "nokv.cli.agent.find_aggregate", "find files or directories by fields in files"
-    ),
-    "aggregate": Command(
-        "nokv.cli.agent.find_aggregate", "count files and measure fields, by groups"
-    ),
-    "catalog": Command("nokv.cli.agent.find_aggregate", "list the fields that files have"),
-    "index": Command("nokv.cli.agent.index", "show and build the index that answers questions"),
-    "resolve": Command("nokv.cli.agent.grep_resolve", "show the lines that a citation names"),
-    "cite": Command("nokv.cli.agent.cite", "keep a cited version of a file for good"),
-    "mcp": Command("nokv.cli.agent.mcp", "serve the namespace to agents over MCP"),
-    "up": Command("nokv.cli.admin.up_down", "start a cluster on this machine"),
-    "down": Command("nokv.cli.admin.up_down", "stop the cluster on this machine"),
-    "status": Command("nokv.cli.admin.status", "show the role, lag and health of each node"),
-    "doctor": Command("nokv.cli.admin.doctor", "check this machine, a configuration and a cluster"),
-    "init": Command("nokv.cli.admin.node", "initialise a node's data directory"),
-    "serve": Command("nokv.cli.admin.node", "run a node in the foreground"),
-    "start": Command(
-        "nokv.cli.admin.node", "found, join or restore a cluster if needed, then serve"
-    ),
-    "config": Command(
-        "nokv.cli.admin.node", "check a node's configuration, print an example or systemd units"
-    ),
-    "certs": Command("nokv.cli.admin.certs", "create TLS certificates for nodes and clients"),
-    "token": Command("nokv.cli.admin.token", "create, list and revoke tokens for agents and teams"),
-    "member": Command(
-        "nokv.cli.admin.member", "list, add, promote and remove members of a cluster"
-    ),
-    "shard": Command("nokv.cli.admin.shard", "list, add and remove shards of the volume"),
-    "backup": Command("nokv.cli.admin.backup", "create, list, verify, delete and restore backups"),
-    "volume": Command(
-        "nokv.cli.admin.volume", "show or encrypt the volume, or adopt a restored one"
-    ),
-    "gc": Command("nokv.cli.admin.gc", "show what garbage collection waits for, and run it"),
-    "fsck": Command("nokv.cli.admin.fsck", "check the metadata and the objects of a volume"),
-    "raft-log": Command(
-        "nokv.cli.admin.raft_log", "show, verify or repair the log of a stopped node"
-    ),
-    "debug": Command("nokv.cli.admin.debug", "decode stored records without a running node"),
-    "csi": Command("nokv_csi.commands", "run a process of the driver for Kubernetes"),
-    "help": Command("nokv.cli.help_version", "show all commands, or how to use one"),
-    "version": Command("nokv.cli.help_version", "show the version"),
-    "completion": Command("nokv.cli.completion", "print a completion script for bash, zsh or fish"),
+GROUPS: Final = {
+    "files and directories": {
+        "put": Command(
+            "nokv.cli.namespace.put_get_cat",
+            "copy local files or directories (-r) into the namespace",
+        ),
+        "get": Command(
+            "nokv.cli.namespace.put_get_cat",
+            "copy files or directories (-r) to this machine, verified",
+        ),
+        "cat": Command(
+            "nokv.cli.namespace.put_get_cat", "write files to standard output, verified"
+        ),
+        "publish": Command(
+            "nokv.cli.namespace.publish", "publish a local directory as one atomic change"
+        ),
+        "ls": Command("nokv.cli.namespace.listing", "list directories"),
+        "stat": Command(
+            "nokv.cli.namespace.listing", "show all attributes of files and directories"
+        ),
+        "tree": Command(
+            "nokv.cli.namespace.listing", "show everything below a directory as a tree"
+        ),
+        "du": Command(
+            "nokv.cli.namespace.listing", "count the entries and bytes below directories"
+        ),
+        "mkdir": Command("nokv.cli.namespace.names", "create directories"),
+        "rmdir": Command("nokv.cli.namespace.names", "remove empty directories"),
+        "rm": Command(
+            "nokv.cli.namespace.names", "remove files, or directories with all their contents (-r)"
+        ),
+        "mv": Command("nokv.cli.namespace.names", "rename or move files and directories"),
+        "cp": Command(
+            "nokv.cli.namespace.copy", "copy files within the namespace, without moving any bytes"
+        ),
+        "ln": Command("nokv.cli.namespace.names", "create a hard link, or a symbolic link (-s)"),
+        "chmod": Command("nokv.cli.namespace.chmod_chown", "change permission bits"),
+        "chown": Command("nokv.cli.namespace.chmod_chown", "change the owner and group"),
+        "trash": Command(
+            "nokv.cli.namespace.trash", "list, restore and delete what was removed or replaced"
+        ),
+        "quota": Command("nokv.cli.namespace.quota", "set, get and clear limits on directories"),
+        "watch": Command("nokv.cli.namespace.watch", "stream changes to a directory"),
+    },
+    "snapshots, clones and history": {
+        "snapshot": Command(
+            "nokv.cli.namespace.snapshot", "create, list, renew and delete snapshots"
+        ),
+        "rollback": Command("nokv.cli.namespace.rollback", "restore a directory from a snapshot"),
+        "clone": Command(
+            "nokv.cli.namespace.clone_workspace",
+            "create a writable copy of a directory without copying data",
+        ),
+        "workspace": Command(
+            "nokv.cli.namespace.clone_workspace",
+            "create, convert, list and delete workspaces and clones",
+        ),
+        "run": Command(
+            "nokv.cli.mount.run",
+            "run a command in a private copy of a directory, then accept, merge or discard it",
+        ),
+        "diff": Command(
+            "nokv.cli.namespace.diff", "show what changed between two states of a directory"
+        ),
+        "merge": Command(
+            "nokv.cli.namespace.merge",
+            "bring the changes of a clone into its origin, or the reverse",
+        ),
+        "log": Command(
+            "nokv.cli.namespace.log",
+            "list the snapshots, rollbacks, accepts and merges of a directory",
+        ),
+        "lineage": Command(
+            "nokv.cli.namespace.log", "show which change produced the contents of a file"
+        ),
+        "history": Command(
+            "nokv.cli.namespace.history_revert",
+            "list the generations of a file that can still be read",
+        ),
+        "revert": Command(
+            "nokv.cli.namespace.history_revert", "restore an earlier generation of a file"
+        ),
+    },
+    "import and export": {
+        "import": Command(
+            "nokv.cli.namespace.imports",
+            "show the objects of a bucket as files, without copying them",
+        ),
+        "source": Command(
+            "nokv.cli.namespace.imports", "list, add and remove the sources of imports"
+        ),
+        "export": Command(
+            "nokv.cli.namespace.export", "write a directory to a bucket as plain objects"
+        ),
+    },
+    "mounts and caches": {
+        "mount": Command(
+            "nokv.cli.mount.mount", "show the namespace as a filesystem of this machine"
+        ),
+        "umount": Command("nokv.cli.mount.mount", "unmount a directory after everything is stored"),
+        "stats": Command("nokv.cli.mount.stats", "show the operations and throughput of a mount"),
+        "warm": Command("nokv.cli.cache", "fetch files into the cache on this machine's disk"),
+        "cache": Command("nokv.cli.cache", "show or clear the cache on this machine's disk"),
+    },
+    "search and agents": {
+        "grep": Command("nokv.cli.agent.grep_resolve", "search the contents of files"),
+        "find": Command(
+            "nokv.cli.agent.find_aggregate", "find files or directories by fields in files"
+        ),
+        "aggregate": Command(
+            "nokv.cli.agent.find_aggregate", "count files and measure fields, by groups"
+        ),
+        "catalog": Command("nokv.cli.agent.find_aggregate", "list the fields that files have"),
+        "index": Command(
+            "nokv.cli.agent.index", "show and build the index for find, aggregate and catalog"
+        ),
+        "resolve": Command("nokv.cli.agent.grep_resolve", "show the lines that a citation names"),
+        "cite": Command("nokv.cli.agent.cite", "keep a cited version of a file permanently"),
+        "mcp": Command("nokv.cli.agent.mcp", "serve the namespace to agents over MCP"),
+    },
+    "running a cluster": {
+        "up": Command("nokv.cli.admin.up_down", "start a cluster on this machine"),
+        "down": Command("nokv.cli.admin.up_down", "stop the cluster on this machine"),
+        "status": Command("nokv.cli.admin.status", "show the role, lag and health of each node"),
+        "init": Command("nokv.cli.admin.node", "initialise a node's data directory"),
+        "serve": Command("nokv.cli.admin.node", "run a node in the foreground"),
+        "start": Command(
+            "nokv.cli.admin.node", "create, join or restore a cluster if needed, then serve"
+        ),
+        "config": Command(
+            "nokv.cli.admin.node", "check a node's configuration, print an example or systemd units"
+        ),
+        "member": Command(
+            "nokv.cli.admin.member", "list, add, promote and remove members of a cluster"
+        ),
+        "shard": Command("nokv.cli.admin.shard", "list, add and remove shards of the volume"),
+        "volume": Command(
+            "nokv.cli.admin.volume", "show or encrypt the volume, or adopt a restored one"
+        ),
+        "csi": Command("nokv_csi.commands", "run a process of the driver for Kubernetes"),
+    },
+    "access control": {
+        "token": Command(
+            "nokv.cli.admin.token", "create, list and revoke access tokens for agents and teams"
+        ),
+        "certs": Command("nokv.cli.admin.certs", "create TLS certificates for nodes and clients"),
+    },
+    "backup and repair": {
+        "backup": Command(
+            "nokv.cli.admin.backup", "create, list, verify, delete and restore backups"
+        ),
+        "doctor": Command(
+            "nokv.cli.admin.doctor", "check this machine, a configuration and a cluster"
+        ),
+        "gc": Command("nokv.cli.admin.gc", "show what garbage collection waits for, and run it"),
+        "fsck": Command("nokv.cli.admin.fsck", "check the metadata and the objects of a volume"),
+        "raft-log": Command(
+            "nokv.cli.admin.raft_log", "show, verify or repair the log of a stopped node"
+        ),
+        "debug": Command("nokv.cli.admin.debug", "decode stored records without a running node"),
+    },
+    "about this program": {
+        "help": Command("nokv.cli.help_version", "show all commands, or how to use one"),
+        "version": Command("nokv.cli.help_version", "show the version"),
+        "completion": Command(
+            "nokv.cli.completion", "print a completion script for bash, zsh or fish"
+        ),
+    },
 }
-"""All commands, in the order of `nokv --help`."""
+"""The commands under each heading of `nokv --help`."""
+
+COMMANDS: Final = {name: one for group in GROUPS.values() for name, one in group.items()}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -326,6 +378,20 @@ class Parser(argparse.ArgumentParser):
         super().print_help(file)
 
 
+class _GroupedHelp(argparse.HelpFormatter):
+    """Lists the commands under their headings. argparse itself can only show one flat list."""
+
+    def add_argument(self, action: argparse.Action) -> None:
+        if action.dest != "command":
+            super().add_argument(action)
+            return
+        for heading, group in GROUPS.items():
+            self.start_section(heading)
+            for name, command in group.items():
+                super().add_argument(argparse.Action([], name, help=command.summary))
+            self.end_section()
+
+
 def parser_of(*commands: str, is_alone: bool = False) -> Parser:
     """Return the parser of `nokv`, including the arguments of the given commands.
 
@@ -334,6 +400,7 @@ def parser_of(*commands: str, is_alone: bool = False) -> Parser:
     """
     parser = Parser(
         prog="nokv",
+        formatter_class=_GroupedHelp,
         description="Manage a replicated filesystem namespace over object storage.",
         epilog="NOKV_CLUSTER=host:port,... names the cluster. Without it, commands use the cluster "
         "that `nokv up` started on this machine. If the cluster uses TLS, set NOKV_TLS_CA, "

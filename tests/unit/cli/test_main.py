@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import pytest
 from nokv.admin.store import claim
 from nokv.cli.admin.up_down import parse_store
 from nokv.cli.exit_codes import EXIT_BROKEN_PIPE, EXIT_INTERRUPTED
-from nokv.cli.main import COMMANDS, main
+from nokv.cli.main import COMMANDS, GROUPS, main, parser_of
 from nokv.client.cluster import node_routing
 from nokv.default_cluster import default_folder
 from nokv.local.folder import ClusterFolder, NodePorts, create
@@ -78,10 +79,14 @@ def test_every_command_has_help(command: str, capsys: pytest.CaptureFixture[str]
     assert summary[1:] in shown
 
 
-def test_help_lists_all_commands(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_each_command_under_one_heading(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     shown = capsys.readouterr().out
-    assert all(f"\n    {name}" in shown for name in COMMANDS)
+    sections = dict(re.findall(r"^  (\w.*):\n((?:    .*\n)+)", shown, re.MULTILINE))
+    assert list(sections) == list(GROUPS)
+    listed = re.findall(r"^    (\S+)", "".join(sections.values()), re.MULTILINE)
+    (commands,) = (action.choices for action in parser_of()._actions if action.dest == "command")
+    assert listed == list(commands)
     assert "NOKV_CLUSTER" in shown
 
 
