@@ -43,6 +43,12 @@ def need_extra(extra: str) -> None:
             raise ModuleNotFoundError(f"No module named {module!r}", name=module)
 
 
+def install_hint(extra: str = "") -> str:
+    """Return how to install the package or an extra. It is not published on PyPI."""
+    target = f"'.[{extra}]'" if extra else "."
+    return f"in a clone of the repository, run: pip install {target}"
+
+
 def missing_extra(error: ImportError) -> str:
     """Return a message naming the extra that contains a missing module; empty if none does."""
     module = (error.name or "").partition(".")[0]
@@ -50,6 +56,6 @@ def missing_extra(error: ImportError) -> str:
         if module in modules:
             return (
                 f"the module {module} is not installed; it belongs to the extra {extra!r}\n"
-                f"hint: pip install 'nokv[{extra}]'"
+                f"hint: {install_hint(extra)}"
             )
     return ""

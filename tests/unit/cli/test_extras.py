@@ -61,7 +61,7 @@ def test_every_command_names_the_missing_extra(tmp_path: Path) -> None:
     answers = done.stdout.split("code ")
     assert len(answers) == len(ADMINISTRATION) + 1, done.stdout
     for line, said, code in zip(ADMINISTRATION, answers, answers[1:], strict=False):
-        assert "pip install 'nokv[server]'" in said, line
+        assert "pip install '.[server]'" in said, line
         expected = "1\n" if line.startswith("doctor") else "2\n"  # doctor goes on checking
         assert code.startswith(expected), line
 

@@ -32,4 +32,4 @@ def test_wrong_arguments_are_refused_at_the_start(line, named, tmp_path, capsys)
 def test_the_missing_extra_is_named(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "grpc", None)
     assert main(["csi", "controller", "--endpoint", f"unix://{tmp_path}/csi.sock"]) == 2
-    assert "nokv[csi]" in capsys.readouterr().err
+    assert ".[csi]" in capsys.readouterr().err

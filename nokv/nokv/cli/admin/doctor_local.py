@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from nokv._guard import install_hint
 from nokv.cli import output
 from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError, DataDirectoryError, NokvError
@@ -60,9 +61,9 @@ def machine() -> Iterator[Finding]:
     else:
         wanted = ".".join(str(part) for part in PYTHON_MIN)
         yield Finding("failure", "python", version, f"install Python {wanted} or newer")
-    yield _packages("client", CLIENT_PACKAGES, "pip install nokv", "failure")
+    yield _packages("client", CLIENT_PACKAGES, install_hint(), "failure")
     yield _packages(
-        "server", SERVER_PACKAGES, "to run nodes: pip install 'nokv[server]'", "warning"
+        "server", SERVER_PACKAGES, f"only nodes need them; {install_hint('server')}", "warning"
     )
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= FDS_MIN:
@@ -79,7 +80,7 @@ def mounts() -> Iterator[Finding]:
     try:
         check()
         if importlib.util.find_spec("uvloop") is None:
-            advice = "pip install 'nokv[mount]'"
+            advice = install_hint("mount")
             yield Finding("ok", "mount", "not possible: its packages are not installed", advice)
         elif is_shared():
             yield Finding("ok", "mount", "possible for this user")
