@@ -50,9 +50,9 @@ The server dies first: one that outlives its keeper may still commit.
 """
 
 PATIENT: Final = """
-from nokv_fuse.writeback import commit_journal as journal
+from nokv_fuse.writeback import commit_journal
 
-journal.SEAL_S = journal.IDLE_S = 3600.0
+commit_journal.SEAL_S = commit_journal.IDLE_S = 3600.0
 """
 """With this, a mount keeps its changes and its delegation until a barrier."""
 

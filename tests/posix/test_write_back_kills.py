@@ -291,13 +291,13 @@ BUGS: Final = {
     "a sync does not wait": (
         "were synced",
         """
-from nokv_fuse.writeback import commit_journal as journal
+from nokv_fuse.writeback import commit_journal
 
 async def drain(self, *, synced=False):
     pass
 
-journal.Journal.drain = drain
-journal.SEAL_S = 60
+commit_journal.Journal.drain = drain
+commit_journal.SEAL_S = 60
 """,
     ),
     "a rename overtakes the bytes": (

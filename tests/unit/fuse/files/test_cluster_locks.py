@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
-from tests.unit.fuse.test_operations import ROOT, make, write
+from tests.unit.fuse.calls import ROOT, make, write
 
 from nokv.errors import LockHeld, NokvError, NotReady
 from nokv.types.commands import Command

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import pytest
 from tests.unit.client.loopback import Cluster, Fault, client
-from tests.unit.fuse.test_counts import Kernel
-from tests.unit.fuse.test_operations import ROOT
-from tests.unit.fuse.write_back.programs import Program, committed, delegation, mounted
-from tests.unit.fuse.write_back.test_random import run_seeds
+from tests.unit.fuse.bindings.test_request_costs import Kernel
+from tests.unit.fuse.calls import ROOT
+from tests.unit.fuse.writeback.programs import Program, committed, delegation, mounted
+from tests.unit.fuse.writeback.test_random import run_seeds
 from tests.unit.rules import Rule
 
 from nokv.client import AsyncClient
@@ -31,9 +31,7 @@ from nokv_fuse.files.memory import Memory
 from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Lock
-from nokv_fuse.writeback import batch, overlay
-from nokv_fuse.writeback import commit_journal as journal
-from nokv_fuse.writeback import upload as storing
+from nokv_fuse.writeback import batch, commit_journal, overlay, upload
 from nokv_fuse.writeback.batch import Batch
 from nokv_fuse.writeback.commit_journal import Journal
 from nokv_fuse.writeback.files import OverlayFiles
@@ -102,7 +100,7 @@ def scene(**how: Any) -> Callable[[Callable[[Scene], Awaitable[None]]], Callable
         def run() -> None:
             with pytest.MonkeyPatch.context() as patch:
                 for name in ("SEAL_S", "IDLE_S", "POLL_S", "QUIET_S"):
-                    patch.setattr(journal, name, LONG_S)
+                    patch.setattr(commit_journal, name, LONG_S)
                 asyncio.run(main(patch))
 
         return run
@@ -182,7 +180,7 @@ async def test_a_file_over_several_chunks(s: Scene) -> None:
 
 @scene()
 async def test_a_crowded_chunk_is_compacted(s: Scene) -> None:
-    s.patch.setattr(storing, "tidy", lambda *_: None)
+    s.patch.setattr(upload, "tidy", lambda *_: None)
     handle, expected = await s.p.open("old"), bytearray(DATA)
     for offset in range(0, 2 * EXTENTS_PER_CHUNK_MAX, 2):
         await s.p.write(handle, offset, b"x")
@@ -309,7 +307,7 @@ async def test_a_nested_view_below_a_renamed_directory(s: Scene) -> None:
 
 @scene()
 async def test_no_change_is_logged_during_a_hard_one(s: Scene) -> None:
-    s.patch.setattr(journal, "PATIENCE_S", LONG_S)
+    s.patch.setattr(commit_journal, "PATIENCE_S", LONG_S)
     await s.p.put("a")
     await s.p.sync()
     s.cluster.faults.append(Fault.HOLD)
@@ -364,7 +362,7 @@ async def test_a_change_from_elsewhere_recalls(s: Scene) -> None:
 
 @scene()
 async def test_an_idle_mount_notices_a_recall(s: Scene) -> None:
-    s.patch.setattr(journal, "POLL_S", 0.01)
+    s.patch.setattr(commit_journal, "POLL_S", 0.01)
     await s.p.put("a")
     await s.p.sync()
     await s.other.mkdir("/w/b")
@@ -374,8 +372,8 @@ async def test_an_idle_mount_notices_a_recall(s: Scene) -> None:
 
 @scene()
 async def test_an_idle_mount_commits_and_returns(s: Scene) -> None:
-    s.patch.setattr(journal, "SEAL_S", 0.0)
-    s.patch.setattr(journal, "IDLE_S", 0.01)
+    s.patch.setattr(commit_journal, "SEAL_S", 0.0)
+    s.patch.setattr(commit_journal, "IDLE_S", 0.01)
     await s.p.put("a")
     await s.p.journal._until(lambda: s.p.journal._task is None)
     assert (s.names(), s.state.is_held) == ({"a"}, False)
@@ -539,15 +537,15 @@ async def test_a_new_session_goes_on(s: Scene) -> None:
 async def test_a_batch_whose_answer_ended_with_its_session(s: Scene) -> None:
     handle = await s.p.create("a")
     await s.p.write(handle, 0, DATA)
-    send = storing.BatchUpload.send
+    send = upload.BatchUpload.send
 
     async def unanswered(*args: Any) -> Any:
-        s.patch.setattr(storing.BatchUpload, "send", send)
+        s.patch.setattr(upload.BatchUpload, "send", send)
         await send(*args)
         await s.end_session()
         args[0].session.check()
 
-    s.patch.setattr(storing.BatchUpload, "send", unanswered)
+    s.patch.setattr(upload.BatchUpload, "send", unanswered)
     await s.p.sync()
     assert [one.number for one in s.batches()] == [1, 1]
     assert await s.p.read(handle) == await s.other.read_bytes("/w/a") == DATA
@@ -605,7 +603,7 @@ async def test_changes_wait_for_the_queue(s: Scene) -> None:
     await s.p.mkdir("first")
     await s.p.sync()
     s.cluster.faults.append(Fault.HOLD)
-    for number in range(journal.QUEUED_MAX):
+    for number in range(commit_journal.QUEUED_MAX):
         await s.p.mkdir(str(number))
     making = asyncio.ensure_future(s.p.mkdir("last"))
     waits = await is_waiting(making, s)
@@ -614,7 +612,7 @@ async def test_changes_wait_for_the_queue(s: Scene) -> None:
     await making
 
 
-@scene(memory=lambda: Memory(100 * 4 * journal.ITEM_BYTES))
+@scene(memory=lambda: Memory(100 * 4 * commit_journal.ITEM_BYTES))
 async def test_only_committed_names_are_evicted(s: Scene) -> None:
     names = sorted(map(str, range(300)))
     for name in names:
@@ -679,7 +677,7 @@ RULES = {
         test_later_changes_do_not_enter_a_sealed_batch,
     ),
     "crowded chunks": Rule(
-        storing.BatchUpload.send,
+        upload.BatchUpload.send,
         "result.code != ResultTooLarge.code",
         "True",
         test_a_crowded_chunk_is_compacted,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.fuse.test_operations import ROOT, names
+from tests.unit.fuse.calls import ROOT, names
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.options import Options

@@ -9,15 +9,15 @@ from contextlib import nullcontext, suppress
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
-from tests.unit.fuse.test_operations import ROOT, close, write
-from tests.unit.fuse.test_operations import make as create
-from tests.unit.fuse.test_operations import run as run_on_root
-from tests.unit.fuse.test_top import mounted
+from tests.unit.fuse.calls import ROOT, close, write
+from tests.unit.fuse.calls import make as create
+from tests.unit.fuse.calls import run as run_on_root
+from tests.unit.fuse.live.test_mount_root import mounted
 
 from nokv.client import AsyncClient
 from nokv.errors import Stale
 from nokv.types.commands import ReserveNames, TrimEvents
-from nokv_fuse.live import path_history as trail
+from nokv_fuse.live import path_history
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes
 
@@ -308,7 +308,7 @@ def test_a_rename_by_another_machine_hides_no_replacement(
             if past == "trimmed":
                 cluster.internal(TrimEvents((await other.mkdir("/later")).version + 1, 100))
             if past == "busy":
-                monkeypatch.setattr(trail, "VERSIONS", 20)
+                monkeypatch.setattr(path_history, "VERSIONS", 20)
                 for number in range(300):
                     await other.create(f"/{number}")
             await rename_away(other)

@@ -11,7 +11,7 @@ from itertools import islice
 import pytest
 from tests.unit.client.loopback import Cluster, client
 from tests.unit.client.loopback import cluster as a_cluster
-from tests.unit.fuse.test_operations import ROOT, close, write
+from tests.unit.fuse.calls import ROOT, close, write
 
 from nokv.client import AsyncClient
 from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale

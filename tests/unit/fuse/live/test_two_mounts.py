@@ -9,7 +9,7 @@ import time
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.fuse.test_operations import ROOT, close, write
+from tests.unit.fuse.calls import ROOT, close, write
 
 from nokv.errors import NotFound, Stale
 from nokv.types.values import FileType

@@ -6,7 +6,7 @@ import os
 
 import pytest
 from tests.unit.client.loopback import Cluster
-from tests.unit.fuse.test_operations import ROOT, close, make, run, write
+from tests.unit.fuse.calls import ROOT, close, make, run, write
 
 from nokv.client import AsyncClient
 from nokv.state.reads import body_map

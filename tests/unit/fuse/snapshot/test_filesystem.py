@@ -15,8 +15,8 @@ from unittest import mock
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
-from tests.unit.fuse.test_counts import Kernel
-from tests.unit.fuse.test_operations import ROOT, USER
+from tests.unit.fuse.bindings.test_request_costs import Kernel
+from tests.unit.fuse.calls import ROOT, USER
 
 from nokv.client import AsyncClient
 from nokv.errors import (
@@ -37,9 +37,7 @@ from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import find_in_snapshot
 from nokv_fuse.metadata import nodes
 from nokv_fuse.metadata.directory_cache import DirectoryCache
-from nokv_fuse.snapshot import access as audience
-from nokv_fuse.snapshot import files
-from nokv_fuse.snapshot import metadata as past
+from nokv_fuse.snapshot import access, files, metadata
 from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
 from nokv_fuse.values import FOREVER_S
 
@@ -188,7 +186,7 @@ def test_a_listing_continues_at_any_cookie(
         assert await listing(fs, directory) == names
         assert await spent(cluster, fs) == ({"ReadDir": 10} if memory_bytes < MIB else {})
 
-    monkeypatch.setattr(past, "PAGE_PLUS", 10)
+    monkeypatch.setattr(metadata, "PAGE_PLUS", 10)
     run(test)
 
 
@@ -290,7 +288,7 @@ def test_an_access_list_is_read_once() -> None:
         assert await spent(cluster, fs) == {"GetXattr": 1}
         await client.snapshots.create("/a/d", "listed")
         await client.chmod("/a/d", 0o755)
-        assert not await audience.is_open_to_all(client, await client.snapshots.get("listed"), 5.0)
+        assert not await access.is_open_to_all(client, await client.snapshots.get("listed"), 5.0)
 
     run(test)
 
@@ -343,7 +341,7 @@ def test_a_snapshot_is_open_to_all_only_if_nobody_can_be_refused() -> None:
 
         async def is_open(mode: int) -> bool:
             await client.chmod("/a", mode)
-            return await audience.is_open_to_all(client, snapshot, 5.0)
+            return await access.is_open_to_all(client, snapshot, 5.0)
 
         assert [await is_open(mode) for mode in (0o711, 0o750, 0o705)] == [True, False, False]
         await client.chmod("/a", 0o755)
@@ -369,7 +367,7 @@ def test_the_mount_notices_that_its_snapshot_is_closed_or_has_ended(
             await find(fs, b"absent")
         snapshot = await client.snapshots.get("s")
         await (client.snapshots.delete("s") if error is SnapshotGone else client.chmod("/a", 0o700))
-        watching = asyncio.create_task(audience.watch_access(client, snapshot, 5.0, fs))
+        watching = asyncio.create_task(access.watch_access(client, snapshot, 5.0, fs))
         assert [await dropped.get(), await dropped.get()] == [1, directory]
         watching.cancel()
         assert fs.getattr_at_once(directory) is None
@@ -382,5 +380,5 @@ def test_the_mount_notices_that_its_snapshot_is_closed_or_has_ended(
         if error is PermissionDenied:
             assert (await fs.getattr(ROOT, directory, None)).valid_s == 0
 
-    monkeypatch.setattr(audience, "CHECK_S", 0.0)
+    monkeypatch.setattr(access, "CHECK_S", 0.0)
     run(test)

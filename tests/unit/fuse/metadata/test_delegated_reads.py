@@ -35,9 +35,9 @@ from nokv.wire.rpc import PollRecalls, Query, QueryReply
 from nokv_fuse import values
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.kernel.notifications import Notices
-from nokv_fuse.live import cache_invalidation as changes
+from nokv_fuse.live import cache_invalidation
 from nokv_fuse.live.filesystem import LiveFilesystem
-from nokv_fuse.metadata import delegated_reads as delegated
+from nokv_fuse.metadata import delegated_reads
 from nokv_fuse.metadata.delegated_reads import DelegatedRequests
 from nokv_fuse.metadata.delegations import IDLE_NS, Delegations
 from nokv_fuse.metadata.listing import PAGE_PLUS
@@ -128,7 +128,7 @@ def run(test: Callable[..., Awaitable[None]], *arguments: Any) -> None:
             await fs.session_id()
             world = World(cluster, fs, other)
             timeouts = {"LEASE_S": PATIENCE_S, "PAUSE_S": PATIENCE_S}  # for a busy machine
-            with mock.patch.multiple(delegated, boot_ns=world.now_ns, **timeouts):
+            with mock.patch.multiple(delegated_reads, boot_ns=world.now_ns, **timeouts):
                 try:
                     await asyncio.wait_for(test(world, *arguments), PATIENCE_S)
                 finally:
@@ -408,8 +408,8 @@ async def test_changes_of_others_reach_the_kernel(world: World) -> None:
 
 @with_world
 async def test_watches_are_bounded_and_end(world: World) -> None:
-    remote = changes.CacheInvalidator(world.fs.table, world.fs.lookups._cache)
-    with mock.patch.multiple(changes, WATCHES_MAX=2, WATCHED_S=0):
+    remote = cache_invalidation.CacheInvalidator(world.fs.table, world.fs.lookups._cache)
+    with mock.patch.multiple(cache_invalidation, WATCHES_MAX=2, WATCHED_S=0):
         remote.watch(At(0, 12345), 0)
         assert not remote._tasks
         places = []
@@ -470,7 +470,10 @@ RULES = {
         R.close, "self._poller is not None", "False", test_a_closed_mount_delays_nobody
     ),
     "limit of watches": Rule(
-        changes.CacheInvalidator.watch, ">= WATCHES_MAX", "< 0", test_watches_are_bounded_and_end
+        cache_invalidation.CacheInvalidator.watch,
+        ">= WATCHES_MAX",
+        "< 0",
+        test_watches_are_bounded_and_end,
     ),
 }
 

@@ -7,7 +7,7 @@ import os
 
 import pytest
 from tests.unit.client.loopback import cluster
-from tests.unit.fuse.test_operations import ROOT, close, make, write
+from tests.unit.fuse.calls import ROOT, close, make, write
 
 from nokv.types.formats import CTIME_FORMAT, FOREIGN_FORMAT, STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES

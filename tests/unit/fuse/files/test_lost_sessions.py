@@ -9,7 +9,7 @@ import random
 
 import pytest
 from tests.unit.client.loopback import Cluster, Fault
-from tests.unit.fuse.test_operations import ROOT, make, run, write
+from tests.unit.fuse.calls import ROOT, make, run, write
 
 from nokv.client import AsyncClient
 from nokv.errors import ObjectMissing, Stale

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.fuse.test_operations import ROOT, close, make, names, write
+from tests.unit.fuse.calls import ROOT, close, make, names, write
 
 from nokv.client import AsyncClient
 from nokv.client.cluster.options import Options

@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.fuse.write_back.programs import Program, committed, delegation, mounted
+from tests.unit.fuse.writeback.programs import Program, committed, delegation, mounted
 
 from nokv.server.net.rpc import Call
 from nokv.types.locks import LockKind
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.kernel.notifications import Notices
 from nokv_fuse.values import Changes, Lock, Who
-from nokv_fuse.writeback import batch
-from nokv_fuse.writeback import commit_journal as journal
+from nokv_fuse.writeback import batch, commit_journal
 
 SIZES = 1, 100, 5000, 70_000
 TURNS = 0, 0, 3, 30
@@ -174,10 +173,10 @@ def delay(rng: Random, patch: pytest.MonkeyPatch) -> Notices:
 async def compete(seed: int, steps: int, patch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     patch.setattr(batch, "STEPS_MAX", rng.choice((2, 8, 256)))
-    patch.setattr(journal, "NUMBERS_MIN", rng.choice((2, 1024)))
-    patch.setattr(journal, "ITEM_BYTES", rng.choice((400, 8000)))
-    patch.setattr(journal, "PATIENCE_S", rng.choice((0.0, 0.1)))
-    patch.setattr(journal, "QUEUED_MAX", rng.choice((2, 32)))
+    patch.setattr(commit_journal, "NUMBERS_MIN", rng.choice((2, 1024)))
+    patch.setattr(commit_journal, "ITEM_BYTES", rng.choice((400, 8000)))
+    patch.setattr(commit_journal, "PATIENCE_S", rng.choice((0.0, 0.1)))
+    patch.setattr(commit_journal, "QUEUED_MAX", rng.choice((2, 32)))
     log = Log()
     how = {"memory": Memory(rng.choice((1 << 19, 1 << 28))), "delegates": seed % 3 == 2}
     async with client(1) as (cluster, other), cluster.connect() as fs:

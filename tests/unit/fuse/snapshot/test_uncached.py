@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.unit.client.loopback import client
-from tests.unit.fuse.test_operations import ROOT, USER, names
-from tests.unit.fuse.test_top import read
+from tests.unit.fuse.calls import ROOT, USER, names
+from tests.unit.fuse.live.test_mount_root import read
 
 from nokv.client import AsyncClient
 from nokv.errors import NotADirectory, PermissionDenied, ReadOnly, SnapshotGone

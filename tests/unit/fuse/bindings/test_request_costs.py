@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.unit.client.loopback import Cluster
-from tests.unit.fuse.test_operations import ROOT, run
+from tests.unit.fuse.calls import ROOT, run
 
 from nokv.client import AsyncClient
 from nokv_fuse.bindings.direct import Binding

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
-from tests.unit.fuse.write_back.programs import (
+from tests.unit.fuse.writeback.programs import (
     REGULAR,
     USERS,
     Program,
@@ -26,9 +26,7 @@ from nokv.client import AsyncClient
 from nokv.types.commands import TIME_NOW
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST
 from nokv_fuse.values import Changes
-from nokv_fuse.writeback import batch
-from nokv_fuse.writeback import commit_journal as journal
-from nokv_fuse.writeback import overlay_loader as loading
+from nokv_fuse.writeback import batch, commit_journal, overlay_loader
 
 MODES = 0o777, 0o777, 0o755, 0o700, 0o2777, 0o1777, 0o6775, 0o444
 SIZES = 1, 10, 100, 3000, 5000, 70_000, 300_000
@@ -151,11 +149,11 @@ async def fill(fs: AsyncClient) -> None:
 async def compare(seed: int, steps: int, patch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     patch.setattr(batch, "STEPS_MAX", rng.choice((2, 8, 256)))
-    patch.setattr(journal, "NUMBERS_MIN", rng.choice((2, 1024)))
-    patch.setattr(journal, "ITEM_BYTES", rng.choice((400, 400, 2 << 20)))
-    patch.setattr(journal, "QUIET_S", 0.0)
-    patch.setattr(loading, "FIRST", rng.choice((0, 64)))
-    patch.setattr(loading, "ENTRIES_PER_MISS", 1)
+    patch.setattr(commit_journal, "NUMBERS_MIN", rng.choice((2, 1024)))
+    patch.setattr(commit_journal, "ITEM_BYTES", rng.choice((400, 400, 2 << 20)))
+    patch.setattr(commit_journal, "QUIET_S", 0.0)
+    patch.setattr(overlay_loader, "FIRST", rng.choice((0, 64)))
+    patch.setattr(overlay_loader, "ENTRIES_PER_MISS", 1)
     async with client(1) as (cluster, other), cluster.connect() as fs:
         await fill(other)
         if seed % 4 == 3:

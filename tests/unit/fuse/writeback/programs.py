@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from tests.unit.client.loopback import Cluster
-from tests.unit.fuse.test_operations import ROOT, close, write
+from tests.unit.fuse.calls import ROOT, close, write
 
 from nokv.client import AsyncClient
 from nokv.client.inner import Options, components

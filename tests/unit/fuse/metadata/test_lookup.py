@@ -6,8 +6,8 @@ import os
 
 import pytest
 from tests.unit.client.loopback import Cluster
-from tests.unit.fuse.test_opening import USER, read, run
-from tests.unit.fuse.test_operations import ROOT, close, write
+from tests.unit.fuse.calls import ROOT, close, write
+from tests.unit.fuse.live.test_open_create import USER, read, run
 
 from nokv.client import AsyncClient
 from nokv.errors import NotFound

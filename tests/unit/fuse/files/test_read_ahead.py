@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.unit.client.loopback import Cluster, client
-from tests.unit.fuse.test_operations import ROOT, close, make, write
+from tests.unit.fuse.calls import ROOT, close, make, write
 
 from nokv.client import AsyncClient, ClientConfig
 from nokv.errors import ObjectStoreDenied

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from tests.unit.fuse.test_operations import ROOT, USER, close, make, run, write
+from tests.unit.fuse.calls import ROOT, USER, close, make, run, write
 
 from nokv.errors import AlreadyExists, NotFound, QuotaExceeded
 from nokv.types.limits import FILE_BYTES_MAX

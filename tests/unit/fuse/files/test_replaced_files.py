@@ -7,7 +7,7 @@ import errno
 import os
 
 import pytest
-from tests.unit.fuse.test_operations import ROOT, close, make, run, write
+from tests.unit.fuse.calls import ROOT, close, make, run, write
 
 from nokv.errors import Stale
 from nokv.types.locks import LockKind
