@@ -11,6 +11,7 @@ from tests.unit.client.loopback import client
 
 from nokv.client import AsyncClient, Difference
 from nokv.client.versions import diff as module
+from nokv.client.versions import file_history
 from nokv.errors import (
     GenerationMismatch,
     InvalidArgument,
@@ -440,7 +441,7 @@ def test_a_revert_does_not_lose_a_publish_in_between(monkeypatch: pytest.MonkeyP
 def test_who_keeps_a_generation_in_several_views_is_told_once() -> None:
     backup, clone = Holder(HolderKind.BACKUP), Holder(HolderKind.CLONE, "", 2)
     one = Showing(0, 2, 5, 9, 10, 0, 0, 0, 0, b"", 0, (backup,))
-    both = module._both(one, structs.replace(one, view=2, holders=(backup, clone)))
+    both = file_history._both(one, structs.replace(one, view=2, holders=(backup, clone)))
     assert both.holders == (backup, clone)
 
 
