@@ -19,10 +19,10 @@ class FileClock:
         self._ahead_ns = 0
 
     def now_ns(self) -> int:
-        """Return the present time of the cluster, as far as it is known."""
+        """Return the current time of the cluster, as far as it is known."""
         return self.wall_ns() + self._ahead_ns
 
     def seen(self, sent_ns: int, cluster_ns: int) -> None:
-        """Take over the time of a command that was sent at `sent_ns` and has just been answered."""
+        """Adjust the clock to the time of a command that was sent at `sent_ns` and just ended."""
         least_ns, most_ns = cluster_ns - self.wall_ns(), cluster_ns - sent_ns
         self._ahead_ns = min(max(self._ahead_ns, least_ns), most_ns)

@@ -1,4 +1,4 @@
-"""Reads and commands for the callers of a mount."""
+"""Sends the mount's reads and commands to the cluster."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from nokv_fuse.values import FAILURES, io_error
 T = TypeVar("T")
 
 ROOT: Final = Caller()
-"""Requests on open handles: permission was checked when they were opened."""
+"""The caller of requests on open handles, whose permission was checked when they were opened."""
 
 MAPS_FORMAT: Final = 3
 """The state format from which on lookups return maps."""
@@ -95,7 +95,7 @@ class Requests:
         return False
 
     async def read(self, request: Read, kind: type[T], caller: Caller = ROOT) -> T:
-        """Read the present state, or that of the snapshot."""
+        """Read the current state, or that of the snapshot."""
         if self.options.at_version and hasattr(request, "at_version"):
             request = replace(request, at_version=self.options.at_version)
         try:
@@ -107,11 +107,11 @@ class Requests:
             raise io_error(error) from error
 
     async def attributes(self, at: At, caller: Caller = ROOT) -> AttrReply:
-        """Return what an address leads to."""
+        """Return the attributes of the inode at an address."""
         return await self.read(GetAttr(at), AttrReply, caller)
 
     async def find(self, at: At, inode: At | None = None) -> AttrReply | None:
-        """Return what an address leads to; None if that is nothing, or not `inode`."""
+        """Return the attributes at an address; None if nothing is there, or not `inode`."""
         try:
             reply = await self.attributes(at)
         except ELSEWHERE:
@@ -167,7 +167,7 @@ class Requests:
             self.commands += 1
 
     async def home(self, at: At) -> Core:
-        """Return the part of the client that speaks with the shard of an inode."""
+        """Return the client for the shard of an inode."""
         shard = shard_of(at.view, at.inode)
         return await self.core.shards.core(shard) if shard else self.core
 
@@ -220,7 +220,7 @@ class Requests:
             raise io_error(error) from error
 
 
-def note_error(read: asyncio.Task[Any]) -> None:
-    """Take the error of a read that nobody waits for."""
+def ignore_error(read: asyncio.Task[Any]) -> None:
+    """Retrieve the exception of a background read, so that asyncio does not log it."""
     if not read.cancelled():
         read.exception()

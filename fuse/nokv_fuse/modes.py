@@ -7,7 +7,7 @@ from typing import NamedTuple
 from nokv.client import AsyncClient
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.filesystem import Filesystem
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.context import Context
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Cover, Top
@@ -39,7 +39,7 @@ def live_mount(
     client: AsyncClient,
     top: Top,
     how: Settings,
-    kernel: Notices,
+    kernel: Notifications,
     touch: Touch,
     cover: Cover | None,
     owner: tuple[int, int] | None,
@@ -67,7 +67,7 @@ def live_mount(
 
 
 def snapshot_mount(
-    client: AsyncClient, top: Top, how: Settings, kernel: Notices, touch: Touch
+    client: AsyncClient, top: Top, how: Settings, kernel: Notifications, touch: Touch
 ) -> Mount:
     """Build the mount of a snapshot that all users may read. The kernel checks the permissions."""
     memory = Memory(how.memory_bytes)

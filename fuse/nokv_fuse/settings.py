@@ -47,7 +47,7 @@ class Settings(NamedTuple):
     metrics: str = ""
     """A loopback address to serve metrics at."""
     binding: str = DIRECT
-    """What connects to the kernel, `direct` or `pyfuse3`."""
+    """The binding to the kernel, `direct` or `pyfuse3`."""
     cache_metadata: bool = False
     """Keep directories in memory, which the cluster recalls before it changes them."""
     write_back: bool = False

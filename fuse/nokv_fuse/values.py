@@ -1,4 +1,4 @@
-"""The values that `Operations` exchanges with a binding to the kernel."""
+"""The values and errors that a `Filesystem` exchanges with a binding."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ ROOT_NODE: Final = 1
 """The kernel's id of the mount's root."""
 
 TREE_BITS: Final = 40
-"""The kernel's ids above these bits: 0 for the mounted directory, a number for each snapshot that
-programs use below `.nokv`."""
+"""The bits of a node id above these select its tree: 0 for the mounted directory, and a number for
+each snapshot below `.nokv`."""
 
 HIDDEN: Final = b".nokv"
 """The directory at the root of a mount that shows snapshots."""
@@ -40,11 +40,11 @@ FOREVER_S: Final = 1e8
 """How long the kernel may cache what never changes."""
 
 SENT_NS: Final = ContextVar[int]("SENT_NS")
-"""A monotonic time before the kernel sent the present request; default: now. A mount that stood
-still, as with its machine, finds requests that are older than the names in them are valid."""
+"""A monotonic time before the kernel sent the current request; default: now. After the mount was
+suspended, the names in a queued request may have expired."""
 
 CAPABILITY: Final = b"security.capability"
-"""What a program may do that this file contains (capabilities(7)). Writing to the file ends it."""
+"""The extended attribute with a program's capabilities(7). A write to the file removes it."""
 
 ACL_BITS: Final = {ACCESS_LIST: 1, DEFAULT_LIST: 2}
 """The bits of `Attr.acls`."""
@@ -80,7 +80,7 @@ class Entry(Struct, frozen=True, gc=False):
     node: int
     """The kernel's id of the inode. Each `Entry` of a name counts as one lookup (`forget`)."""
     ino: int
-    """st_ino: the same on every node, and different for every file of the volume."""
+    """st_ino: the same on every machine, and different for every file of the volume."""
     attr: Attr
     """The attributes, with the unpublished changes of this mount."""
     valid_s: float
@@ -121,7 +121,7 @@ class Changes(NamedTuple):
     gid: int | None = None
     size: int | None = None
     atime_ns: int | None = None
-    """nokv.types.commands.TIME_NOW: the present time."""
+    """nokv.types.commands.TIME_NOW: the current time."""
     mtime_ns: int | None = None
 
 
@@ -129,13 +129,13 @@ UNCHANGED: Final = Changes()
 
 
 class Space(NamedTuple):
-    """The room in a directory, as statfs(2) reports it."""
+    """The total and the free space for a directory, as statfs(2) reports it."""
 
     blocks: int
     free: int
     """Free blocks."""
     available: int
-    """Those of them that the disk of a local store has room for."""
+    """The free blocks that also fit the disk of a local store."""
     files: int
     """Inodes in use and free."""
     files_free: int
@@ -179,7 +179,7 @@ because they would misunderstand EAGAIN, ESTALE or ETIMEDOUT."""
 
 
 class Reported(OSError):
-    """An error whose cause is in the log already."""
+    """An error whose cause was logged already."""
 
 
 def os_error(code: int) -> OSError:
@@ -188,12 +188,12 @@ def os_error(code: int) -> OSError:
 
 
 def lost_in_crash() -> OSError:
-    """Return the error for what the successor of a crashed process cannot continue."""
+    """Return the error for a handle or file that did not survive a crash of the mount."""
     return Reported(errno.EIO, "the process of the mount has crashed: open the file again")
 
 
 def io_error(error: OSError) -> OSError:
-    """Return an error as programs get it."""
+    """Convert a failure of the cluster or the store to EIO or ENOSPC. Return others unchanged."""
     if not isinstance(error, FAILURES):
         return error
     reason = error.__cause__ if isinstance(error, UploadFailed) else error
@@ -201,7 +201,7 @@ def io_error(error: OSError) -> OSError:
 
 
 def access_of(attr: Attr, caller: Caller) -> int | None:
-    """Return which of R_OK, W_OK and X_OK a caller has; None if an access list decides."""
+    """Return which of R_OK, W_OK and X_OK a caller has; None if an ACL decides."""
     if not caller.uid:
         return 7
     if caller.uid == attr.uid:

@@ -125,10 +125,10 @@ IN_MOUNT = {
     "locks": """
 from nokv_fuse.files.file import File
 
-async def hand_over(self):
+async def publish_mapped(self):
     pass
 
-File.hand_over = hand_over
+File.publish_mapped = publish_mapped
 """,
     "appends": """
 from nokv_fuse.files.contents import Contents

@@ -74,7 +74,7 @@ async def no_renewal(original: Any, *arguments: Any) -> bool:
     return True
 
 
-@plant("an unlock publishes nothing", (File, "hand_over"), ("A", COUNT), ("B", COUNT))
+@plant("an unlock publishes nothing", (File, "publish_mapped"), ("A", COUNT), ("B", COUNT))
 async def no_hand_over(original: Any, self: File) -> None:
     del original, self
 

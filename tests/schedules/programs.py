@@ -19,7 +19,7 @@ from nokv.errors import NotFound, Stale
 from nokv.types.locks import LockKind
 from nokv.types.reads import GetAttr
 from nokv.types.values import At, Caller
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Changes, Lock, Who
 
@@ -93,7 +93,7 @@ class Kernel:
     def __init__(self, cluster: MemoryCluster) -> None:
         self._cluster = cluster
         self.client = cluster.client()
-        self.fs = LiveFilesystem(self.client, kernel=Notices(self._invalidate))
+        self.fs = LiveFilesystem(self.client, kernel=Notifications(self._invalidate))
         self._names: dict[str, tuple[int, float]] = {}
         self._pages: dict[int, bytes] = {}
         self._locks: dict[int, asyncio.Lock] = {}

@@ -25,7 +25,7 @@ from nokv_fuse.values import Changes, Entry, Listed, Lock, Opened, Who, os_error
 
 
 class Answer(Struct, frozen=True):
-    """The data of a reply, and what the kernel refers to after it."""
+    """The data of a reply, and the resources to release if the kernel does not accept it."""
 
     data: Data
     nodes: tuple[int, ...] = ()
@@ -33,7 +33,7 @@ class Answer(Struct, frozen=True):
     handle: int | None = None
     """An opened file or directory."""
     undo: Callable[[], Awaitable[None]] | None = None
-    """Gives back a lock."""
+    """Releases a lock."""
 
 
 Call = Callable[[Filesystem, Who, int, Any], Awaitable[Data | Answer | None]]

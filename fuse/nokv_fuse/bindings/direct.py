@@ -1,4 +1,4 @@
-"""Answers the kernel's requests with `Filesystem`: tasks, errors, interrupted programs.
+"""The default binding: runs each request of the kernel, and handles errors and interrupts.
 
 Requests run side by side. The kernel itself waits where one depends on another: it sends a FLUSH
 after the replies to the WRITEs before it, and locks a directory while it changes a name. So each
@@ -54,7 +54,7 @@ OWN_XATTRS: Final = {
 RELOAD: Final = RELOAD_XATTR.encode()
 
 GETXATTR: Final = Opcode.GETXATTR
-"""By a name of its own, because finding a member of an enum is slow in Python 3.11."""
+"""An alias, because access to a member of an enum is slow in Python 3.11."""
 
 WITHOUT_REPLY: Final = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET, Opcode.INTERRUPT})
 """Requests without a reply."""
@@ -126,7 +126,7 @@ class Binding:
         self._suspended: set[int] = set()
         """Running requests for locks that get no answer if they leave the queue."""
         self._unanswered: list[tuple[protocol.Header, Callable[[], Coroutine[Any, Any, None]]]] = []
-        """Those that have left it, each with the call that repeats it."""
+        """The requests that have left the queue, each with the call that repeats it."""
         self._is_suspended = False
         self._withdrawals = 0
         self.on_reload: Callable[[protocol.Header, int], None] | None = None
@@ -291,7 +291,7 @@ class Binding:
                     self._withdrawals -= 1
 
     async def _withdraw(self, fs: Filesystem, header: protocol.Header, answer: Answer) -> None:
-        """Undo what the kernel would undo later if it had taken the answer."""
+        """Release the lookups, handle and lock of a reply that the kernel did not accept."""
         await asyncio.sleep(0)  # see EAGER
         for node in answer.nodes:
             self._all_nodes.forget(node, 1)

@@ -22,7 +22,7 @@ from nokv_fuse.stats import CacheStats, Durations, Stats, WriteBackStats
 
 READ: Final = Opcode.READ
 WRITE: Final = Opcode.WRITE
-"""By names of their own, because finding a member of an enum is slow in Python 3.11."""
+"""Aliases, because access to a member of an enum is slow in Python 3.11."""
 
 
 class Metrics:

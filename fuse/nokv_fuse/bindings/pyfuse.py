@@ -29,7 +29,7 @@ from nokv_fuse.bindings.direct import KILLED_POLL_S, OWN_XATTRS, errno_of, own_x
 from nokv_fuse.bindings.metrics import Metrics
 from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel.callers import is_killed, squashed
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import Header, Opcode, blocks
 from nokv_fuse.metadata.nodes import Name, Node, st_ino
@@ -93,7 +93,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
 
     pyfuse3 uses one number as the kernel's id of an inode and as its st_ino. So the kernel gets
     st_ino, and this class translates it into the node of `Filesystem`. The high bits of a handle
-    tell which `Filesystem` opened it, as those of a node do.
+    select the `Filesystem` that opened it, as those of a node do.
     """
 
     supports_dot_lookup = False
@@ -109,7 +109,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
     ) -> None:
         """Mount `directory`. The arguments are those of `Device`."""
         super().__init__()
-        self.consequences = (
+        self.warnings = (
             [LACKING] if mounts.is_shared() or not shared else [LACKING, mounts.NOT_SHARED]
         )
         self.enable_acl = kernel_checks
@@ -129,7 +129,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         self._listed: dict[int, int] = {}
         """The nodes of opened directories. In a mounted snapshot, the handle is the node."""
         self._abandoned: set[asyncio.Task[None]] = set()
-        """What killed programs asked for."""
+        """The requests of killed programs that are still running."""
         self._fd = mounts.mount(
             source, directory, flags, kernel_checks=kernel_checks, shared=shared
         )
@@ -139,7 +139,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
             lambda node: pyfuse3.invalidate_inode(self._inos.get(node, 0))
         )
         self._ends = Notifier[tuple[int, int, bytes]](self._drop_end)
-        self.notices: Final = Notices(
+        self.notifications: Final = Notifications(
             self.invalidate, self.drop_end, self.forget_attributes, self.forget_files
         )
         """Only locks need `forget_names`, and the kernel decides about them alone."""
@@ -163,11 +163,11 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         pyfuse3.terminate()
 
     def invalidate(self, node: int, _: int = 0) -> asyncio.Future[None]:
-        """Make the kernel drop the pages and attributes of an inode. The result: when it has."""
+        """Make the kernel drop the pages and attributes of an inode. Return a future for it."""
         return self._notifier.invalidate(node)
 
     def drop_end(self, node: int, _: int, last: int, byte: bytes) -> asyncio.Future[None]:
-        """Make the kernel drop the pages of a file, then tell it the last byte."""
+        """Make the kernel drop the pages of a file, then send it the last byte."""
         return self._ends.invalidate((node, last, byte))
 
     def _drop_end(self, end: tuple[int, int, bytes]) -> None:
@@ -257,7 +257,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
             return task.result()
 
     async def _withdraw(self, fs: Filesystem, opcode: Opcode, task: asyncio.Task[Any]) -> None:
-        """Undo what the kernel would undo later if it had taken the answer."""
+        """Release the lookups and the handle of a request whose program was killed."""
         with suppress(OSError):
             result = await task
             for one in result if opcode == Opcode.CREATE else (result,):
@@ -289,7 +289,7 @@ class Pyfuse(pyfuse3.Operations):  # type: ignore[misc] # pyfuse3 may be missing
         return found
 
     async def forget(self, inodes: Sequence[tuple[int, int]]) -> None:
-        """Take back lookups."""
+        """Subtract from lookup counts."""
         for ino, lookups in inodes:
             if ino in self._lookups:
                 (self._snapshots or self._fs).forget(self._nodes[ino], lookups)

@@ -2,7 +2,7 @@
 
 Its arguments are the directory and five descriptors: the channel to the keeper, standard error or
 -1, the connection to the kernel and the ledger. With the second one, this is a reload, and
-descriptor 2 leads to the present server until then.
+descriptor 2 leads to the current server until then.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ from nokv_fuse.values import FAILURES, Lock, io_error, os_error
 T = TypeVar("T")
 
 GUARD: Final = Lock(LockKind.RECORD, 0, 1 << 62, (1 << 62) + 1)
-"""What a mount locks to hold a file for its own programs."""
+"""The lock with which a mount reserves a file for its own programs."""
 
 CLOSING_S: Final = (0.02, 0.06, 0.17)
 """Pauses before flock(2) without waiting tries again, if another machine has the lock. close(2)
@@ -55,7 +55,7 @@ class Locking:
         self._requests = requests
         self._memory = memory
         self._waiting: dict[asyncio.Task[Any] | None, asyncio.Future[Any]] = {}
-        """What each request that waits for a lock waits for."""
+        """The future of each request that waits for a lock."""
 
     def interrupt(self, request: asyncio.Task[None]) -> None:
         """End a request with EINTR if it waits for a lock."""
@@ -79,7 +79,7 @@ class Locking:
             OSError: EIO: the session ended.
         """
         if not lock.write and file.locks.owns(lock, write=True):
-            await file.hand_over()  # others may read from now on
+            await file.publish_mapped()  # others may read from now on
         alone = file.locks.guarded or (alone and not file.locks.held)
         try:
             if alone or file.contents.unnamed:
@@ -99,7 +99,7 @@ class Locking:
         file.check_lock(handle)
 
     async def bind(self, handle: Handle, file: File) -> None:
-        """Treat a write like one under a lock of the present session."""
+        """Treat a write like one under a lock of the current session."""
         file.was_locked = True
         if file.lock_session is None and not file.contents.unnamed:
             file.lock_session = await self._requests.session(file.at)
@@ -196,7 +196,7 @@ class Locking:
         raise SessionExpired(message)
 
     async def _wait(self, session: Session, lock: Lock, answer: LockSet) -> None:
-        """Wait for a place in the queue."""
+        """Wait until a queued lock is granted."""
         place = LockWait(answer.view, answer.inode, lock.owner, answer.ticket)
         try:
             granted = await self._interruptible(session.lock_waits.wait(place))
@@ -234,12 +234,12 @@ class Locking:
             return
         if not locks.guarded:
             exclusive = locks.owns(lock, write=True)
-            error = await (file.hand_over() if exclusive else file.publish())
+            error = await (file.publish_mapped() if exclusive else file.publish())
         async with file.locking:
             if not locks.guarded:
                 await self._release(file, lock)
             elif locks.is_last(lock):
-                error = await file.hand_over()
+                error = await file.publish_mapped()
                 await self._release(file, GUARD)
             _released(file, lock)
         self._memory.progressed()

@@ -42,7 +42,7 @@ SET_UID, SET_GID, GROUP_X, PERMISSIONS = 0o4000, 0o2000, 0o010, 0o7777
 
 
 def without_set_id(mode: int) -> int:
-    """Return a mode without the bits that a write by another user than root clears."""
+    """Return a mode without the bits that a write by a non-root user clears."""
     return mode & ~(SET_UID | SET_GID) if mode & GROUP_X else mode & ~SET_UID
 
 
@@ -153,12 +153,12 @@ class Contents:
 
     @property
     def size(self) -> int:
-        """The present size."""
+        """The current size."""
         return size_after(self.changes, self.attr.size)
 
     @property
     def stored_bytes(self) -> int:
-        """The present size without holes, or more."""
+        """The current size without holes, or more."""
         size, stored = self.attr.size, stored_bytes(self.attr, self.holes)
         for one in self.changes:
             size, stored = one.size_after(size), one.stored_after(size, stored)
@@ -208,7 +208,7 @@ class Contents:
         dirty.attributes["mtime_ns"] = now_ns
 
     def removes(self, size: int) -> bool:
-        """Return whether a truncation to `size` removes bytes that other nodes see, or will see."""
+        """Return whether a truncation to `size` removes bytes that other machines will see."""
         published = self.changes[:1] if self.sending is not None else ()
         return size < size_after(published, self.attr.size)
 
@@ -224,7 +224,7 @@ class Contents:
         dirty.attributes["mtime_ns"] = now_ns
 
     def clear_set_id(self, now_ns: int) -> None:
-        """Clear the bits that a write by another user than root clears."""
+        """Clear the bits that a write by a non-root user clears."""
         mode = self.shown().mode
         if without_set_id(mode) == mode:
             return
@@ -234,7 +234,7 @@ class Contents:
             dirty.attributes["mode"] = without_set_id(mode)
 
     def can_wait(self, uid: int, changes: Changes) -> bool:
-        """Return whether attributes may travel with the next publish.
+        """Return whether a change of attributes may be deferred to the next publish.
 
         The kernel has checked the permission, but only the cluster knows all rules. So others than
         root get only what every owner may do.
@@ -281,7 +281,7 @@ class Contents:
     # ------------------------------------------------------------ answers of the cluster
 
     def seen(self, attr: Attr) -> None:
-        """Take over the attributes that a read returned, unless newer ones are known."""
+        """Update the attributes from a read, unless newer ones are known."""
         if self.unnamed or attr.version < self.attr.version:
             return
         self.links = attr.version, attr.nlink
@@ -293,7 +293,7 @@ class Contents:
         self.attr = attr
 
     def count(self, holes: Holes) -> None:
-        """Take over the holes that a read has found. An older node finds none."""
+        """Record the holes that a read has counted. Older nodes always report 0."""
         if holes[0] == self.attr.generation:
             self.holes = max(self.holes, holes) if self.is_counted else holes
             self._counted = holes[0]
@@ -307,7 +307,7 @@ class Contents:
         return self.sending
 
     def published(self, attr: Attr, *, is_changed: bool = False, is_dated: bool = False) -> None:
-        """Take over the attributes after a publish.
+        """Update the attributes after a publish.
 
         `is_changed`: the file is not only the result of the changes that were sent.
         `is_dated`: the cluster has received the ctime of these changes.
@@ -333,12 +333,12 @@ class Contents:
         return self.sealed[-1]
 
     def committed(self, attr: Attr) -> None:
-        """Take over the attributes after the oldest batch, which has set the exact ctime."""
+        """Update the attributes after the oldest batch, which has set the exact ctime."""
         self.sending, self.sealed = self.sealed[0], self.sealed[1:]
         self.published(attr, is_dated=True)
 
     def refused(self) -> None:
-        """Drop what could not be published, and what would leave zeros in its place.
+        """Drop the changes of a failed publish, and later ones that would leave a gap of zeros.
 
         A program that continues a file by its size would take these zeros for data.
         """

@@ -26,7 +26,7 @@ from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.publishing import publish, publish_name
 from nokv_fuse.files.ranges import DiskRanges
 from nokv_fuse.files.read_ahead import BodyReader
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import PAGE_BYTES, Changes, io_error
 
@@ -34,7 +34,7 @@ PUBLISH_S: Final = 5.0
 """Changes are published at the latest after this time."""
 
 EARLY_BYTES: Final = 4 * BLOCK_BYTES
-"""From so many written bytes on, whole blocks are published while the program goes on. So fsync(2)
+"""Above this many bytes, whole blocks are published while the program continues. So fsync(2)
 waits for less. If the store is slow, more of them collect meanwhile."""
 
 APPEND_S: Final = 1.0
@@ -70,9 +70,11 @@ class Recording(Protocol):
 
 
 class Shared:
-    """What all open files of a tree share."""
+    """The state that all open files of a tree share."""
 
-    def __init__(self, requests: Requests, memory: Memory, nodes: Nodes, kernel: Notices) -> None:
+    def __init__(
+        self, requests: Requests, memory: Memory, nodes: Nodes, kernel: Notifications
+    ) -> None:
         self.requests: Final = requests
         self.memory: Final = memory
         self.nodes: Final = nodes
@@ -84,7 +86,7 @@ class Shared:
         self.losses = 0
         """How often changes of a file were lost."""
         self.lost_sessions: Final[WeakSet[Session]] = WeakSet()
-        """Those that have ended while they held locks."""
+        """The sessions that expired while they held locks."""
         self.journal: Drainable | None = None
         """With write-back. It is drained before each publish, to keep the order of changes."""
         self.recorder: Recording | None = None
@@ -146,15 +148,15 @@ class File:
         self._given_up_s = -inf
         """When a read last gave up waiting for the store."""
         self.truncations = 0
-        """Those under way. They may have no handle, but need the file's name as writers do."""
+        """The number of running truncations. They count as writers, even without a handle."""
         self.may_be_named = True
         """False after a failed publish, until `complete` has reported that."""
         self.is_retired = False
-        """Whether it goes on with contents that a publish has replaced."""
+        """Whether its readers keep the old contents after a publish has replaced them."""
         self.is_journaled = False
         """Whether the journal of write-back has its changes, and commits them."""
         self._is_due = False
-        """Whether a publish was started that has not begun."""
+        """Whether a background publish is scheduled and has not started."""
         self._publishing = asyncio.Lock()
         if body is not None:
             self.count_holes(body)
@@ -165,7 +167,7 @@ class File:
 
     @cached_property
     def locking(self) -> asyncio.Lock:
-        """Held while a command about locks is under way, so that `locks` follows their order."""
+        """Held while a command about locks is in flight, so that `locks` follows their order."""
         return asyncio.Lock()
 
     @cached_property
@@ -183,7 +185,7 @@ class File:
 
     @cached_property
     def _exchange(self) -> asyncio.Lock:
-        """Held while a command that publishes, or the read of a body, is under way.
+        """Held while a command that publishes, or the read of a body, is in flight.
 
         So each body clearly includes a publish or not.
         """
@@ -339,7 +341,7 @@ class File:
             self.contents.count((body.attr.generation, body.size - body.stored_bytes))
 
     async def keep_readable(self) -> None:
-        """Read the newest map, which the cluster has only until somebody removes the file."""
+        """Fetch the newest map now, because the cluster deletes it when the file is removed."""
         if not self.contents.unnamed:
             with suppress(OSError):
                 await self.refresh()
@@ -354,21 +356,21 @@ class File:
             self._mapping = asyncio.get_running_loop().create_task(later())
 
     @property
-    def hides_bytes(self) -> bool:
-        """Whether the kernel would show zeros in place of new bytes if it knew of them."""
+    def has_stale_end(self) -> bool:
+        """Whether the file has grown, but the kernel still caches its old, zero-padded end."""
         if self._dropping_end.locked():
             return True
         return self._read_end is not None and self._read_end < self._size
 
-    async def show_bytes(self, *, from_start: bool = False) -> None:
-        """Tell the kernel that the file has grown, after it has dropped the page with the old end.
+    async def refresh_end(self, *, from_start: bool = False) -> None:
+        """Make the kernel drop the page with the old end of the file, then send it the new size.
 
         From attributes, it would take over the size first, and programs could read the old page
         until all pages are dropped. `from_start`: the end that it knows may be anywhere.
         """
         if from_start and self._size:
             self._read_end = 0
-        while self.hides_bytes:
+        while self.has_stale_end:
             last, byte = self._size - 1, b""
             with suppress(OSError):
                 async with asyncio.timeout(LAST_BYTE_S):
@@ -376,7 +378,7 @@ class File:
             await self.drop_read_end(last, byte)
 
     async def drop_read_end(self, last: int = 0, byte: bytes = b"") -> None:
-        """Make the kernel drop the page with the old end, and tell it the last byte, if given."""
+        """Make the kernel drop the page with the old end, and send it the last byte, if given."""
         async with self._dropping_end:
             if self._read_end is not None:
                 page, self._read_end = self._read_end // PAGE_BYTES * PAGE_BYTES, None
@@ -388,7 +390,7 @@ class File:
         return size_after(self.contents.changes, self.contents.attr.size)
 
     def seen(self, attr: Attr) -> None:
-        """Take over the attributes that a read returned, unless newer ones are known."""
+        """Update the attributes from a read, unless newer ones are known."""
         before = self.contents.attr
         if not self.is_retired and not self._keeps_body(attr):
             self.contents.seen(attr)
@@ -401,7 +403,7 @@ class File:
     def _keeps_body(self, attr: Attr) -> bool:
         """Retire a file that programs only read if `attr` shows that it was replaced as a whole.
 
-        They then go on with its old contents, as after a rename over it. What other mounts write
+        They then continue with its old contents, as after a rename over it. What other mounts write
         in place has to reach the programs.
         """
         if self._body is None or not attr.is_whole or not self.is_idle:
@@ -429,7 +431,7 @@ class File:
                 self._read_end = attr.size
 
     async def renew(self, path: At | None = None) -> bool:
-        """Find out what other machines have changed. The kernel then has no older pages.
+        """Fetch the current attributes, and wait until the kernel has dropped outdated pages.
 
         Return whether `path` still leads to the file, which then costs no further read.
         """
@@ -445,12 +447,12 @@ class File:
                 else:
                     self.seen(reply.attr)
                     self.contents.count((reply.attr.generation, reply.hole_bytes))
-        await self.show_bytes()
+        await self.refresh_end()
         if self._dropped is not None:
             await self._dropped
         return is_at_path
 
-    async def hand_over(self) -> OSError | None:
+    async def publish_mapped(self) -> OSError | None:
         """Publish everything, also what programs wrote through mappings.
 
         The kernel keeps that until it drops the pages.
@@ -473,14 +475,14 @@ class File:
     # ------------------------------------------------------------ locks
 
     def check_lock(self, handle: Handle) -> None:
-        """Raise EIO if a program may believe in a lock that another machine has by now."""
+        """Raise EIO if the handle has lost a lock, which another machine may hold by now."""
         self.check_locks()
         if handle.lost_lock:
             message = "the session that held the file's locks has ended: open the file again"
             raise OSError(errno.EIO, message)
 
     def lose_locks(self, users: Container[int]) -> None:
-        """Make the handles with these numbers useless, because their locks have ended."""
+        """Invalidate the handles with these numbers, because their locks have expired."""
         for handle in self.handles:
             handle.lost_lock |= handle.number in users
             self._shared.nodes.touch(handle)
@@ -524,7 +526,7 @@ class File:
         async with self._appending if append else nullcontext():
             await self._room(len(data), append=append)
             self.keep(offset, data, append=append, clear_set_id=clear_set_id)
-        if append:  # the reply tells the kernel that the file has grown
+        if append:  # the kernel learns from the reply that the file has grown
             await self.drop_read_end()
 
     def has_room(self, n_bytes: int) -> bool:
@@ -539,7 +541,7 @@ class File:
         elif append:
             self.contents.append(data, now_ns)
         else:
-            follows = self._read_end is not None and not self.hides_bytes
+            follows = self._read_end is not None and not self.has_stale_end
             self.contents.write(offset, data, now_ns)
             if follows:
                 self._read_end = self._size  # the kernel has written to its pages
@@ -550,7 +552,7 @@ class File:
     async def truncate(self, size: int, *, clear_set_id: bool) -> None:
         """Set the size. Publish it at once if that removes published bytes, else later.
 
-        Otherwise it would also remove what another node appends meanwhile.
+        Otherwise it would also remove what another machine appends meanwhile.
         """
         if size > FILE_BYTES_MAX:
             raise FileTooLarge
@@ -676,7 +678,7 @@ class File:
             return failure
 
     def committed(self, attr: Attr) -> None:
-        """Take over the attributes after the oldest batch with changes of this file."""
+        """Update the attributes after the oldest batch with changes of this file."""
         self.contents.committed(attr)
         self.touch()
         self._keep_readable_soon()
@@ -687,7 +689,7 @@ class File:
             raise error
 
     async def complete(self) -> None:
-        """Publish a file that is about to get a new name, which tells others that it is complete.
+        """Publish a file before it gets a new name, because others then take it for complete.
 
         Raises once if changes were lost and no fsync(2) or close(2) has reported that. Some
         programs rename a file before they close it, and ignore the errors of close(2).

@@ -28,7 +28,7 @@ class Handle(Struct, eq=False):
     number: int
     node: int
     generation: int
-    """That of the file when it was opened."""
+    """The file's generation when it was opened."""
     reads: bool
     writes: bool
     """Whether its close publishes the file."""
@@ -44,7 +44,7 @@ class Handle(Struct, eq=False):
     """Owners of record locks that were set through this handle. After its last close, only that of
     open file description locks is left."""
     lost_lock: bool = False
-    """Whether a lock of the file ended without its program: the handle is of no use."""
+    """Whether one of its locks has expired. All further requests then fail."""
     is_replaced: bool | None = None
     """Whether the file lost its name because a directory above was replaced; None: unknown."""
     top: tuple[int, int] | None = None
@@ -52,7 +52,7 @@ class Handle(Struct, eq=False):
     checked_s: float = -inf
     """When a write last found the directory of the file, which has no name (monotonic)."""
     is_logged: bool = False
-    """Whether the log reports that nobody will find what it has written."""
+    """Whether the loss of its writes was logged."""
 
     def check_write(self) -> None:
         """Raise the error of a failed publish, twice. `check` raises it again.
@@ -86,7 +86,7 @@ class Locks(Struct):
     users: set[int] = set()
     """The handles that locked or wrote the file since it was free."""
     guarded: bool = False
-    """Whether the mount holds the file for its own programs, and so decides alone."""
+    """Whether the mount holds the cluster's GUARD lock, and so grants locks locally."""
 
     def conflict(self, wanted: Lock) -> Lock | None:
         """Return a conflicting lock of another program of this mount, or None."""
@@ -132,7 +132,7 @@ class Locks(Struct):
         self.held = left
 
     def end(self) -> set[int]:
-        """Return to the free state. The result are the handles that used the locks."""
+        """Return to the free state, and return the handles that used the locks."""
         users, self.users = self.users, set()
         self.held.clear()
         self.guarded = False

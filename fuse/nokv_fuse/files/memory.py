@@ -23,7 +23,7 @@ KEPT_BYTES: Final = 2 * CHUNK_BYTES
 file needs so much while one chunk is stored and the next one is written."""
 
 READ_SHARE: Final = 4
-"""Writes leave one part in so many to reads, so that reads never wait for a publish."""
+"""Writes leave 1 / READ_SHARE of the memory to reads, so that reads never wait for a publish."""
 
 
 def reuse_blocks() -> None:
@@ -48,7 +48,7 @@ class Block:
         self.data: Final = data
         self.length: Final = end - start
         self.left_bytes = self.length
-        """What no program has read yet. The kernel keeps the rest."""
+        """The bytes that no program has read yet. The kernel caches the others."""
         self.is_ahead = True
         """Whether no program has asked for it yet."""
         self.readers = 0
@@ -75,18 +75,18 @@ class Memory:
         self.ahead_bytes = 0
         """Blocks that no program has asked for yet."""
         self.metadata = DirectoryCache(0)
-        """The metadata of a snapshot. Blocks get what it leaves."""
+        """The cached directories. Blocks use the remaining memory."""
         self._blocks: dict[Block, None] = {}
         self._waiting: list[asyncio.Future[None]] = []
 
     def progress(self) -> asyncio.Future[None]:
-        """Return what is done when a publish begins or ends, or a block or lock is released."""
+        """Return a future for the next start or end of a publish, or release of a block or lock."""
         waiter = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         return waiter
 
     def progressed(self) -> None:
-        """Wake those who wait for progress."""
+        """Resolve the futures of `progress`."""
         waiting, self._waiting = self._waiting, []
         for one in waiting:
             if not one.done():
@@ -94,7 +94,7 @@ class Memory:
 
     @property
     def free_bytes(self) -> int:
-        """What can be read ahead without dropping what others have read ahead."""
+        """The memory that is free for read-ahead."""
         return self.limit_bytes - self.metadata.n_bytes - self.written_bytes - self.ahead_bytes
 
     def can_write(self, n_bytes: int) -> bool:
@@ -136,7 +136,7 @@ class Memory:
         block.readers += 1
         if block in self._blocks:
             self._blocks[block] = self._blocks.pop(block)
-            self._expect(block)
+            self._end_read_ahead(block)
 
     def used(self, block: Block, n_bytes: int) -> None:
         """Note that a request has got so many bytes of a block."""
@@ -152,15 +152,15 @@ class Memory:
         if block not in self._blocks:
             return
         del self._blocks[block]
-        self._expect(block)
+        self._end_read_ahead(block)
         self.block_bytes -= block.length
         for index in block.indices:
             del block.places[index]
         if not block.readers:
             block.data.cancel()
 
-    def _expect(self, block: Block) -> None:
-        """Count a block no longer as one that no program has asked for."""
+    def _end_read_ahead(self, block: Block) -> None:
+        """Stop counting a block as read-ahead."""
         if block.is_ahead:
             block.is_ahead = False
             self.ahead_bytes -= block.length

@@ -52,13 +52,12 @@ AGAIN_S: Final = 1.0
 """Pause before a failed upload is repeated."""
 
 SYNCED: Final = 8
-"""So many times the volume's `inline_max` become metadata if a program syncs a file that it goes on
-to use, such as a database and its journal. It waits for one commit, and not for the store. MustWait
-writes move these bytes to the store."""
+"""After fsync(2), up to this multiple of the volume's `inline_max` is stored inline. So a database
+waits for one commit, and not for the store. Later writes move these bytes to the store."""
 
 
 class Piece(NamedTuple):
-    """What one command publishes."""
+    """The part of a file that one command publishes."""
 
     chunk: int
     ranges: list[tuple[int, memoryview]]
@@ -97,7 +96,7 @@ async def publish(
         contents: the file. Its changes are published afterwards.
         exchange: held from the sending of a command until `contents` knows the result.
         session: the only session that may publish the changes; None: any.
-        synced: whether a program that goes on to use the file waits for them.
+        synced: whether a program that continues to use the file waits for them.
 
     Raises:
         SessionExpired: `session` has ended. What it has not published will never be.

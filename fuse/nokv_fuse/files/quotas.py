@@ -18,7 +18,7 @@ from nokv_fuse.cluster import Requests
 from nokv_fuse.files.memory import Memory
 
 VALID_S: Final = 1.0
-"""How long an answer about a directory counts."""
+"""How long the quota of a directory is cached."""
 
 PATIENCE_S: Final = 0.1
 """How long a write waits for an answer. Without one, nothing limits it."""
@@ -33,7 +33,7 @@ class Limit(NamedTuple):
     """How many bytes the mount may have accepted in total before a quota is full."""
 
     until_s: float
-    """Until when that counts (monotonic)."""
+    """When the limit expires (monotonic)."""
     n_bytes: int
 
     def allows(self, total_bytes: int) -> bool:
@@ -58,7 +58,7 @@ class Quotas:
         self._accepted_bytes = 0
         """Everything that programs have written so far."""
         self._own: dict[At, Limit] = {}
-        """What the quota of each directory allows."""
+        """The limit of each directory's own quota."""
         self._limits: dict[int, Limit] = {}
         """By directory: what its own quota and all above it allow."""
 

@@ -13,7 +13,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from nokv.errors import Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
-from nokv_fuse.cluster import note_error
+from nokv_fuse.cluster import ignore_error
 from nokv_fuse.files.memory import Block, Memory
 
 AHEAD_BYTES: Final = 16 * BLOCK_BYTES
@@ -23,11 +23,11 @@ RUNS: Final = 64
 """How many runs a file remembers."""
 
 GIVEN: Final = 1 << 16
-"""How many sub-blocks a file remembers that the kernel has: 16 GiB."""
+"""The most sub-blocks that a file tracks as cached by the kernel: 16 GiB."""
 
 
 class Body(Protocol):
-    """What a reader uses of `OpenBody`."""
+    """The part of `OpenBody` that a reader uses."""
 
     @property
     def size(self) -> int:
@@ -153,7 +153,7 @@ class BodyReader(Generic[B]):
         if not self._memory.can_read(end - start, ahead=ahead):
             return None
         data = asyncio.get_running_loop().create_task(self.body.view(start, end - start))
-        data.add_done_callback(note_error)
+        data.add_done_callback(ignore_error)
         block = Block(self._blocks, start, end, data)
         self._memory.add(block)
         return block

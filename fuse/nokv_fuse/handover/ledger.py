@@ -54,7 +54,7 @@ class Tables:
     trees: dict[int, rows.TreeRow] = field(default_factory=dict)
 
     def apply(self, row: Row) -> None:
-        """Take over a row."""
+        """Apply a row to the tables."""
         match row:
             case rows.NodeRow() | rows.Forgotten():
                 tree = row.id >> TREE_BITS
@@ -102,7 +102,7 @@ class Ledger:
         self._number = 0
         self._present = 0
         self._memory: mmap.mmap | None = None
-        """The present file. A system call for each frame would cost twice as much."""
+        """The current file. A system call for each frame would cost twice as much."""
 
     def append(self, changed: list[Row]) -> bool:
         """Add rows, all or none. Return False if that needs a checkpoint."""

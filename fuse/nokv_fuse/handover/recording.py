@@ -1,4 +1,4 @@
-"""Writes what the kernel is about to learn to the ledger, before each reply."""
+"""Writes the changed nodes, files and handles to the ledger before each reply."""
 
 # ruff: noqa: SLF001 - a file and `.nokv` need not know that they are recorded
 
@@ -85,7 +85,7 @@ class Recorder:
             os._exit(EXIT_UNRECORDED)
 
     def checkpoint(self, *, is_whole: bool = False) -> None:
-        """Write all rows. `is_whole`: for a reload, while nothing is under way."""
+        """Write all rows. `is_whole`: for a reload, while nothing is in flight."""
         self._risks = self._risks_row(is_whole=is_whole)
         found: list[Row] = [self._start(), self._risks]
         trees = [self._live]
@@ -110,7 +110,7 @@ class Recorder:
         return self._live
 
     def _add(self, changed: list[Row], one: object) -> None:
-        """Add the rows of an object. They show its present state, so their order is free."""
+        """Add the rows of an object. They show its current state, so their order is free."""
         if type(one) is File:
             node = one.node.id
             if (tree := self._tree(node)) and (file := tree.table.files.get(node)):

@@ -1,6 +1,6 @@
 """Fills a new filesystem with the tables of an earlier process.
 
-After a crash, files go on as after the end of a session. Handles that have lost changes or locks
+After a crash, files continue as after the end of a session. Handles that have lost changes or locks
 are left out, so all their requests get EIO.
 """
 

@@ -29,13 +29,13 @@ class Start(Plain, tag=0):
     cluster: str
     """Its id."""
     addresses: list[str]
-    """Those of its present members."""
+    """Those of its current members."""
     path: tuple[bytes, ...]
     snapshot: SnapshotReply | None
 
 
 class SessionRest(Plain):
-    """A session without commands and uploads under way."""
+    """A session without commands and uploads in flight."""
 
     valid_until_ns: int
     frame: int
@@ -126,7 +126,7 @@ class LocalRest(Plain):
 
 
 class FileRest(Plain):
-    """The locks of a file, and what else a crash ends."""
+    """The state of a file that survives a reload, but not a crash."""
 
     locks: list[Lock]
     guarded: bool

@@ -24,7 +24,7 @@ def of(core: Core) -> list[Session]:
 
 
 def is_quiet(core: Core, session: Session) -> bool:
-    """Return whether no command, upload or compaction of a session is under way."""
+    """Return whether no command, upload or compaction of a session is in flight."""
     there = core.shards._cores[session.shard]
     is_busy = session.stream.open_count or session.uploads.in_flight or there.compacting
     return not (is_busy or there._opening.locked() or there._retired)

@@ -65,7 +65,7 @@ class Callers:
 
 
 def groups_in(acl: bytes) -> tuple[int, ...]:
-    """Return the groups that an access list names, in the form of its extended attribute."""
+    """Return the groups that an ACL names, in the form of its extended attribute."""
     return tuple(gid for tag, _, gid in struct.iter_unpack("<HHI", acl[4:]) if tag == ACL_GROUP)
 
 

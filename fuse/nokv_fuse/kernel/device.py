@@ -19,7 +19,7 @@ from nokv import mounts
 from nokv.errors import ConfigError
 from nokv.objects.interface import Data
 from nokv_fuse.kernel import protocol
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import InitFlag, Opcode
 from nokv_fuse.metadata.nodes import Name, Node
@@ -54,7 +54,7 @@ WANTED: Final = (
 LACKING: Final = {
     InitFlag.DIRECT_IO_ALLOW_MMAP: "files that are open for appending cannot be mapped (Linux 6.6)",
 }
-"""What users notice if the kernel is too old for a flag."""
+"""The warning for each flag that an old kernel lacks."""
 
 SKIPPED: Final = {
     Opcode.OPEN: InitFlag.NO_OPEN_SUPPORT,
@@ -67,7 +67,7 @@ _LOG: Final = logging.getLogger("nokv.mount")
 
 
 def offered_by(kernel: protocol.Init) -> tuple[int, list[str]]:
-    """Return the flags that a kernel offers, and what users notice of those that it lacks.
+    """Return the flags that a kernel offers, and a warning for each missing feature.
 
     Raises:
         ConfigError: it is too old.
@@ -121,8 +121,8 @@ class Device:
             ConfigError: this machine or user cannot mount.
         """
         self.directory = directory
-        self.consequences: list[str] = []
-        """What does not work with this kernel or machine."""
+        self.warnings: list[str] = []
+        """Warnings about features that this kernel or machine lacks."""
         self._buffer = memoryview(bytearray(WRITE_BYTES + 2 * protocol.BLOCK_BYTES))
         if made is None:
             fd = mounts.mount(source, directory, flags, kernel_checks=kernel_checks, shared=shared)
@@ -148,7 +148,7 @@ class Device:
         )
         self._ends = Notifier[tuple[int, int, int, bytes]](self._drop_end)
         self._forgetter = Notifier[tuple[bytes, ...]](self._notify)
-        self.notices: Final = Notices(
+        self.notifications: Final = Notifications(
             self.invalidate,
             self.drop_end,
             self.forget_attributes,
@@ -157,7 +157,7 @@ class Device:
         )
         self._copying = ThreadPoolExecutor(2, "reply")
         if shared and not mounts.is_shared():
-            self.consequences.append(mounts.NOT_SHARED)
+            self.warnings.append(mounts.NOT_SHARED)
 
     def _negotiate(self) -> Agreed:
         length = os.readv(self._fd, [self._buffer])
@@ -165,8 +165,8 @@ class Device:
         header = protocol.decode_header(message)
         assert header.opcode == Opcode.INIT
         asked: protocol.Init = protocol.decode(header, message)
-        offered, consequences = offered_by(asked)
-        self.consequences += consequences
+        offered, warnings = offered_by(asked)
+        self.warnings += warnings
         skipped = tuple(opcode for opcode, flag in SKIPPED.items() if offered & flag == flag)
         answer = protocol.encode_init(
             min(asked.minor, protocol.MINOR),
@@ -182,7 +182,7 @@ class Device:
         try:
             setting.write_text(str(READ_AHEAD_BYTES >> 10))
         except OSError as error:
-            self.consequences.append(f"large files are read more slowly: {error}")
+            self.warnings.append(f"large files are read more slowly: {error}")
 
     # ------------------------------------------------------------ requests and replies
 
@@ -240,7 +240,7 @@ class Device:
 
     @property
     def is_notifying(self) -> bool:
-        """Whether a notification is under way. The kernel may need replies before it takes it."""
+        """Whether a notification is in flight. The kernel may need replies before it takes it."""
         return any(one.is_busy for one in (self._notifier, self._ends, self._forgetter))
 
     def finish_replies(self) -> None:
@@ -275,11 +275,11 @@ class Device:
         return True
 
     def invalidate(self, node: int) -> asyncio.Future[None]:
-        """Make the kernel drop the pages and attributes of an inode. The result: when it has."""
+        """Make the kernel drop the pages and attributes of an inode. Return a future for it."""
         return self._notifier.invalidate(node)
 
     def drop_end(self, node: int, page: int, last: int, byte: bytes) -> asyncio.Future[None]:
-        """Make the kernel drop the pages of a file from an offset on, then tell it the last byte.
+        """Make the kernel drop the pages of a file from an offset on, then send it the last byte.
 
         It then knows the size. Without a byte, it only drops pages.
         """
@@ -307,7 +307,7 @@ class Device:
             self.forget_names([name for one in files if not one.is_directory for name in one.names])
 
     def forget_names(self, names: Sequence[Name]) -> asyncio.Future[None]:
-        """Make the kernel look these names up again. The result: when it will."""
+        """Make the kernel look these names up again. Return a future for it."""
         return self._forgetter.invalidate(tuple(starmap(protocol.encode_inval_entry, names)))
 
     def _notify(self, notifications: tuple[bytes, ...]) -> None:

@@ -15,7 +15,7 @@ def _at_once(*_: object) -> asyncio.Future[None]:
     return dropped
 
 
-class Notices(NamedTuple):
+class Notifications(NamedTuple):
     """The methods of `Device` with these names. The defaults do nothing."""
 
     invalidate: Callable[[int], asyncio.Future[None]] = _at_once

@@ -78,7 +78,7 @@ class Opcode(IntEnum):
 
 
 class InitFlag(IntFlag):
-    """What kernel and mount agree on in INIT. Only the flags that NoKV uses."""
+    """The features that INIT negotiates, as far as NoKV uses them."""
 
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
@@ -458,7 +458,7 @@ HEADER: Final = Struct("<IIQQIIIHH")
 
 
 class Header(_Message):
-    """What every request begins with."""
+    """The header of every request."""
 
     length: int
     opcode: int
@@ -542,7 +542,7 @@ _LOCKED: Final = Struct("<QQII")
 SECOND_NS: Final = 1_000_000_000
 
 BLOCK_BYTES: Final = 4096
-"""What stat(2) reports as the best size for reads and writes."""
+"""The size that stat(2) recommends for reads and writes."""
 
 
 def encode_reply(unique: int, n_bytes: int = 0, error: int = 0) -> bytes:

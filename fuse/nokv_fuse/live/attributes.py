@@ -49,7 +49,7 @@ class Attributes(Context):
     def getattr_at_once(self, node: int) -> Entry | None:
         """Return what `getattr` would, or None if that has to wait."""
         file = self.table.files.get(node)
-        return None if file and file.hides_bytes else self.entries.cached(self.nodes.get(node))
+        return None if file and file.has_stale_end else self.entries.cached(self.nodes.get(node))
 
     async def setattr(self, who: Who, node: int, changes: Changes, handle: int | None) -> Entry:
         """Set attributes.

@@ -1,6 +1,12 @@
-"""Tells the kernel at once what other machines change in the directories that programs use.
+"""Invalidates the caches of the mount and the kernel when other machines change a directory.
 
-A recall announces the first change of a directory. From then on a watch reports them all.
+With `--cache-metadata`, the cluster recalls a directory before its first change, and
+`metadata/delegations.py` drops its cached entries. This module then watches the directory, and
+invalidates each inode that changes.
+
+In every mode, names and attributes also expire after a second (`metadata/cache.py`), and each open
+revalidates its path (`metadata/lookup.py`). The kernel drops a file's pages when the mount sees a
+new generation (`files/file.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ EVENTS_MAX: Final = 1024
 
 
 class CacheInvalidator:
-    """The watches of one mount."""
+    """Watches recalled directories, and invalidates each inode that changes in them."""
 
     def __init__(self, table: OpenFiles, cache: Cache) -> None:
         self._table = table
@@ -37,7 +43,7 @@ class CacheInvalidator:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def watch(self, at: At, version: int) -> None:
-        """Report the changes of a directory after a version, for a while."""
+        """Invalidate the changes of a directory after a version, for WATCHED_S."""
         is_known = self._table.shared.nodes.of(at) is not None
         if at not in self._until_s:
             if not is_known or len(self._until_s) >= WATCHES_MAX:
@@ -60,13 +66,15 @@ class CacheInvalidator:
                     while (left_s := self._until_s[at] - time.monotonic()) > 0:
                         changes = await watch.take(EVENTS_MAX, left_s)
                         own = core.session_now and core.session_now.id
-                        await self._show(at, [c.event for c in changes if c.event.session != own])
+                        await self._invalidate(
+                            at, [c.event for c in changes if c.event.session != own]
+                        )
                         if len(changes) == EVENTS_MAX:
                             return
         finally:
             del self._until_s[at]
 
-    async def _show(self, at: At, events: list[WatchEvent]) -> None:
+    async def _invalidate(self, at: At, events: list[WatchEvent]) -> None:
         nodes, changed = self._table.shared.nodes, set[Node | None]()
         directory = nodes.of(at)
         for event in events:
@@ -77,9 +85,9 @@ class CacheInvalidator:
             self._cache.outdated(node)
             self._table.shared.kernel.forget_attributes(node.id)
         for node in filter(None, changed):
-            await self._show_open(node)
+            await self._update_open_file(node)
 
-    async def _show_open(self, node: Node) -> None:
+    async def _update_open_file(self, node: Node) -> None:
         """Update an open file as GETATTR would. Programs that have mapped it send none.
 
         `File.renew` would move its readers to the contents of a publish that has replaced it.
@@ -89,4 +97,4 @@ class CacheInvalidator:
             reply = await self._table.shared.requests.find(file.at)
             if reply is not None and self._table.files.get(node.id) is file:
                 file.seen(reply.attr)
-                await file.show_bytes()
+                await file.refresh_end()

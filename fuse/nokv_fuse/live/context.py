@@ -13,7 +13,7 @@ from nokv_fuse.files.file import Shared
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.files.quotas import Quotas
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.cache_invalidation import CacheInvalidator
 from nokv_fuse.live.kernel_entries import Entries
 from nokv_fuse.live.mount_root import VOLUME, Cover, Top, options_of
@@ -46,7 +46,7 @@ class Context:
         absent_s: how long it may remember that a name is absent.
         memory: for the bytes of open files; None: MEMORY_BYTES.
         wait_s: how long a request waits for a cluster or an object store that does not answer.
-        cover: a directory to show in the place of another one.
+        cover: a directory to show instead of another one.
         owner: show everything as owned by this uid and gid, because a user namespace has no others.
         kernel: receives the notifications; None: nothing does.
         delegates: keep directories of the present in memory, under delegations.
@@ -65,7 +65,7 @@ class Context:
         wait_s: float = WAIT_S,
         cover: Cover | None = None,
         owner: tuple[int, int] | None = None,
-        kernel: Notices | None = None,
+        kernel: Notifications | None = None,
         delegates: bool = False,
         touch: Touch = UNRECORDED,
     ) -> None:
@@ -83,7 +83,7 @@ class Context:
         else:
             requests = Requests(fs.core, options)
         self.requests = requests
-        self.kernel = kernel or Notices()
+        self.kernel = kernel or Notifications()
         self.table = table = OpenFiles(Shared(requests, memory, nodes, self.kernel), cache)
         self.tree = tree = Tree(requests, nodes, cache, top, cover)
         self.lookups = Lookups(requests, nodes, cache)

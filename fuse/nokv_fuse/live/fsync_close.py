@@ -39,7 +39,7 @@ class Closing(Context):
         await self.replacements.check(opened, file)
 
     def flush_at_once(self, handle: int) -> bool:
-        """Return whether `flush` has nothing to publish, to unlock or to report."""
+        """Return True if `flush` has nothing to publish, to unlock or to report."""
         opened, file = self.table.get(handle)
         is_clean = opened.lost is None and file.is_idle
         return is_clean and not self.replacements.may_be_trashed(opened, file)

@@ -18,7 +18,7 @@ from nokv_fuse.values import Entry, stored_bytes
 
 @dataclass
 class Entries:
-    """Makes every `Entry`, and notes in nodes, cache and open files what the kernel gets."""
+    """Builds every `Entry`, and records it in the node table, the cache and the open file."""
 
     nodes: Nodes
     cache: Cache
@@ -53,7 +53,7 @@ class Entries:
             ino, shown = st_ino(attr.view, attr.inode, self.snapshot), with_ctime(attr, node.ctimes)
             return Entry(node.id, ino, self._owned(shown), valid_s, None, attr.size - hole_bytes)
         entry = self.received(node, attr, hole_bytes, now_ns)
-        if files[node.id].hides_bytes:  # LOOKUP shows the bytes first
+        if files[node.id].has_stale_end:  # LOOKUP shows the bytes first
             self.nodes.forget(node.id, 1)
             return None
         return entry
@@ -61,7 +61,7 @@ class Entries:
     def received(
         self, node: Node, attr: Attr, hole_bytes: int | None = None, now_ns: int = 0
     ) -> Entry:
-        """Return attributes that the cluster has just sent."""
+        """Return the entry for attributes that the cluster has just sent."""
         self.cache.give(node, attr, hole_bytes, now_ns or time.monotonic_ns())
         file = self.table.files.get(node.id)
         if file is not None:
@@ -82,7 +82,7 @@ class Entries:
         return self._shown(file.node, file.contents.attr, 0.0, file)
 
     def from_overlay(self, node: Node, attr: Attr, hole_bytes: int, now_ns: int) -> Entry:
-        """Return attributes that write-back has in memory."""
+        """Return the entry for attributes from the overlay of write-back."""
         self.cache.give(node, attr, hole_bytes, now_ns)
         file = self.table.files.get(node.id)
         stored = attr.size - hole_bytes if file is None else file.stored_bytes
@@ -92,11 +92,11 @@ class Entries:
         )
 
     async def current(self, entry: Entry) -> Entry:
-        """Return an entry when the kernel may learn the size of the file."""
+        """Return an entry with the current size, after the kernel has dropped a stale last page."""
         file = self.table.files.get(entry.node)
-        if file is None or not file.hides_bytes:
+        if file is None or not file.has_stale_end:
             return entry
-        await file.show_bytes()
+        await file.refresh_end()
         return replace(
             entry, attr=self._owned(file.contents.shown()), stored_bytes=file.stored_bytes
         )

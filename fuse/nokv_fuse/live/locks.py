@@ -1,4 +1,4 @@
-"""The locks of fcntl(2) and flock(2), and what a program sees after it has got one."""
+"""The locks of fcntl(2) and flock(2). A new lock also invalidates the caches of its file."""
 
 from __future__ import annotations
 

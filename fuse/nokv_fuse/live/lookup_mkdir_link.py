@@ -38,7 +38,7 @@ class Names(Attributes):
         return replace(entry, name_s=self.lookups.keep(who, self.nodes.get(entry.node), found))
 
     async def _private_copy(self, parent: int, name: bytes) -> Entry:
-        """Return the directory that is shown in the place of the original."""
+        """Return the directory that is shown instead of the original."""
         assert self.tree.cover is not None
         reply = await self.requests.attributes(At(path=self.tree.cover.copy))
         entry = self.entries.named(reply.attr, parent, name)
@@ -48,7 +48,7 @@ class Names(Attributes):
     def known_absent_s(self, parent: int, name: bytes) -> float:
         """Return how long a name counts as absent without `lookup`; 0: it may exist."""
         directory = self.nodes.get(parent)
-        if len(name) > NAME_BYTES_MAX or directory.is_elsewhere:
+        if len(name) > NAME_BYTES_MAX or directory.is_displaced:
             return 0.0
         return self.cache.absent_s(directory, name, time.monotonic_ns())
 

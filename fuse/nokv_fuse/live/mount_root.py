@@ -19,18 +19,18 @@ class Top(NamedTuple):
     """The root of a mount.
 
     Requests address it by number, so it stays the same when it is renamed. If it is replaced, as
-    `publish --replace` and a rollback do, the mount goes on with what is at the path then.
+    `publish --replace` and a rollback do, the mount continues with what is at the path then.
     """
 
     path: Components = ()
     """Where a replaced root is found again; empty: it cannot be replaced."""
     at: At = At()
     snapshot: SnapshotReply | None = None
-    """Show this state instead of the present one."""
+    """Show this state instead of the current one."""
 
 
 class Cover(NamedTuple):
-    """A directory below the root of the mount that is shown in the place of another one.
+    """A directory below the root of the mount that is shown instead of another one.
 
     It also covers the other one after a rename, and what replaces that at its path. So a program
     that works in the copy never changes the original by a path.
@@ -48,7 +48,7 @@ VOLUME: Final = Top()
 
 
 def options_of(snapshot: SnapshotReply | None, wait_s: float) -> Options:
-    """Return the options with which requests read a snapshot; None: the present state."""
+    """Return the options with which requests read a snapshot; None: the current state."""
     if snapshot is None:
         return Options(wait_s)
     return Options(wait_s, at_version=snapshot.version, snapshot=snapshot.name)

@@ -57,13 +57,13 @@ class Opening(Names, Closing):
                 await self.release(opened.handle, 0)
                 raise
         elif flags & os.O_ACCMODE != os.O_WRONLY:
-            await file.show_bytes(from_start=attr.version > known)
+            await file.refresh_end(from_start=attr.version > known)
         return opened
 
     async def _find_file(
         self, who: Who, node: Node, flags: int, *, is_retry: bool
     ) -> tuple[File, int]:
-        """Return the present file of a node, and the newest version that was known before."""
+        """Return the current file of a node, and the newest version that was known before."""
         caller, files = self.permissions.caller(who, node), self.table.files
         body, access = await self.lookups.open(who, caller, node, is_open=node.id in files)
         if body is not None:
@@ -98,7 +98,7 @@ class Opening(Names, Closing):
     ) -> tuple[Entry, Opened]:
         """Create a file and open it.
 
-        Without O_EXCL, open a file that another node has created since the kernel's lookup.
+        Without O_EXCL, open a file that another machine has created since the kernel's lookup.
         """
         directory = self.nodes.get(parent)
         op = Create(directory.at, name, mode & 0o7777, umask)

@@ -39,7 +39,7 @@ class PathHistory:
         self._entries = dict(zip(inodes, zip(inodes[1:], names, strict=True), strict=False))
         """The directory and name of each inode. The name is empty if it is unknown."""
         self._ends: dict[Place, int] = {}
-        """The kind of the event that took an inode's entry."""
+        """For each inode that has lost its directory entry, the kind of that event."""
         self._counted_version, self._links = links
         self._has_hard_links = self._links > 1
         self._may_have_lost_link = False
@@ -56,7 +56,7 @@ class PathHistory:
 
     @property
     def is_removed(self) -> bool:
-        """Whether the nearest entry that has ended was removed, and not replaced."""
+        """Whether the file, or else its nearest lost ancestor, was removed and not replaced."""
         inode = self._file
         for _ in self._entries:
             if inode not in self._ends and inode in self._entries:

@@ -1,4 +1,4 @@
-"""Who a request counts as in the cluster, and whether that caller may open an inode."""
+"""Maps a process to a caller of the cluster, and checks its permissions."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Permissions:
             return await self.requests.do(op, self.caller(who, *nodes, gid=gid))
 
     async def check(self, who: Who, node: Node, mask: int, known: int | None = None) -> None:
-        """Check the permission of others than root. The last lookup may have returned it."""
+        """Raise unless the caller has these permissions. `known` has those from the last lookup."""
         if not who.uid:
             return
         file = self.table.files.get(node.id)

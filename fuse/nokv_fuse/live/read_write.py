@@ -56,7 +56,7 @@ class ReadWrite(StatFs):
             handle: the open file.
             offset: the position; ignored by `append`.
             data: the bytes.
-            append: write at the end of the file, also if other nodes append to it meanwhile.
+            append: write at the end of the file, also if other machines append to it meanwhile.
             clear_set_id: clear the set-id bits.
         """
         opened, file = self.table.use(handle, writes=True)

@@ -1,7 +1,7 @@
-"""Tells the writers of a file when a publish, accept or rollback has replaced its directory.
+"""Fails the writers of a file with ESTALE after a publish, accept or rollback of its directory.
 
-A program may go on with a file that was removed or replaced, also with its directory. But nobody
-means that by replacing a directory: nobody would find what the program writes.
+POSIX lets a program keep writing to a removed file. But after a directory was replaced, the path
+usually still exists, and the user expects the writes there. So the mount reports them as lost.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ class Replacements:
     table: OpenFiles
     tree: Tree
     valid_s: float
-    """How long the result of a check counts."""
+    """How long the result of a check is valid."""
     _seen_view: tuple[int, float] = (ROOT_VIEW, 0.0)
     """The view that `_check_view` last accepted, and when."""
 
     async def follow_top(self) -> None:
-        """Go on with the directory at the path of a removed root. See `Tree.follow_root`."""
+        """Switch to the directory at the path of a removed root. See `Tree.follow_root`."""
         root, before = self.nodes.root, self.nodes.root.at
         is_replaced = await self.tree.follow_root()
         for opened in self.table.handles.values() if root.at != before else ():
@@ -65,7 +65,7 @@ class Replacements:
             raise
 
     async def _check_unnamed(self, opened: Handle, file: File) -> None:
-        """Raise Stale unless a file has no name because somebody removed or replaced it."""
+        """Raise Stale unless the file was unlinked, overwritten, or removed with its directory."""
         node = file.node
         if not self.nodes.places(node) and not opened.is_replaced:
             return

@@ -1,4 +1,4 @@
-"""The room in a directory, for df(1) and fallocate(2)."""
+"""Calculates the free space for df(1) and fallocate(2)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ BLOCKS: Final = 1 << 38
 
 
 class StatFs(Context):
-    """Calculates what the volume and the quotas leave."""
+    """The operations that compare the usage with the quotas."""
 
     _snapshot_space: Space | None = None
-    """It never changes. grep(1) and find(1) ask for it each time that they run."""
+    """Cached, because it never changes, and grep(1) and find(1) ask for it on each run."""
 
     async def statfs(self, who: Who, node: int) -> Space:
-        """Return the room in a directory, which the quotas above it limit."""
+        """Return the space in a directory, as limited by the quotas of its ancestors."""
         del who
         if self.tree.snapshot:
             if self._snapshot_space is None:

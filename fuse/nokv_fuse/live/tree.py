@@ -1,4 +1,4 @@
-"""The tree that a mount shows: the live one, a snapshot, or one with a private copy in it."""
+"""Maps nodes to paths of the namespace, through a replaced root or a private copy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from nokv_fuse.values import os_error
 
 
 class Tree:
-    """Knows where the nodes of a mount are in the namespace."""
+    """The position of a mount in the namespace."""
 
     def __init__(
         self, requests: Requests, nodes: Nodes, cache: Cache, top: Top, cover: Cover | None
@@ -27,7 +27,7 @@ class Tree:
         self.top = top
         self.cover: Final = cover
         self.snapshot: Final = top.snapshot.snapshot if top.snapshot is not None else 0
-        """The id of the snapshot that is shown; 0: the present state."""
+        """The id of the snapshot that is shown; 0: the current state."""
         self.checked_s = time.monotonic()
         """When the root was last seen at a path."""
         self._requests = requests
@@ -49,7 +49,7 @@ class Tree:
             self.checked_s = time.monotonic()
 
     async def follow_root(self) -> bool:
-        """Go on with the directory at the path of a removed root. Return whether it replaced it.
+        """Switch to the directory at a removed root's path. Return whether it is a replacement.
 
         Raises:
             Stale: the root was removed, and nothing is at its path.

@@ -1,4 +1,4 @@
-"""Extended attributes and access lists, and the two through which commands ask the mount."""
+"""Extended attributes and ACLs, including those through which `nokv` commands query the mount."""
 
 from __future__ import annotations
 
@@ -71,12 +71,12 @@ class Xattrs(Context):
         return (await self.requests.read(ListXattr(found.at), NamesReply, caller)).names
 
     async def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
-        """Set an extended attribute, or an access control list."""
+        """Set an extended attribute, or an ACL."""
         found = self.nodes.get(node)
         await self._change_xattr(who, found, SetXattr(found.at, name, value, flags))
 
     async def removexattr(self, who: Who, node: int, name: bytes) -> None:
-        """Remove an extended attribute, or an access control list."""
+        """Remove an extended attribute, or an ACL."""
         found = self.nodes.get(node)
         await self._change_xattr(who, found, RemoveXattr(found.at, name))
 
@@ -87,7 +87,7 @@ class Xattrs(Context):
             raise NotSupported(message)
         file = self.table.files.get(node.id)
         if file is not None and file.contents.has_unpublished({"mode"}):
-            await file.publish()  # an access list contains the mode
+            await file.publish()  # an ACL contains the mode
         self.cache.xattrs_changed(node, (await self.permissions.change(who, op, node)).version)
 
 

@@ -1,4 +1,4 @@
-"""Everything that the mount remembers of the cluster's metadata, and for how long it may use it.
+"""The cache of attributes and names, and the rules by which its entries expire.
 
 | remembered | for | ends |
 |---|---|---|
@@ -52,8 +52,8 @@ NAMES_MAX: Final = 100_000
 """New directories and names in them that are remembered. One more, and all are forgotten."""
 
 
-class Asked(NamedTuple):
-    """An inode when a request about it was sent. It shows whether a command crossed the reply."""
+class NodeState(NamedTuple):
+    """The state of an inode when a request was sent, to detect a concurrent change."""
 
     node: Node
     changes: int
@@ -62,7 +62,7 @@ class Asked(NamedTuple):
 
 
 class Found(Struct, frozen=True):
-    """What a lookup has found under a name."""
+    """The result of a lookup."""
 
     attr: Attr
     hole_bytes: int = 0
@@ -120,11 +120,11 @@ class Cache:
             return None
         return node.kept[0], (node.kept[1] - now_ns) / 1e9
 
-    def ask(self, node: Node, now_ns: int) -> Asked:
+    def ask(self, node: Node, now_ns: int) -> NodeState:
         """Return the state of an inode before a request, for `keep`."""
-        return Asked(node, node.changes, node.kept, now_ns)
+        return NodeState(node, node.changes, node.kept, now_ns)
 
-    def keep(self, asked: Asked, attr: Attr, *, is_result: bool = False) -> None:
+    def keep(self, asked: NodeState, attr: Attr, *, is_result: bool = False) -> None:
         """Keep the attributes of a reply, unless a command crossed it.
 
         `is_result`: the request was itself a command in `changing`.
@@ -137,7 +137,7 @@ class Cache:
         node.kept = None
 
     def outdated(self, node: Node) -> None:
-        """Forget the attributes of an inode that was changed, also those that are under way."""
+        """Invalidate the attributes of a changed inode, including replies that are in flight."""
         node.changes += 1
         if node.kept is not None and node.kept[0].nlink:  # a removed directory has no others
             node.kept = None
@@ -172,7 +172,7 @@ class Cache:
         """Return whether the kernel certainly has this version of the attributes."""
         return attr.version == node.given and now_ns >= node.mixed_until_ns
 
-    def locked(self, asked: Asked, attr: Attr, directories: Sequence[Node]) -> None:
+    def locked(self, asked: NodeState, attr: Attr, directories: Sequence[Node]) -> None:
         """Keep what was read after a lock, and distrust what was read ahead above the file."""
         asked.node.acls = attr.acls
         self.keep(asked, attr)
@@ -193,7 +193,7 @@ class Cache:
                 node.changes += 1
                 node.kept = None
 
-    def names_changed(self, asked: Asked, time_ns: int, links: int) -> None:
+    def names_changed(self, asked: NodeState, time_ns: int, links: int) -> None:
         """Calculate a directory's attributes after a command, if nothing else has changed it."""
         if asked.kept is not None and asked.node.changes == asked.changes + 2:
             attr, until_ns = asked.kept
@@ -204,7 +204,7 @@ class Cache:
         """Keep the attributes of a new inode, which has no extended ones."""
         node.kept = attr, since_ns + self._valid_ns
         if not node.is_directory:
-            node.incapable_ns = since_ns
+            node.no_capability_ns = since_ns
 
     def removed(self, node: Node, attr: Attr, now_ns: int) -> None:
         """Keep the attributes of a removed directory for the programs that work in it."""
@@ -215,22 +215,22 @@ class Cache:
     def lacks(self, node: Node, name: bytes, now_ns: int) -> bool:
         """Return whether an inode is known to lack an extended attribute.
 
-        The kernel asks for the access lists of every inode. Most have none, as their attributes
+        The kernel asks for the ACLs of every inode. Most have none, as their attributes
         have just shown. It also asks for the capabilities of each file that a program writes.
         """
         since_ns = now_ns - self._valid_ns
         if name in ACL_BITS:
             return node.read_ns > since_ns and not node.acls & ACL_BITS[name]
-        return name == CAPABILITY and node.incapable_ns > since_ns
+        return name == CAPABILITY and node.no_capability_ns > since_ns
 
     def lacked(self, node: Node, name: bytes, sent_ns: int) -> None:
         """Note that the cluster did not find an extended attribute."""
         if name == CAPABILITY:
-            node.incapable_ns = sent_ns
+            node.no_capability_ns = sent_ns
 
     def xattrs_changed(self, node: Node, version: int) -> None:
         """Note a command that has changed extended attributes."""
-        node.version, node.read_ns, node.incapable_ns = version, NEVER_NS, NEVER_NS
+        node.version, node.read_ns, node.no_capability_ns = version, NEVER_NS, NEVER_NS
 
     # ------------------------------------------------------------ the kernel's pages
 
@@ -248,7 +248,7 @@ class Cache:
             node.cached = generation
 
     def closed(self, node: Node, version: int, ctimes: Ctimes, holes: Holes) -> None:
-        """Take over what is known of a file whose last handle was closed."""
+        """Copy the state of a file to its node after its last handle was closed."""
         node.version = max(node.version, version)
         node.kept, node.ctimes, node.holes = None, ctimes, holes
 
@@ -310,7 +310,7 @@ class Cache:
         wanted, scan.run, scan.page = 2 * scan.run, 0, {}
         return wanted
 
-    def keep_page(self, scan: Scan, asked: Asked, page: DirPage, commands: int) -> None:
+    def keep_page(self, scan: Scan, asked: NodeState, page: DirPage, commands: int) -> None:
         """Keep a page that was requested when `Requests.commands` was `commands`."""
         if asked.node.is_of(page.directory) and asked.node.changes == asked.changes:
             scan.read_ns, scan.commands = asked.sent_ns, commands

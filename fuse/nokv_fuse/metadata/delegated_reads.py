@@ -1,7 +1,7 @@
 """The requests of a mount with `--cache-metadata`: reads of delegated directories come from memory.
 
 Each answer is the one that the cluster would give at that moment. So the rest of the mount does not
-know about this memory. Whatever is uncertain, such as an access list, goes to the cluster.
+know about this memory. Whatever is uncertain, such as an ACL, goes to the cluster.
 For a whole path, memory checks only the caller's permissions for the last directory. The mount
 ignores those further above in any case (`lookup.py`).
 """
@@ -53,7 +53,7 @@ from nokv.wire.rpc import RecallsReply
 from nokv_fuse.cluster import ROOT, Requests
 from nokv_fuse.metadata.delegations import Delegations, Grant
 from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS, DirectoryCache, entry_of
-from nokv_fuse.metadata.listing import PAGE_PLUS
+from nokv_fuse.metadata.listing import read_pages
 from nokv_fuse.metadata.nodes import DIRECTORY, Nodes
 from nokv_fuse.values import HIDDEN, access_of
 
@@ -211,12 +211,9 @@ class DelegatedRequests(Requests):
         """Read a whole directory, and the maps of its files of one chunk, while there is room."""
         at, directories, names, files = grant.at, self._directories, list[bytes](), list[At]()
         try:
-            after, more = b"", True
-            while more:
-                page = await super().read(ReadDir(at, after, PAGE_PLUS, plus=True), DirPage)
+            async for page in read_pages(super().read, at):
                 if not self.delegations.is_current(grant):
                     return
-                after, more = page.after, page.more
                 for one in page.entries:
                     names.append(one.name)
                     attr = self._keep(grant, one).attr
@@ -252,7 +249,7 @@ class DelegatedRequests(Requests):
         session: Session | None = None,
         predicates: tuple[Predicate, ...] = (),
     ) -> Result:
-        """Run a command. Programs that change a directory mostly go on, so do not ask for it."""
+        """Run a command. Programs that change a directory mostly continue, so do not ask for it."""
         for field in ("parent", "source", "target"):
             if isinstance(at := getattr(op, field, None), At):
                 self.delegations.back_off(at, boot_ns())
@@ -276,7 +273,7 @@ class DelegatedRequests(Requests):
         return grant if is_open else None
 
     def _named(self, grant: Grant, name: bytes) -> AttrReply | None:
-        """Return what a name leads to; None: unknown. Raises NotFound."""
+        """Return the attributes of a name; None if they are not cached. Raises NotFound."""
         entry = self._directories.entry(grant.at, name)
         if entry is None:
             is_listed = self._directories.order(grant.at) is not None and name != HIDDEN
@@ -328,7 +325,7 @@ class DelegatedRequests(Requests):
         return reply, body
 
     def _name_of(self, at: At) -> tuple[At, bytes] | None:
-        """Return the directory and the name that an address probably stands for."""
+        """Return the probable directory and name of an address."""
         if at.path:
             is_plain = at.path[-1] not in (b".", b"..") and not at.follow
             return (At(at.view, at.inode, at.path[:-1]), at.path[-1]) if is_plain else None
@@ -384,7 +381,7 @@ class DelegatedRequests(Requests):
         return body
 
     async def read(self, request: Read, kind: type[T], caller: Caller = ROOT) -> T:
-        """Read the present state."""
+        """Read the current state."""
         if isinstance(request, ReadDir):
             return cast("T", await self._read_dir(request, caller))
         if isinstance(request, ReadLink):

@@ -37,7 +37,7 @@ class Grant(Struct, eq=False):
     attr: Attr | None = None
     """None until the cluster has confirmed it."""
     since: int = 0
-    """The version at which it did. All that is kept is true from then on."""
+    """The version of that confirmation. The cached entries are valid from then on."""
     missed: int = 0
     """A measure of the reads that its whole listing would have saved."""
     is_loading: bool = False
@@ -122,7 +122,7 @@ class Delegations:
         return grant
 
     def confirm(self, grant: Grant, reply: DelegationReply, version: int) -> bool:
-        """Take over the answer about a delegation. Return whether the mount has it."""
+        """Apply the cluster's reply about a delegation. Return whether the mount holds it."""
         attr, path = reply.attr, grant.path
         if not (reply.is_held and self.is_current(grant) and At(attr.view, attr.inode) == grant.at):
             return False

@@ -1,4 +1,4 @@
-"""The names, listings and maps that a mount keeps of directories that do not change.
+"""Caches the names, listings and maps of directories that are delegated, or in a snapshot.
 
 Everything belongs to one directory, and leaves the memory with it, least recently used first.
 Values are kept encoded, so their size is known and they are no work for the garbage collector.
@@ -18,7 +18,7 @@ from nokv.types.reads import AttrReply, ChunkAt, DirEntry, DirPage
 from nokv.types.values import At, Attr, StoredChunk
 
 ITEM_BYTES: Final = 200
-"""What Python needs for a name or a chunk record, beside its bytes."""
+"""Python's overhead for a name or a chunk record."""
 
 ORDER_BYTES: Final = 50
 """The same for a name in the list of all names."""
@@ -27,11 +27,11 @@ DIRECTORY_BYTES: Final = 1000
 """The same for a directory."""
 
 FILE_BYTES: Final = 1000
-"""What the name, the attributes and the map of a file are expected to need."""
+"""The expected memory for the name, the attributes and the map of a file."""
 
 MISSES_MIN: Final = 2
 ENTRIES_PER_MISS: Final = 16
-"""A whole directory is read after one miss for so many of its entries. Each of a thousand nodes
+"""A whole directory is read after one miss for so many of its entries. Each of a thousand machines
 reads few files of a directory, and a listing would cost more than their lookups."""
 
 WINDOW: Final = 64
@@ -76,7 +76,7 @@ _UNKNOWN: Final = _Directory()
 class DirectoryCache:
     """Remembers the replies about directories, within a limit for bytes.
 
-    What was kept last is always there, even if it exceeds the limit.
+    The newest entry always remains, even if it exceeds the limit.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -111,7 +111,7 @@ class DirectoryCache:
     # ------------------------------------------------------------ names
 
     def entry(self, at: At, name: bytes) -> DirEntry | None:
-        """Return what a name leads to; None if it is absent or unknown."""
+        """Return the entry of a name; None if it is absent or unknown."""
         data = self._use(at).names.get(name)
         return _decode_entry(data) if data else None
 
@@ -120,7 +120,7 @@ class DirectoryCache:
         return self._use(at).names.get(name) == b""
 
     def keep_name(self, at: At, name: bytes, entry: DirEntry | None) -> None:
-        """Keep what a name leads to; None: it is absent."""
+        """Cache the entry of a name; None if the name is absent."""
         data = b"" if entry is None else _encode(entry)
         if self._use(at).names.get(name) != data:
             self._grow(at, ITEM_BYTES + len(name) + len(data)).names[name] = data
@@ -179,11 +179,11 @@ class DirectoryCache:
             self._grow(at, n_bytes).contents.update(new.items())
 
     def value(self, at: At, inode: At, name: bytes) -> bytes | None:
-        """Return an access list of an entry, or for an empty name the target of a link."""
+        """Return an ACL of an entry, or for an empty name the target of a link."""
         return self._use(at).contents.get((inode.view, inode.inode, name))
 
     def keep_value(self, at: At, inode: At, name: bytes, data: bytes) -> None:
-        """Keep what `value` returns."""
+        """Cache an ACL or the target of a link."""
         n_bytes = ITEM_BYTES + len(name) + len(data)
         self._grow(at, n_bytes).contents[inode.view, inode.inode, name] = data
 

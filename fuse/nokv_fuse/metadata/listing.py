@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from nokv.paging import Pages
 from nokv.types.reads import DirEntry, DirPage, ReadDir
 from nokv.types.values import At, Attr, Caller
-from nokv_fuse.cluster import ROOT, Requests, note_error
+from nokv_fuse.cluster import ROOT, Requests, ignore_error
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import HIDDEN, ROOT_NODE
 
@@ -34,7 +35,7 @@ AHEAD_NS: Final = 250_000_000
 
 
 class _Page(NamedTuple):
-    """What was last read."""
+    """A page of the listing, and when it was read."""
 
     after: bytes
     page: DirPage
@@ -57,7 +58,7 @@ class Listing:
         """A name that is left out."""
         self._requests = requests
         self.names: Final[list[bytes]] = []
-        """Those that have a position."""
+        """The names that were listed, by position."""
         self.recorded = 0
         """How many of them the ledger has."""
         self.handle = 0
@@ -156,7 +157,7 @@ class Listing:
         if after and page.more:
             reading = self._read(at, page.after, limit, plus=plus)
             self._next = asyncio.get_running_loop().create_task(reading)
-            self._next.add_done_callback(note_error)
+            self._next.add_done_callback(ignore_error)
         return page
 
     async def _read(
@@ -181,6 +182,13 @@ class Listing:
         ):
             return None
         return last.page
+
+
+def read_pages(
+    read: Callable[[ReadDir, type[DirPage]], Awaitable[DirPage]], at: At, after: bytes = b""
+) -> AsyncIterator[DirPage]:
+    """Return the pages of a directory after a name, with attributes."""
+    return Pages(lambda last: read(ReadDir(at, last, PAGE_PLUS, plus=True), DirPage), after)
 
 
 def _name(entry: DirEntry) -> bytes:

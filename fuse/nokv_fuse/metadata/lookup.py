@@ -6,7 +6,7 @@ that, one read is enough:
 - The kernel gets a file's name without a lifetime, so it sends LOOKUP right before each OPEN. The
   reply of the cluster contains the file's map, which OPEN then uses, once.
 - If files are looked up again and again but not opened, the kernel gets their names for a while.
-  OPEN then says only which inode the kernel found. Meanwhile another node may have replaced the
+  OPEN then says only which inode the kernel found. Meanwhile another machine may have replaced the
   file, or a directory above it, so each name that the kernel may have used is read again by its
   whole path.
 
@@ -41,7 +41,7 @@ RETRY_S: Final = 1.0
 
 
 class Lookups:
-    """Finds what a name leads to, and checks before an open that it still does."""
+    """Resolves names, and revalidates them before an open."""
 
     def __init__(self, requests: Requests, nodes: Nodes, cache: Cache) -> None:
         self._requests = requests
@@ -57,7 +57,7 @@ class Lookups:
     # ------------------------------------------------------------ names
 
     async def look_up(self, who: Who, caller: Caller, directory: Node, name: bytes) -> Found:
-        """Return what a name leads to.
+        """Return the inode of a name.
 
         Raises:
             Stale: the kernel has to look up the directory again, because it was removed, or because
@@ -83,7 +83,7 @@ class Lookups:
     async def _ask(
         self, who: Who, caller: Caller, directory: Node, name: bytes
     ) -> tuple[AttrReply, OpenBody | None]:
-        thread, directory.is_elsewhere = who.pid, False
+        thread, directory.is_displaced = who.pid, False
         path, opens = self._place(directory), self._will_open(who, directory, name)
         if not opens and self._cache.is_scanning(who):
             found = await self.scan(who, caller, directory, path or directory.at, name)
@@ -109,7 +109,7 @@ class Lookups:
         return await self._requests.look_up(directory.at, name, None, caller)
 
     async def _need_at_path(self, caller: Caller, directory: Node, path: At, name: bytes) -> None:
-        """Raise NotFound if what has taken the place of a directory does not have a name either.
+        """Raise NotFound if the replacement of a directory does not have the name either.
 
         mkdir(2), link(2) and others give up after ESTALE from their LOOKUP. They try again only
         after ESTALE from their own request: see `check_parent`.
@@ -118,14 +118,14 @@ class Lookups:
         try:
             await self._requests.attributes(at, caller)
         except NotFound:
-            directory.is_elsewhere = True
+            directory.is_displaced = True
             raise
         except OSError:  # the next lookup finds out what that means
             return
 
     def check_parent(self, who: Who, directory: Node) -> None:
         """Raise Stale if the kernel has to look up a directory again before it gets a new name."""
-        if directory.is_elsewhere:
+        if directory.is_displaced:
             remember(self._lost, who.pid, 1)
             message = "the path leads to another directory now"
             raise Stale(message)

@@ -48,7 +48,7 @@ INO_BIT: Final = 1 << 62
 
 
 def st_ino(view: int, inode: int, snapshot: int = 0) -> int:
-    """Return st_ino of an inode, the same on every node.
+    """Return st_ino of an inode, the same on every machine.
 
     A clone has its origin's inode numbers, and a snapshot those of the live tree. With equal
     st_ino, `cp` would refuse to copy a file from there, and tar would store it as a hard link.
@@ -65,7 +65,7 @@ bytes. The kernel itself keeps them until the whole machine lacks memory."""
 
 BATCH: Final = 5000
 """It does so after this many new inodes, for twice as many old ones. The kernel distrusts the
-attributes in a listing that was under way meanwhile, so this should be rare."""
+attributes in a listing that was in flight meanwhile, so this should be rare."""
 
 
 NEVER_NS: Final = -(1 << 62)
@@ -86,7 +86,7 @@ class Node(Struct, eq=False, gc=False):
     name: Name | None = None
     """The name last given to the kernel."""
     named_ns: int = 0
-    """When that was."""
+    """When the kernel got that name."""
     links: dict[Name, int] | None = None
     """The other names of a file, with the same time of each."""
     former: Name | None = None
@@ -95,14 +95,14 @@ class Node(Struct, eq=False, gc=False):
     is_top: bool = False
     """Whether paths begin here: the root of the mount, and a directory that covers another one."""
     is_retired: bool = False
-    """Whether it is a file's former contents. The present ones get another node."""
+    """Whether it is a file's former contents. The current ones get another node."""
     is_searched: bool = False
     """Whether the kernel has looked up a name in the directory since it was last opened."""
-    is_elsewhere: bool = False
+    is_displaced: bool = False
     """Whether the last lookup in the directory found that its path leads to another one now."""
     gid: int = 0
     acl_groups: tuple[int, ...] = ()
-    """The groups in its access list, as the kernel last got it."""
+    """The groups in its ACL, as the kernel last got it."""
     children: int = 0
     """The entries of a directory when the kernel last got its name."""
     page_starts: list[tuple[int, bytes]] | None = None
@@ -129,19 +129,19 @@ class Node(Struct, eq=False, gc=False):
     given: int = 0
     """The version of the attributes that the kernel was last given."""
     given_ns: int = 0
-    incapable_ns: int = NEVER_NS
+    no_capability_ns: int = NEVER_NS
     """When the file had no capabilities."""
     mixed_until_ns: int = 0
-    """Until then the kernel may have an older version: of replies that cross, it keeps any."""
+    """Until then the kernel may have an older version from a concurrent reply."""
     unopened: int = 0
     """Lookups of a file since it was last opened, if they followed each other closely."""
     looked_up_ns: int = 0
-    """The last one."""
+    """The time of the last lookup."""
     cached: int = 0
     """The generation of the pages that the kernel may have; 0: unknown."""
     caching: int | None = None
-    """What `cached` will be once the kernel has dropped its pages for the last OPEN. None before
-    the first one, when it has no pages."""
+    """The value of `cached` after the kernel has dropped its pages for the last OPEN. None before
+    the first OPEN, when it has no pages."""
 
     @property
     def names(self) -> dict[Name, int]:
@@ -298,7 +298,7 @@ class Nodes:
         ]
 
     def settle(self, node: Node, attr: Attr) -> None:
-        """Note which inode a file has got in the cluster."""
+        """Record the inode that a file of O_TMPFILE got with its first name."""
         del self._inodes[_key(node.view, node.inode)]
         node.view, node.inode = attr.view, attr.inode
         self._inodes[_key(node.view, node.inode)] = node
@@ -312,13 +312,13 @@ class Nodes:
         self.touch(node)
 
     def revive(self, node: Node) -> None:
-        """Let a retired node show the present file again, because a bind mount holds on to it."""
+        """Let a retired node show the current file again, because a bind mount holds on to it."""
         node.is_retired = False
         self._inodes.setdefault(_key(node.view, node.inode), node)
         self.touch(node)
 
     def forget(self, number: int, count: int) -> None:
-        """Take back `count` entries. The kernel does not use an id without entries again."""
+        """Subtract from the lookup count of a node. The kernel never uses it again after 0."""
         node = self._nodes.get(number)
         if node is None or node is self.root:
             return

@@ -1,7 +1,7 @@
 """Runs a program in a mount namespace of its own, where a directory shows the namespace of NoKV.
 
 Three processes take part. This one answers the requests of the mount, which it does not see. Its
-child, the keeper, mounts the directory in the new namespace. The keeper's child is the program.
+child, the supervisor, mounts the directory in the new namespace. It then starts the program.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ SETTINGS: Final = (
     ("user.max_user_namespaces", "0", "10000"),
     ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
 )
-"""What forbids user namespaces: a sysctl, its value then, and one that allows them."""
+"""The sysctls for user namespaces, each with a value that forbids and one that allows them."""
 
 MESSAGE_BYTES: Final = 16 * 1024
-"""Limit of a message between this process and the keeper."""
+"""Limit of a message between this process and the supervisor."""
 
 
 class Program:
@@ -57,14 +57,14 @@ class Program:
 
     def __init__(self, command: list[str], source: str, directory: str, flags: int) -> None:
         self._channel, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._keeper = os.fork()
-        if not self._keeper:
+        self._supervisor = os.fork()
+        if not self._supervisor:
             self._channel.close()
-            _keep(there, command, source, directory, flags)
+            _supervise(there, command, source, directory, flags)
         there.close()
         message, found, _, _ = socket.recv_fds(self._channel, MESSAGE_BYTES, 1)
         if not found:
-            os.waitpid(self._keeper, 0)
+            os.waitpid(self._supervisor, 0)
             text, hint = json.loads(message or '["the namespace could not be made", ""]')
             raise ConfigError(text, hint=hint)
         self.mount: Final = mounts.Made(found[0], message.decode())
@@ -84,31 +84,31 @@ class Program:
     async def ended(self) -> int:
         """Wait for the end of the program and return its exit code; for signal N, 128 + N."""
         loop = asyncio.get_running_loop()
-        ended, keeper = loop.create_future(), mounts.pidfd_open(self._keeper)
-        loop.add_reader(keeper, ended.set_result, None)
+        ended, supervisor = loop.create_future(), mounts.pidfd_open(self._supervisor)
+        loop.add_reader(supervisor, ended.set_result, None)
         try:
             await ended
         finally:
-            loop.remove_reader(keeper)
-            os.close(keeper)
+            loop.remove_reader(supervisor)
+            os.close(supervisor)
         return self.close()
 
     def close(self) -> int:
-        """Wait for the keeper, which ends by itself if the program was not started."""
+        """Wait for the supervisor, which ends by itself if the program was not started."""
         self._channel.close()
-        return os.waitstatus_to_exitcode(os.waitpid(self._keeper, 0)[1])
+        return os.waitstatus_to_exitcode(os.waitpid(self._supervisor, 0)[1])
 
 
-# ---------------------------------------------------------------- the keeper
+# ---------------------------------------------------------------- the supervisor
 
 
-def _keep(
+def _supervise(
     channel: socket.socket, command: list[str], source: str, directory: str, flags: int
 ) -> NoReturn:
     """Mount the directory, then run the program and end with its exit code."""
     code = 1
     try:
-        # Signals of the terminal are for the program. The keeper only learns of ends.
+        # Signals of the terminal are for the program. The supervisor only learns of ends.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
         try:

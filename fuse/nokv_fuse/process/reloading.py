@@ -1,6 +1,6 @@
-"""Hands a mount to a new process. Until the keeper kills this one, it can go on by itself.
+"""Hands a mount to a new process. Until the keeper kills this one, it can continue by itself.
 
-1. The successor starts, reads the ledger, connects and reports PREPARED. Requests go on meanwhile.
+1. The successor starts, reads the ledger, connects and reports PREPARED. Requests continue.
 2. This process stores what was written, stops reading requests, and finishes the running ones.
 3. It writes a whole checkpoint, sends PAUSED, and blocks: so it does not use its sessions again.
 4. The successor restores the tables and asks the keeper to take over.
@@ -31,7 +31,7 @@ PREPARED: Final = b"\0"
 PAUSED: Final = b"\0"
 
 START_S: Final = 60.0
-"""For steps 1 and 2, while requests go on."""
+"""For steps 1 and 2, while requests continue."""
 PAUSE_S: Final = 10.0
 """How long programs wait for the running requests and the last publishes."""
 LOAD_S: Final = 5.0
@@ -44,7 +44,7 @@ _LOG: Final = logging.getLogger("nokv.mount")
 
 
 class RefusedError(Exception):
-    """The reason for which the present process goes on."""
+    """The reload has failed, so this process keeps serving."""
 
 
 @dataclass
@@ -141,7 +141,7 @@ class Reloader:
                 self.device.read_some()
 
     def _settle(self) -> bool:
-        """Begin to end what is under way. Return whether nothing is."""
+        """Start to finish requests, publishes and batches. Return whether all have finished."""
         shared, journal = self.mount.live.table.shared, self.mount.journal
         if not self.binding.suspend():
             return False

@@ -87,7 +87,7 @@ async def run(
                     is_immutable = await is_open_to_all(fs, top.snapshot, how.wait_s)
                 device = _mount(source, directory, flags, how, is_immutable=is_immutable)
                 if top.snapshot is not None and not (how.squash or is_immutable):
-                    device.consequences.append(NOT_OPEN)
+                    device.warnings.append(NOT_OPEN)
                 stopper = Stopper(directory, device_of(directory), device, channel)
                 succession = None
                 if channel is not None:
@@ -96,7 +96,7 @@ async def run(
                     succession = Succession(
                         channel, Ledger((new_file(), new_file())), settings, stopper
                     )
-                mounted = partial(ready, device.consequences)
+                mounted = partial(ready, device.warnings)
                 ended = await answer(
                     fs,
                     device,
@@ -111,7 +111,7 @@ async def run(
 
 
 def _to_json(core: Core, device: Device, how: Settings, *, is_immutable: bool) -> str:
-    """Return what `take_over` needs to know of the start."""
+    """Return the settings that `take_over` needs."""
     disk = core.storage.disk
     return json.dumps(
         {
@@ -150,9 +150,9 @@ async def answer(
     try:
         touch = UNRECORDED if succession is None else succession.touched.add
         if is_immutable:
-            mount = snapshot_mount(fs, top, how, device.notices, touch)
+            mount = snapshot_mount(fs, top, how, device.notifications, touch)
         else:
-            mount = live_mount(fs, top, how, device.notices, touch, cover, owner)
+            mount = live_mount(fs, top, how, device.notifications, touch, cover, owner)
         if top.snapshot is not None and isinstance(mount.fs, SnapshotFilesystem):
             is_first = succession is None or succession.restorer is None
             if not is_first:  # the snapshot may have been closed

@@ -66,7 +66,7 @@ class Succession:
         squash: str,
         metrics: Metrics,
     ) -> Binding:
-        """Take the mount over or pass it to the keeper, and return what answers its requests."""
+        """Take the mount over or pass it to the keeper, and return its binding."""
         channel, restorer, touched = self.channel, self.restorer, self.touched
         core = mount.live.requests.core
 

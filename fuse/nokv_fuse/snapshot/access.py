@@ -43,7 +43,7 @@ async def is_open_to_all(fs: AsyncClient, snapshot: SnapshotReply, wait_s: float
         above = await _ancestors(live, snapshot) if is_shared else []
     except NokvError:
         return False
-    # A mode or an access list may shut out a single group or user.
+    # A mode or an ACL may shut out a single group or user.
     return all(one.mode & 0o111 == 0o111 and not one.acls & ACL_BITS[ACCESS_LIST] for one in above)
 
 

@@ -21,7 +21,7 @@ from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import SnapshotReply
 from nokv_fuse.filesystem import Filesystem, SnapshotTrees
 from nokv_fuse.kernel.callers import NOBODY, groups
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.context import VALID_S, Context
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Top
@@ -88,11 +88,11 @@ class SnapshotDirectory(SnapshotTrees):
         return self._mounted.stats()
 
     def tree(self, node: int) -> LiveFilesystem | None:
-        """Return what answers requests for a node in a snapshot."""
+        """Return the filesystem of the snapshot that a node belongs to."""
         return self._trees.get(node >> TREE_BITS)
 
     def forget(self, node: int, count: int) -> None:
-        """Take back `count` entries of any node. The last one of a root closes its snapshot."""
+        """Subtract from the lookup count of any node. Close a snapshot when its root reaches 0."""
         number = node >> TREE_BITS
         if not number:
             self._mounted.forget(node, count)
@@ -162,7 +162,7 @@ class SnapshotDirectory(SnapshotTrees):
             *(self._fs, Top((), At(snapshot.view, snapshot.inode), snapshot), number),
             memory=self._live.memory,
             wait_s=self._wait_s,
-            kernel=Notices(forget_files=self._live.kernel.forget_files),
+            kernel=Notifications(forget_files=self._live.kernel.forget_files),
             touch=self._touch,
         )
         self._numbers[snapshot.snapshot] = number

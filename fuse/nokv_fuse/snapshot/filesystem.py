@@ -1,4 +1,4 @@
-"""The operations of a snapshot that the mount keeps in memory, and the kernel for ever.
+"""The filesystem of `--snapshot`. The mount caches it in memory, and the kernel without expiry.
 
 The kernel checks all permissions, and may skip OPEN and OPENDIR. So a handle is the id of a node.
 """
@@ -22,7 +22,7 @@ from nokv.types.reads import UNCOUNTED, DirEntry
 from nokv.types.values import Attr, FileType
 from nokv_fuse.files.holes import seek
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.context import WAIT_S
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import Top
@@ -60,7 +60,7 @@ class SnapshotFilesystem(LiveFilesystem):
         top: Top,
         *,
         memory: Memory,
-        kernel: Notices,
+        kernel: Notifications,
         wait_s: float = WAIT_S,
         touch: Touch = UNRECORDED,
     ) -> None:
@@ -76,7 +76,7 @@ class SnapshotFilesystem(LiveFilesystem):
         self._is_guarded = False
 
     def guard(self, *, is_guarded: bool) -> None:
-        """Let the cluster judge each step of a path, because the snapshot is closed or has ended.
+        """Let the cluster check each path component, if the snapshot is restricted or has expired.
 
         The kernel cannot return to OPEN. But before it searches a directory without valid
         attributes, it asks for them in the name of the program.
@@ -147,7 +147,7 @@ class SnapshotFilesystem(LiveFilesystem):
         return await self._metadata.read_value(self.nodes.get(node))
 
     async def getxattr(self, who: Who, node: int, name: bytes) -> bytes:
-        """Return the value of an extended attribute. Only access lists are kept."""
+        """Return the value of an extended attribute. Only ACLs are kept."""
         if name not in ACL_BITS:
             return await super().getxattr(who, node, name)
         self.check_xattr(node, name)

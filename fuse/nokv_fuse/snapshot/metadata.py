@@ -21,18 +21,16 @@ from nokv.types.reads import (
     BodyMapsReply,
     BytesReply,
     DirEntry,
-    DirPage,
     GetAttr,
     GetXattr,
     Lookup,
     Read,
-    ReadDir,
     ReadLink,
 )
 from nokv.types.values import At, Attr, FileType, StoredChunk
-from nokv_fuse.cluster import MAP_BYTES, MAPS_FORMAT, ROOT, Requests, note_error
+from nokv_fuse.cluster import MAP_BYTES, MAPS_FORMAT, ROOT, Requests, ignore_error
 from nokv_fuse.metadata.directory_cache import HOLE, WINDOW, DirectoryCache, Page, entry_of
-from nokv_fuse.metadata.listing import PAGE_PLUS
+from nokv_fuse.metadata.listing import PAGE_PLUS, read_pages
 from nokv_fuse.metadata.lookup import Lookups
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import Who
@@ -89,7 +87,7 @@ class SnapshotMetadata:
     # ------------------------------------------------------------ names and attributes
 
     def named(self, directory: Node, name: bytes) -> DirEntry | None:
-        """Return what a name leads to."""
+        """Return the cached entry of a name."""
         found = self._directories.entry(directory.at, name)
         return None if found is None or found.hole_bytes == UNCOUNTED else found
 
@@ -98,7 +96,7 @@ class SnapshotMetadata:
         return self._directories.is_absent(directory.at, name)
 
     async def look_up(self, who: Who, directory: Node, name: bytes) -> DirEntry:
-        """Read what a name leads to, with the map of a small file.
+        """Read the entry of a name, with the map of a small file.
 
         A listing does not answer for the names that it lacks. So programs get ESTALE for each new
         name after the snapshot has ended.
@@ -128,7 +126,7 @@ class SnapshotMetadata:
         return self.named(directory, node.name[1]) if node.name and directory else None
 
     async def read_inode(self, who: Who, node: Node) -> DirEntry:
-        """Return what `inode` would, also if it is unknown."""
+        """Return the attributes of an inode, from the cluster if they are not cached."""
         if (found := self.inode(node)) is not None:
             return found
         if node.name and (directory := self._nodes.known(node.name[0])):
@@ -140,11 +138,11 @@ class SnapshotMetadata:
         return found
 
     def value(self, node: Node, name: bytes = b"") -> bytes | None:
-        """Return an access list, or without a name the target of a link."""
+        """Return an ACL, or without a name the target of a link."""
         return self._directories.value(self._parent(node).at, node.at, name)
 
     async def read_value(self, node: Node, name: bytes = b"") -> bytes:
-        """Return what `value` would, also if it is unknown."""
+        """Return an ACL or a link's target, from the cluster if it is not cached."""
         if (data := self.value(node, name)) is None:
             request = GetXattr(node.at, name) if name else ReadLink(node.at)
             data = (await self.read(request, BytesReply)).data
@@ -165,15 +163,13 @@ class SnapshotMetadata:
             _add_page_start(directory, start, page)
 
     async def read_listed(self, directory: Node, position: int) -> Iterator[DirEntry]:
-        """Return what `listed` would, also if it is unknown."""
+        """Return the entries from a position on, from the cluster if they are not cached."""
         while (found := self.listed(directory, position)) is None:
             start, after = _page_start(directory, position)
-            while True:
-                page = await self.read(ReadDir(directory.at, after, PAGE_PLUS, plus=True), DirPage)
+            async for page in read_pages(self.read, directory.at, after):
                 if page.entries or not page.more:
+                    self._directories.keep_page(directory.at, start, page)
                     break
-                after = page.after
-            self._directories.keep_page(directory.at, start, page)
         return found
 
     # ------------------------------------------------------------ maps
@@ -183,7 +179,7 @@ class SnapshotMetadata:
         return self._directories.chunk(self._parent(node).at, attr, index)
 
     async def read_chunk(self, node: Node, attr: Attr, index: int) -> StoredChunk:
-        """Return what `chunk` would, also if it is unknown."""
+        """Return a part of a file's map, from the cluster if it is not cached."""
         if (found := self.chunk(node, attr, index)) is not None:
             return found
         directory = self._parent(node)
@@ -206,7 +202,7 @@ class SnapshotMetadata:
             task = asyncio.get_running_loop().create_task(self._load(directory))
             self._loads.add(task)
             task.add_done_callback(self._loads.discard)
-            task.add_done_callback(note_error)
+            task.add_done_callback(ignore_error)
 
     async def _load(self, directory: Node) -> None:
         """Read a directory, and the maps of its files of one chunk, while there is room."""

@@ -36,11 +36,11 @@ class _NewFile(NamedTuple):
 
 
 class Batch:
-    """Collects changes, after the overlay has got them."""
+    """Collects the changes that were applied to the overlay."""
 
     def __init__(self) -> None:
         self.weight = 0
-        """Steps, and separate ranges of files."""
+        """The number of steps, plus that of separate ranges in files."""
         self.n_bytes = 0
         self.written: Final[dict[Inode, Contents]] = {}
         self.changed: Final[dict[Inode, None]] = {}
@@ -116,7 +116,7 @@ class Batch:
 
 
 def new_inode(attr: Attr) -> NewInode:
-    """Return what the cluster would otherwise choose for a new inode."""
+    """Return the number, owner and times that the mount has chosen for a new inode."""
     return NewInode(attr.inode, attr.uid, attr.gid, attr.atime_ns, attr.ctime_ns)
 
 

@@ -1,4 +1,11 @@
-"""Holds the write delegation of a view while programs change it, and commits their batches.
+"""Decides when write-back commits, and holds the write delegation of the view meanwhile.
+
+The open batch is sealed and committed:
+
+- SEAL_S after its first change, or once the earlier batches are committed;
+- when it is full (`Batch.is_full`), or memory runs out;
+- before fsync, a lock, or any change that bypasses the journal (`drain`);
+- before the delegation is returned: after a recall, or for a reload or an unmount.
 
 | state | `overlay` | ends with |
 |---|---|---|
@@ -46,27 +53,27 @@ from nokv_fuse.writeback.upload import BatchUpload
 T = TypeVar("T")
 
 SEAL_S: Final = 0.2
-"""How long a batch collects changes, unless an earlier one is still under way."""
+"""How long a batch collects changes, unless an earlier one is still in flight."""
 
 IDLE_S: Final = 1.0
 """After this time without a change, the delegation is returned."""
 
 POLL_S: Final = 0.1
-"""How often an idle holder asks whether somebody waits. A busy one finds that in the results of its
-batches. So the cluster needs no way to call the mount."""
+"""How often an idle holder asks whether another client waits. A busy one learns that from the
+results of its batches, so the cluster never has to call the mount."""
 
 QUEUED_MAX: Final = 32
-"""Sealed batches at which programs wait."""
+"""Changes wait while this many sealed batches are queued."""
 
 PATIENCE_S: Final = 0.1
-"""How long a change waits for hard ones to end before it joins them. They may wait for it: the
-kernel sends what was written through a mapping before it drops the pages."""
+"""How long a change waits for direct changes to end before it bypasses the journal too. They may be
+waiting for it: the kernel writes back a mapping before it drops the pages."""
 
 NUMBERS_MIN, NUMBERS_MAX = 1 << 10, 1 << 20
 """Inode numbers of one grant. Unused ones are lost, so the first grant is small."""
 
 ITEM_BYTES: Final = 400
-"""What an inode or a name of the overlay needs."""
+"""The memory for one inode or name in the overlay."""
 
 _LOG: Final = logging.getLogger("nokv.mount")
 
@@ -95,7 +102,7 @@ class Journal:
         """The live tree is never delegated."""
         self.overlay: Overlay | None = None
         self.batch = Batch()
-        """The open one."""
+        """The batch that collects new changes."""
         self.since_ns = 0
         """When the delegation began (monotonic)."""
         self.failure: OSError | None = None
@@ -116,7 +123,7 @@ class Journal:
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
         self._session: Session
-        self._token = self._number = 0
+        self._fencing_number = self._number = 0
         self._inodes = range(0)
         self.next_inode = 0
         """The number for the next new inode. The caller that uses it adds 1."""
@@ -129,7 +136,7 @@ class Journal:
         self._is_leaving = False
         self._quiet_until_s = 0.0
         self._direct_changes = 0
-        """Changes under way in the ordinary code."""
+        """The running changes that bypass the journal."""
 
     @property
     def is_held(self) -> bool:
@@ -172,7 +179,7 @@ class Journal:
         return self.overlay
 
     def changeable(self, n_bytes: int = 0) -> Overlay:
-        """Return the overlay if a change with so many bytes may be logged now. `logged` follows."""
+        """Return the overlay if it can accept a change of this size. Call `note_change` next."""
         overlay = self.readable()
         if overlay is None or self._is_leaving or self._direct_changes:
             if time.monotonic() < self._quiet_until_s:
@@ -186,7 +193,7 @@ class Journal:
         return overlay
 
     def note_change(self) -> None:
-        """End a change that overlay and batch have got."""
+        """Schedule the commit of a change that was added to the overlay and the batch."""
         self._shared.nodes.touch(self)
         if self.batch.is_full:
             self._seal()
@@ -248,13 +255,13 @@ class Journal:
         self.check()
 
     async def drain_moves(self) -> None:
-        """Wait until the cluster knows the present paths of all directories."""
+        """Wait until the cluster knows the current paths of all directories."""
         if self.overlay is not None and self._moved > self.batches_total:
             await self.drain()
 
     @asynccontextmanager
     async def paused(self, changed: At | None = None) -> AsyncIterator[None]:
-        """Enclose a change by the ordinary code, which comes after all earlier ones.
+        """Drain the journal, and pause it while the live filesystem makes a change.
 
         `changed`: the only inode that it changes; None: it may change any.
         """
@@ -291,7 +298,7 @@ class Journal:
         self.root, self.view = root, root.view or -1
 
     async def close(self) -> None:
-        """Commit everything. What the cluster does not take in time is lost."""
+        """Commit everything. Changes that the cluster does not accept in time are lost."""
         try:
             await self.give_back()
         except OSError as error:
@@ -334,17 +341,19 @@ class Journal:
         if self.batch.weight and len(self._queue) < QUEUED_MAX:
             self._seal()
         if not self._queue and self.next_inode < self._inodes.stop:
-            raise NeedsCluster  # other files have the memory, and the ordinary code publishes them
+            raise NeedsCluster  # other files have the memory, and a direct write publishes them
         self._wake.set()
-        before = self.batches_total, self._token
-        await self._until(lambda: (self.batches_total, self._token) != before or not self.is_held)
+        before = self.batches_total, self._fencing_number
+        await self._until(
+            lambda: (self.batches_total, self._fencing_number) != before or not self.is_held
+        )
 
     async def _evict(self) -> None:
         async with self.paused():
             pass
 
     async def _forget(self, changed: At | None) -> None:
-        """Read an inode again that the ordinary code has changed, or else begin a new overlay."""
+        """Reload an inode after a direct change, or else start an empty overlay."""
         overlay, reply = self.overlay, None
         try:
             if overlay and changed and not overlay.has_quotas and not self._is_leaving:
@@ -355,10 +364,10 @@ class Journal:
                 self.overlay = self.overlay and Overlay(self.root)
             else:
                 inode = overlay.learn(reply.attr, reply.hole_bytes)
-                inode.is_bare = False
+                inode.has_no_xattrs = False
                 if reply.attr.version >= inode.attr.version:
                     inode.attr, inode.hole_bytes = reply.attr, reply.hole_bytes
-                    self._show_to_file(reply.attr)
+                    self._update_file(reply.attr)
 
     # ------------------------------------------------------------ the delegation
 
@@ -395,7 +404,7 @@ class Journal:
             self._memory.progressed()
 
     async def _ask(self, inodes: int) -> None:
-        """Get a token and inode numbers. With an overlay, only its own session may ask."""
+        """Get a fencing number and inode numbers. A held delegation must use the same session."""
         requests, root = self._requests, self.root
         core, sent_ns = await requests.home(root), requests.clock.wall_ns()
 
@@ -413,7 +422,7 @@ class Journal:
             raise SessionExpired(message)
         grant = expect(result.value, WritesDelegated)
         requests.clock.seen(sent_ns, grant.time_ns)
-        self._session, self._token, self._number = session, grant.token, 0
+        self._session, self._fencing_number, self._number = session, grant.token, 0
         self._inodes = range(grant.first_inode, grant.first_inode + inodes)
         self.next_inode = grant.first_inode
 
@@ -449,7 +458,7 @@ class Journal:
                     self._recalled()
 
     async def _read(self, request: Read, kind: type[T]) -> T:
-        """Read the present state, and raise the client's own errors."""
+        """Read the current state, and raise the client's own errors."""
         return await (await self._requests.home(self.root)).read(request, kind)
 
     def _recalled(self) -> None:
@@ -457,7 +466,7 @@ class Journal:
         self._leave(QUIET_S)
 
     async def _return(self) -> None:
-        op = ReturnWrites(self.root, self._token, lost=self.failure is not None)
+        op = ReturnWrites(self.root, self._fencing_number, lost=self.failure is not None)
         while True:
             try:
                 await self._requests.do(op)
@@ -482,7 +491,7 @@ class Journal:
         self._drop()
 
     def _drop(self) -> None:
-        """Forget the overlay and all that is unsent."""
+        """Discard the overlay and all unsent changes."""
         self._memory.written_bytes -= self.unsent_bytes
         for sealed in self._queue:
             _abandon(sealed)
@@ -531,7 +540,7 @@ class Journal:
                 stored.session.check()
                 if stored.session is not self._session:
                     self._need_locks()
-                done = await stored.send(self.root, self._token, self._number + 1)
+                done = await stored.send(self.root, self._fencing_number, self._number + 1)
                 attrs = await self._attributes(sealed.batch, done)
                 break
             except ObjectStoreError as error:
@@ -579,13 +588,13 @@ class Journal:
                     inode.hole_bytes = attr.size - file.contents.stored_bytes
                     self.detach(inode)
         for inode in batch.changed:
-            self._show_to_file(attrs[inode.attr.inode])
+            self._update_file(attrs[inode.attr.inode])
         self._shared.nodes.touch(self)
         self._shared.record()
         self._memory.progressed()
 
-    def _show_to_file(self, attr: Attr) -> None:
-        """Pass committed attributes to the ordinary code."""
+    def _update_file(self, attr: Attr) -> None:
+        """Pass committed attributes to the cache and the open file."""
         if (node := self._shared.nodes.of(attr)) is not None:
             self._table.cache.committed(node, attr.version)
             if (file := self._table.files.get(node.id)) is not None:

@@ -45,8 +45,8 @@ class OverlayContext:
         return overlay
 
     def inode(self, overlay: Overlay, node: Node) -> Inode:
-        """Return the inode of a node, unless the ordinary code has to bring that up to date."""
-        if node.is_retired or node.is_elsewhere:
+        """Return the inode of a node. Raises NeedsCluster if the node is outdated."""
+        if node.is_retired or node.is_displaced:
             raise NeedsCluster
         inode = overlay.inode(node.inode)
         if not self._is_current(node, inode):
@@ -59,7 +59,7 @@ class OverlayContext:
         if file is None:
             return True
         is_behind = inode.attr.generation > file.contents.attr.generation
-        return not (is_behind or file.contents.unnamed or file.hides_bytes)
+        return not (is_behind or file.contents.unnamed or file.has_stale_end)
 
     def caller(self, who: Who, node: Node, gid: int | None = None) -> Caller:
         """Return the caller with its groups."""

@@ -1,4 +1,4 @@
-"""Why memory cannot answer a request. Nothing has been changed when one of these is raised."""
+"""Why the overlay cannot answer a request. Nothing has changed when one of these is raised."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable
 
 
 class Fallback(Exception):
-    """The base of the others."""
+    """The overlay cannot answer, or not yet."""
 
 
 class NotDelegated(Fallback):
-    """The journal has nothing that the request needs, so the ordinary code answers it."""
+    """The request does not depend on the overlay, so the live filesystem answers it."""
 
 
 class NeedsCluster(Fallback):
-    """Only the cluster can decide. The ordinary code asks it, after the journal was committed."""
+    """Only the cluster can decide. The journal is committed, then the live filesystem answers."""
 
 
 class MustWait(Fallback):

@@ -1,4 +1,4 @@
-"""Open, write and close files of the overlay, set attributes, and log these changes."""
+"""Opens, writes and closes files in the overlay, and adds their changes to the journal."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COPIED_BYTES: Final = 1 << 20
 """Up to this size, reading and writing a file is faster than a command that copies it."""
 
 _MODE_ACL: Final = struct.Struct("<IHH4xHH4xHH4x")
-"""An access list that only repeats the mode, as `cp -p` sets it: see acl(5)."""
+"""An ACL that only repeats the mode, as `cp -p` sets it: see acl(5)."""
 
 
 class OverlayFiles(OverlayReads):
@@ -146,7 +146,7 @@ class OverlayFiles(OverlayReads):
         return self.entry(found, inode)
 
     def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
-        """Set an access list that is only a mode, and leave all others to the cluster."""
+        """Set an ACL that is only a mode, and leave all others to the cluster."""
         found = self._named(node)
         if name != ACCESS_LIST or len(value) != _MODE_ACL.size or flags:
             raise NeedsCluster
@@ -158,13 +158,13 @@ class OverlayFiles(OverlayReads):
         self.setattr(who, node, Changes(mode & 0o7000 | user << 6 | group << 3 | others), None)
 
     def removexattr(self, who: Who, node: int, name: bytes) -> None:
-        """Leave it to the cluster."""
+        """Fall back to the cluster, because the overlay has no extended attributes."""
         del who, name
         self._named(node)
         raise NeedsCluster
 
     def set_flags(self, who: Who, node: int, flags: int) -> None:
-        """Leave it to the cluster."""
+        """Fall back to the cluster, which checks who may set flags."""
         del who, flags
         self._named(node)
         raise NeedsCluster

@@ -189,7 +189,7 @@ class WriteBackFilesystem(Filesystem):
         in_overlay = partial(self._files.write, append=append, clear_set_id=clear_set_id)
         answer = await self._try_overlay(in_overlay, handle, offset, data, for_change=True)
         if isinstance(answer, int):
-            if file.hides_bytes:  # the kernel learns from the reply that the file has grown
+            if file.has_stale_end:  # the kernel learns from the reply that the file has grown
                 await asyncio.sleep(0)
                 await file.drop_read_end()
             return answer

@@ -1,4 +1,4 @@
-"""Make, remove and rename names in the overlay, and log these changes."""
+"""Creates, removes and renames names in the overlay, and adds these changes to the journal."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class OverlayNames(OverlayContext):
     def rename(
         self, who: Who, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
     ) -> None:
-        """renameat2(2)."""
+        """Move a name, as renameat2(2) does. An exchange needs the cluster."""
         journal = self.journal
         source, target = self.delegated(parent), self.nodes.get(new_parent)
         if target.view != source.view:
@@ -152,7 +152,7 @@ class OverlayNames(OverlayContext):
         return node
 
     def _removed(self, node: Node | None, inode: Inode, place: Name) -> None:
-        """Let programs go on with an inode that has lost a name."""
+        """Keep an inode usable for its open handles after it has lost a name."""
         if node is None:
             return
         self.cache.outdated(node)

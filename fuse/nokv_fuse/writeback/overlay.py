@@ -37,7 +37,7 @@ _NOREPLACE: Final = int(RenameFlag.NOREPLACE)
 
 
 class QuotaBudget(Struct, eq=False):
-    """What may still be added below a quota without asking the cluster."""
+    """The entries and bytes that may be added below a quota without asking the cluster."""
 
     entries: int
     n_bytes: int
@@ -58,10 +58,10 @@ class Inode(Struct, eq=False, gc=False):
     """The quota of a directory, and for the root also those above it. None: unknown."""
     target: bytes = b""
     """Of a symbolic link; empty: unknown."""
-    is_bare: bool = False
+    has_no_xattrs: bool = False
     """Whether it is known to have no extended attributes."""
     has_lost_name: bool = False
-    """Then `attr.parent` may be a directory that does not name it any more."""
+    """Whether it was unlinked. If so, `attr.parent` may not contain it any more."""
 
     @property
     def at(self) -> At:
@@ -70,12 +70,12 @@ class Inode(Struct, eq=False, gc=False):
 
     @property
     def is_directory(self) -> bool:
-        """Whether it is one."""
+        """Whether the inode is a directory."""
         return self.attr.mode & TYPE == S_IFDIR
 
 
 class Part(Enum):
-    """What can be read of an inode."""
+    """The parts of an inode that are loaded separately."""
 
     ATTRIBUTES = auto()
     NAME = auto()
@@ -114,7 +114,7 @@ class Overlay:
         return inode
 
     def learn_name(self, directory: Inode, name: bytes, inode: Inode | None) -> None:
-        """Take over what a name leads to, unless that is known already."""
+        """Cache the inode of a name, unless the overlay has the name already."""
         if not directory.is_whole and name not in directory.names:
             directory.names[name] = inode
             self.size += 1
@@ -128,7 +128,7 @@ class Overlay:
         return inode
 
     def find(self, directory: Inode, name: bytes) -> Inode | None:
-        """Return what a name leads to, which may be the root of another view."""
+        """Return the inode of a name, which may be the root of another view."""
         found = directory.names.get(name)
         if found is None:
             if len(name) > NAME_BYTES_MAX:
@@ -156,7 +156,7 @@ class Overlay:
         return budgets
 
     def _charge(self, directory: Inode, entries: int, n_bytes: int) -> None:
-        """Take room from the quotas. This is the last check of a change."""
+        """Subtract from the budgets of all quotas. This is the last check of a change."""
         if budgets := self._budgets(directory):
             if any(budget.entries < entries or budget.n_bytes < n_bytes for budget in budgets):
                 raise NeedsCluster
@@ -177,7 +177,7 @@ class Overlay:
         self._charge(directory, 1, len(target))
         if parent.mode & S_ISGID:
             new = replace(new, gid=parent.gid, mode=new.mode | S_ISGID * is_directory)
-        inode = Inode(new, 0, {}, is_directory, 0, (), target, is_bare=True)
+        inode = Inode(new, 0, {}, is_directory, 0, (), target, has_no_xattrs=True)
         self.inodes[new.inode] = inode
         self._add(directory, name, inode, new.ctime_ns)
         self.size += 1

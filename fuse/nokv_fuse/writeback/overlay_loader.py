@@ -1,4 +1,4 @@
-"""Reads from the cluster what the overlay of a delegated view lacks."""
+"""Loads the missing parts of the overlay from the cluster."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Final
 from nokv.client.inner import Core, Options
 from nokv.errors import NotFound
 from nokv.types.copies import GetQuota, QuotaReply
-from nokv.types.reads import UNCOUNTED, BytesReply, DirPage, ReadDir, ReadLink
+from nokv.types.reads import UNCOUNTED, BytesReply, ReadLink
 from nokv.types.values import At, Attr
-from nokv_fuse.cluster import ROOT, Requests, note_error
+from nokv_fuse.cluster import ROOT, Requests, ignore_error
 from nokv_fuse.files.quotas import NO_LIMIT
 from nokv_fuse.metadata.directory_cache import ENTRIES_PER_MISS
-from nokv_fuse.metadata.listing import FIRST, PAGE_PLUS
+from nokv_fuse.metadata.listing import FIRST, read_pages
 from nokv_fuse.writeback.fallbacks import NeedsCluster
 from nokv_fuse.writeback.overlay import Inode, NotLoaded, Overlay, Part, QuotaBudget
 
@@ -45,7 +45,7 @@ class Loader:
         """
         if self._ahead is None or self._ahead.done():
             self._ahead = asyncio.create_task(self._read_below(overlay, directory))
-            self._ahead.add_done_callback(note_error)
+            self._ahead.add_done_callback(ignore_error)
 
     async def _read_below(self, overlay: Overlay, directory: Inode) -> None:
         level, left = [directory], min(AHEAD_ENTRIES, self._entries_max)
@@ -100,16 +100,14 @@ class Loader:
     async def _names(self, overlay: Overlay, directory: Inode) -> None:
         if directory.attr.children > self._entries_max:
             raise NeedsCluster
-        after, more = b"", True
-        while more and not directory.is_whole:
-            request = ReadDir(directory.at, after, PAGE_PLUS, plus=True)
-            page = await self._requests.read(request, DirPage)
+        async for page in read_pages(self._requests.read, directory.at):
             for one in page.entries:
                 assert one.attr or one.view != overlay.root.view, "an entry without attributes"
                 attr = one.attr or Attr(one.view, one.inode, one.file_type << 12, *(0,) * 9)
                 hole_bytes = 0 if one.hole_bytes == UNCOUNTED else one.hole_bytes
                 overlay.learn_name(directory, one.name, overlay.learn(attr, hole_bytes))
-            after, more = page.after, page.more
+            if directory.is_whole:  # a concurrent load has finished
+                break
         directory.is_whole = True
 
     async def _quotas(self, overlay: Overlay, directory: Inode) -> None:

@@ -1,4 +1,4 @@
-"""Reads names and attributes in the overlay of a delegated view, and gives them to the kernel."""
+"""Answers lookups, attributes and listings from the overlay."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class OverlayReads(OverlayContext):
         return self.named(inode, parent, name)
 
     def known_absent_s(self, parent: int, name: bytes) -> float:
-        """Return 0, because `lookup` knows."""
+        """Return 0, because `lookup` answers from the overlay."""
         del name
         self.overlay(self.nodes.get(parent))
         return 0.0
@@ -83,7 +83,7 @@ class OverlayReads(OverlayContext):
         if not is_stored(name) or (node == ROOT_NODE and self.journal.failure):
             raise NotDelegated
         inode = self.overlay(found).inode(found.inode)
-        if inode.is_bare or (name in ACL_BITS and not inode.attr.acls & ACL_BITS[name]):
+        if inode.has_no_xattrs or (name in ACL_BITS and not inode.attr.acls & ACL_BITS[name]):
             raise NoAttribute
         if name == CAPABILITY:
             raise NotDelegated
@@ -92,7 +92,7 @@ class OverlayReads(OverlayContext):
         """Return the names of the extended attributes of a new inode."""
         del who
         found = self.nodes.get(node)
-        if not self.overlay(found).inode(found.inode).is_bare:
+        if not self.overlay(found).inode(found.inode).has_no_xattrs:
             raise NotDelegated
         return ()
 

@@ -6,6 +6,7 @@ import inspect
 from collections import Counter
 
 import pytest
+from tests.unit.frame import source
 from tests.unit.fuse.calls import run
 
 from nokv_fuse.filesystem import Filesystem
@@ -34,6 +35,18 @@ def test_no_group_of_live_operations_hides_a_method_of_another() -> None:
     groups = [one for one in LiveFilesystem.__mro__ if one not in Filesystem.__mro__]
     counts = Counter(name for group in groups for name in methods(group))
     assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_the_bindings_know_only_the_protocol() -> None:
+    used = {
+        name.split(".")[1]
+        for module, path in source.modules().items()
+        if module.startswith("nokv_fuse.bindings.")
+        for name, _ in source.imports(source.tree(path), lazily=True)
+        if name.startswith("nokv_fuse.")
+    }
+    assert "filesystem" in used
+    assert not used & {"live", "snapshot", "writeback", "modes", "files"}
 
 
 def test_no_method_is_assigned_at_run_time() -> None:

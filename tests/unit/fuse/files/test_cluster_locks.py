@@ -20,7 +20,7 @@ from nokv.types.commands import Command
 from nokv.types.copies import CopyRange
 from nokv.types.locks import CancelLock, LockKind, SetLock
 from nokv_fuse.bindings.direct import Binding
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.protocol import HEADER, Opcode
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.values import Changes, Lock
@@ -141,7 +141,7 @@ def test_the_end_of_an_exclusive_lock_publishes_what_the_kernel_has(ends: str) -
         await there.lock(other, SHARED, wait=False)
         assert await there.read(other, 0, 9) == b"mapped"
 
-    run(test, kernel=Notices(invalidate=drop))
+    run(test, kernel=Notifications(invalidate=drop))
 
 
 def test_a_lock_is_granted_when_the_kernel_has_no_older_pages() -> None:
@@ -166,7 +166,7 @@ def test_a_lock_is_granted_when_the_kernel_has_no_older_pages() -> None:
         dropped[0].set_result(None)
         await locking
 
-    run(test, kernel=Notices(invalidate=drop))
+    run(test, kernel=Notifications(invalidate=drop))
 
 
 def test_a_lock_costs_one_read_and_shows_changes_also_in_a_locked_range() -> None:
@@ -200,7 +200,11 @@ def test_a_waiter_learns_that_the_owner_has_deleted_the_file(lock: Lock) -> None
         names.assert_awaited_once_with([(1, b"f")])
         assert (await here.getattr(ROOT, entry.node, None)).attr.nlink == 0
 
-    run(test, valid_s=1000, kernel=Notices(forget_attributes=attributes.append, forget_names=names))
+    run(
+        test,
+        valid_s=1000,
+        kernel=Notifications(forget_attributes=attributes.append, forget_names=names),
+    )
 
 
 def test_an_interrupted_wait_leaves_the_queue() -> None:

@@ -15,9 +15,9 @@ def test_older_kernels() -> None:
     low = int.from_bytes(everything[:4], "little")
     assert offered_by(Init(7, 45, 0, low, everything[4:] + bytes(44))) == (WANTED, [])
     # Linux 5.15 sends no second word of flags.
-    offered, consequences = offered_by(Init(7, 34, 0, low & ~InitFlag.INIT_EXT, b""))
+    offered, warnings = offered_by(Init(7, 34, 0, low & ~InitFlag.INIT_EXT, b""))
     assert offered & WANTED == WANTED & ~(InitFlag.INIT_EXT | InitFlag.DIRECT_IO_ALLOW_MMAP)
-    assert len(consequences) == 1
+    assert len(warnings) == 1
     with pytest.raises(ConfigError):
         offered_by(Init(7, 33, 0, low, b""))
 

@@ -37,7 +37,7 @@ from nokv_fuse.files import file as files
 from nokv_fuse.files import publishing
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.read_ahead import BodyReader
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.read_write import FALLOC_FL_KEEP_SIZE as KEEP_SIZE
 from nokv_fuse.live.read_write import FALLOC_FL_PUNCH_HOLE as PUNCH_HOLE
@@ -150,7 +150,7 @@ def test_the_kernel_drops_pages_that_another_node_has_changed() -> None:
         done.set_result(None)
         return done
 
-    run(test, kernel=Notices(invalidate=drop), valid_s=0.0)
+    run(test, kernel=Notifications(invalidate=drop), valid_s=0.0)
 
 
 def test_the_kernel_drops_the_end_of_a_file_before_it_knows_that_it_grew() -> None:
@@ -183,7 +183,9 @@ def test_the_kernel_drops_the_end_of_a_file_before_it_knows_that_it_grew() -> No
         dropped.append(what)
 
     run(
-        test, kernel=Notices(drop_end=lambda *what: asyncio.ensure_future(drop(*what))), valid_s=0.0
+        test,
+        kernel=Notifications(drop_end=lambda *what: asyncio.ensure_future(drop(*what))),
+        valid_s=0.0,
     )
 
 
@@ -397,7 +399,7 @@ def test_the_mode_of_a_new_file_counts_before_its_publish() -> None:
     run(test)
 
 
-def test_an_access_list_replaces_an_unpublished_mode() -> None:
+def test_an_acl_replaces_an_unpublished_mode() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         del cluster
         entry, handle = await make(fs, b"f", b"a")
@@ -413,7 +415,7 @@ def test_an_access_list_replaces_an_unpublished_mode() -> None:
     run(test)
 
 
-def test_access_lists_are_asked_for_only_where_there_are_some() -> None:
+def test_acls_are_asked_for_only_where_there_are_some() -> None:
     async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         entries = ((1, 6, -1), (2, 7, 5), (4, 4, -1), (0x10, 7, -1), (0x20, 4, -1))
         acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in entries)
@@ -727,7 +729,9 @@ def test_the_kernel_forgets_old_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
     run(
         test,
-        kernel=Notices(forget_files=lambda files: dropped.extend(one.name[1] for one in files)),
+        kernel=Notifications(
+            forget_files=lambda files: dropped.extend(one.name[1] for one in files)
+        ),
     )
 
 

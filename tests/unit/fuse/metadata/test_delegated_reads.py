@@ -34,7 +34,7 @@ from nokv.types.values import ACCESS_LIST, At, Attr, Caller, FileType
 from nokv.wire.rpc import PollRecalls, Query, QueryReply
 from nokv_fuse import values
 from nokv_fuse.cluster import ROOT, Requests
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live import cache_invalidation
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import delegated_reads
@@ -44,7 +44,7 @@ from nokv_fuse.metadata.listing import PAGE_PLUS
 from nokv_fuse.values import Who
 
 CALLERS = ROOT, Caller(1, 10), Caller(2, 10), Caller(3, 30, (10,)), Caller(4, 40), Caller(5, 50)
-"""Root, the owner, the group twice, a user in access lists, and another one."""
+"""Root, the owner, the group twice, a user in ACLs, and another one."""
 
 NAMES = b"a", b"b", b"c", b"d", b"e"
 PATIENCE_S = 120.0
@@ -65,7 +65,7 @@ class World:
         self.now_s += 10
         self.forgotten: asyncio.Queue[int] = asyncio.Queue()
         self.fs = LiveFilesystem(
-            fs, delegates=True, kernel=Notices(forget_attributes=self.forgotten.put_nowait)
+            fs, delegates=True, kernel=Notifications(forget_attributes=self.forgotten.put_nowait)
         )
         self.cached: Any = self.fs.requests
         self.plain = Requests(other.core, self.cached.options)
@@ -453,7 +453,7 @@ RULES = {
     "opening needs r": Rule(R.look_up, "access & os.R_OK", "True", test_permissions),
     "owner's bits": Rule(values.access_of, "caller.uid == attr.uid", "False", test_permissions),
     "further groups": Rule(values.access_of, "*caller.groups", "", test_permissions),
-    "access lists": Rule(values.access_of, "attr.acls &", "0 &", test_permissions),
+    "ACLs": Rule(values.access_of, "attr.acls &", "0 &", test_permissions),
     "files of one name": Rule(
         R._keep,
         "not _is_covered(grant, entry.attr)",

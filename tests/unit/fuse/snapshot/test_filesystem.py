@@ -31,13 +31,13 @@ from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import DirEntry
 from nokv.types.values import ACCESS_LIST, At, Attr
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.live.mount_root import find_in_snapshot
 from nokv_fuse.metadata import nodes
 from nokv_fuse.metadata.directory_cache import DirectoryCache
-from nokv_fuse.snapshot import access, files, metadata
+from nokv_fuse.snapshot import access, files
 from nokv_fuse.snapshot.filesystem import SnapshotFilesystem
 from nokv_fuse.values import FOREVER_S
 
@@ -60,7 +60,7 @@ async def mounted(
 ) -> SnapshotFilesystem:
     """Return a mount of a new snapshot of /a."""
     await fs.snapshots.create("/a", "s")
-    top, kernel = await find_in_snapshot(fs, "s", "/"), Notices(**notices)
+    top, kernel = await find_in_snapshot(fs, "s", "/"), Notifications(**notices)
     found = SnapshotFilesystem(fs, top, memory=Memory(memory_bytes), kernel=kernel)
     await found.getattr(ROOT, 1, None)
     return found
@@ -186,7 +186,7 @@ def test_a_listing_continues_at_any_cookie(
         assert await listing(fs, directory) == names
         assert await spent(cluster, fs) == ({"ReadDir": 10} if memory_bytes < MIB else {})
 
-    monkeypatch.setattr(metadata, "PAGE_PLUS", 10)
+    monkeypatch.setattr("nokv_fuse.metadata.listing.PAGE_PLUS", 10)
     run(test)
 
 
@@ -275,7 +275,7 @@ def test_the_memory_is_as_large_as_it_counts(per_directory: int) -> None:
     assert kept.limit_bytes / 2 < most_bytes <= kept.limit_bytes
 
 
-def test_an_access_list_is_read_once() -> None:
+def test_an_acl_is_read_once() -> None:
     async def test(cluster: Cluster, client: AsyncClient) -> None:
         entries = (1, 7, 0), (2, 5, 1234), (4, 0, 0), (16, 5, 0), (32, 0, 0)
         acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *one) for one in entries)

@@ -15,7 +15,7 @@ from tests.unit.fuse.writeback.programs import Program, committed, delegation, m
 from nokv.server.net.rpc import Call
 from nokv.types.locks import LockKind
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.values import Changes, Lock, Who
 from nokv_fuse.writeback import batch, commit_journal
 
@@ -151,7 +151,7 @@ class Writer:
                 raise
 
 
-def delay(rng: Random, patch: pytest.MonkeyPatch) -> Notices:
+def delay(rng: Random, patch: pytest.MonkeyPatch) -> Notifications:
     """Delay the replies of the cluster, and return a kernel that is slow too."""
     answer, loop = Call.answer, asyncio.get_running_loop()
 
@@ -167,7 +167,7 @@ def delay(rng: Random, patch: pytest.MonkeyPatch) -> Notices:
         return dropped
 
     patch.setattr(Call, "answer", lambda *args: later(rng.choice(TURNS), answer, *args))
-    return Notices(invalidate=drop, drop_end=drop)
+    return Notifications(invalidate=drop, drop_end=drop)
 
 
 async def compete(seed: int, steps: int, patch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ from nokv.wire.rpc import Query, QueryReply
 from nokv_fuse.bindings import calls
 from nokv_fuse.files.file import File
 from nokv_fuse.files.memory import Memory
-from nokv_fuse.kernel.notifications import Notices
+from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.protocol import Opcode
 from nokv_fuse.values import Changes, Lock
 from nokv_fuse.writeback import batch, commit_journal, overlay, upload
@@ -306,20 +306,20 @@ async def test_a_nested_view_below_a_renamed_directory(s: Scene) -> None:
 
 
 @scene()
-async def test_no_change_is_logged_during_a_hard_one(s: Scene) -> None:
+async def test_no_change_is_journaled_during_a_direct_one(s: Scene) -> None:
     s.patch.setattr(commit_journal, "PATIENCE_S", LONG_S)
     await s.p.put("a")
     await s.p.sync()
     s.cluster.faults.append(Fault.HOLD)
     s.cluster.arrived.clear()
-    hard = asyncio.ensure_future(s.p.mkfifo("x"))
+    direct = asyncio.ensure_future(s.p.mkfifo("x"))
     await s.cluster.arrived.wait()
-    logged = asyncio.ensure_future(s.p.fs.mkdir(ROOT, 1, b"x", 0o755, 0))
-    is_held_back = await is_waiting(logged, s)
+    journaled = asyncio.ensure_future(s.p.fs.mkdir(ROOT, 1, b"x", 0o755, 0))
+    is_held_back = await is_waiting(journaled, s)
     s.cluster.release()
-    await hard
+    await direct
     assert is_held_back
-    await fails(errno.EEXIST, logged)
+    await fails(errno.EEXIST, journaled)
 
 
 @scene()
@@ -379,12 +379,12 @@ async def test_an_idle_mount_commits_and_returns(s: Scene) -> None:
     assert (s.names(), s.state.is_held) == ({"a"}, False)
 
 
-def slow_kernel() -> Notices:
+def slow_kernel() -> Notifications:
     async def drop_end(*_: object) -> None:
         for _ in range(5):  # the timer of an append's publish comes first
             await asyncio.sleep(0)
 
-    return Notices(drop_end=lambda *args: asyncio.ensure_future(drop_end(*args)))
+    return Notifications(drop_end=lambda *args: asyncio.ensure_future(drop_end(*args)))
 
 
 @scene(kernel=slow_kernel)
@@ -636,7 +636,7 @@ RULES = {
     "quiet after a recall": Rule(
         J._recalled, "_leave(QUIET_S)", "_leave(0.0)", test_a_change_from_elsewhere_recalls
     ),
-    "a hard write is published": Rule(
+    "a direct write is published": Rule(
         WriteBackFilesystem._change_directly,
         "await file.publish()",
         "None",
@@ -693,15 +693,18 @@ RULES = {
     ),
     "permissions": Rule(overlay.need, "if caller.uid and", "if False and", random_programs),
     "quotas": Rule(Overlay._charge, "raise NeedsCluster", "pass", test_a_full_quota_loses_nothing),
-    "a hard change reports its publish": Rule(
+    "a direct change reports its publish": Rule(
         WriteBackFilesystem._change_directly, "raise error", "pass", test_a_full_quota_loses_nothing
     ),
-    "hard changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
-    "hard changes are forgotten": Rule(
+    "direct changes drain": Rule(J.paused, "await self.drain()", "pass", test_barriers),
+    "direct changes are forgotten": Rule(
         J.paused, "await self._forget(changed)", "pass", random_programs
     ),
-    "hard changes exclude others": Rule(
-        J.changeable, " or self._direct_changes:", ":", test_no_change_is_logged_during_a_hard_one
+    "direct changes exclude others": Rule(
+        J.changeable,
+        " or self._direct_changes:",
+        ":",
+        test_no_change_is_journaled_during_a_direct_one,
     ),
     "changes outside drain": Rule(
         WriteBackFilesystem._change,
