@@ -20,7 +20,7 @@ def test_a_client_names_the_missing_extra(
 ) -> None:
     monkeypatch.setitem(sys.modules, package, None)
     done = nokv("mount", "/nonexistent", *options)
-    assert (done.code, f"pip install 'nokv[{extra}]'" in done.err) == (2, True)
+    assert (done.code, f"pip install '.[{extra}]'" in done.err) == (2, True)
 
 
 def test_variables_from_a_file(nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

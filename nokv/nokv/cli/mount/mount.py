@@ -18,6 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from nokv._guard import install_hint
 from nokv.cli import output
 from nokv.cli.arguments import (
     SnapshotName,
@@ -214,7 +215,7 @@ def _check_packages(extra: str) -> None:
             import_module("pyfuse3")
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
-        raise ConfigError(message, hint=f"pip install 'nokv[{extra}]'") from None
+        raise ConfigError(message, hint=install_hint(extra)) from None
 
 
 def _mount(options: argparse.Namespace) -> int:

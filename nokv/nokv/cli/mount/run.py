@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from nokv._guard import install_hint
 from nokv._signals import heeded
 from nokv.cli import mount_paths, output
 from nokv.cli.arguments import SnapshotName, add_cache_options, add_flag, filled, set_command
@@ -349,7 +350,7 @@ def _begin(options: argparse.Namespace) -> int:
         import uvloop
     except ImportError as error:
         message = f"the packages of the mount are not installed: {error}"
-        raise ConfigError(message, hint="pip install 'nokv[mount]'") from None
+        raise ConfigError(message, hint=install_hint("mount")) from None
     from nokv_fuse.process.mount_namespace import Program
 
     options.cache_metadata = caches_metadata(options)
