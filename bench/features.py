@@ -113,7 +113,7 @@ async def merged(bench: Bench) -> None:
 
 
 async def watches(bench: Bench) -> None:
-    """What watchers are told how soon, and what a thousand of them cost."""
+    """The rate and latency of events, and the cost of a thousand watches."""
     with ExitStack() as stack:
         cluster = bench.cluster(stack, 3, settings=watch.settings())
         idle_row = await watch.idle_watches(cluster)

@@ -45,7 +45,7 @@ _NO_IMAGES = "no node of a bench falls so far behind"
 
 
 class Kind(IntEnum):
-    """What a request asks for."""
+    """The kind of a request."""
 
     PUT = 0
     GET = 1
@@ -161,7 +161,7 @@ class Front(asyncio.Protocol):
             self._answer(Reply(number, self._group.status().leads))
 
     def _answer(self, reply: Reply) -> None:
-        # What one step answers leaves in one write.
+        # The answers of one step are sent in one write.
         if not self._out:
             asyncio.get_running_loop().call_soon(self._flush)
         self._out.append(frame(_encode(reply)))

@@ -36,7 +36,7 @@ with nokv.connect_sync() as fs:
 
 
 def operate(*words: str) -> str:
-    """Run a command that needs the cluster's token, and return its output."""
+    """Run a command that needs the admin secret, and return its output."""
     config = ["--config", *sys.argv[1:]] if sys.argv[1:] else []
     command = [sys.executable, "-m", "nokv", *words, *config]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()

@@ -1,4 +1,4 @@
-"""What an agent pays for answers about 875 runs, through three interfaces."""
+"""The cost of an agent's answers about 875 runs, through three interfaces."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RUNS: Final = 875
 
 
 class Asked(NamedTuple):
-    """What one conversation cost."""
+    """The cost of one conversation."""
 
     interface: str
     question: str
@@ -38,7 +38,7 @@ class Asked(NamedTuple):
 
 
 class Answers(NamedTuple):
-    """What everything cost."""
+    """The total cost."""
 
     asked: list[Asked]
     tools: dict[str, int]

@@ -1,4 +1,4 @@
-"""What an agent says and hears, and what it costs."""
+"""An agent's requests and answers, and their cost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What remains for another client while one token sends as fast as it can."""
+"""The throughput of another client while one token sends as fast as it can."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ FLOODS: Final[dict[str, tuple[Call, int]]] = {
     "utimes": (lambda fs: fs.utime("/greedy"), 128),
     "bulk creates": (_create_many, 4),
 }
-"""What the token sends, and how many at a time on each connection."""
+"""The token's requests, and how many at a time on each connection."""
 
 OTHERS: Final[dict[str, Call]] = {
     "stat": lambda fs: fs.stat("/other"),

@@ -69,7 +69,7 @@ IDLE_S = 20.0
 
 
 async def idle(bench: Bench) -> None:
-    """What a node costs that has nothing to do, fresh and after a load."""
+    """The cost of an idle node, fresh and after a load."""
     cpu = Row("CPU of an idle node", "% of a core", "", 3, goal="1")
     fresh = Row("memory of an idle node", "MiB PSS", "", 3, goal="80")
     after = Row("memory of a node after a load of bulk creates", "MiB PSS", "", 3)

@@ -1,4 +1,4 @@
-"""What a second shard costs while it is idle, and what it brings to two writers.
+"""The cost of an idle second shard, and its benefit for two writers.
 
     python -m bench.cluster.shards ADDRESSES DIRECTORY SECONDS
 

@@ -121,7 +121,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 async def rates(cluster: LocalCluster, seconds: float, repeats: int) -> list[Row]:
-    """Return how fast and how soon one consumer is told."""
+    """Return how fast and how soon one consumer receives events."""
     nodes = len(cluster.nodes)
     one = Row("watch beside 64 outstanding creates: delivered", "1/s", "", nodes)
     one_95 = Row("  after the answer, p95", "ms", "", nodes, goal="20")

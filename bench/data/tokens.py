@@ -1,4 +1,4 @@
-"""Bodies with a token and signed addresses, beside the same work with the bucket's keys."""
+"""Bodies with a token and presigned URLes, beside the same work with the bucket's keys."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TREE_FILES: Final = 2000
 
 
 class Work(NamedTuple):
-    """What one turn does, in a new directory."""
+    """The work of one turn, in a new directory."""
 
     top: str
     large: bytes

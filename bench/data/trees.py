@@ -39,7 +39,7 @@ TREES = (Tree("300 files of 100 KiB", 300, 100 * 1024), Tree("one file of 200 Mi
 
 
 class Block(NamedTuple):
-    """What one plain request moves."""
+    """The size of one plain request."""
 
     name: str
     path: Path

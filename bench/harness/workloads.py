@@ -1,4 +1,4 @@
-"""What is measured: each workload drives one client for a time and returns a rate or a latency."""
+"""Each workload drives one client for a time and returns a rate or a latency."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the metadata cache costs the leader and writers, and how soon a mount sees a change."""
+"""The metadata cache's cost for the leader and writers, and how soon a mount sees a change."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class Etcd:
         return [node.pid for node in self._nodes]
 
     def leader_port(self) -> int:
-        """Return the client port of the node that leads, as its JSON gateway tells."""
+        """Return the client port of the node that leads, according to its JSON gateway."""
         for port in self._client_ports:
             url = f"http://127.0.0.1:{port}/v3/maintenance/status"
             with urllib.request.urlopen(url, data=b"{}", timeout=5.0) as answer:

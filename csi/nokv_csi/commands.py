@@ -67,7 +67,9 @@ def add_csi(parser: argparse.ArgumentParser) -> None:
     secrets = add_action(
         actions, "secrets", "create a cluster's Secrets, and renew its certificates"
     )
-    secrets.add_argument("prefix", type=_name, metavar="NAME", help="the beginning of their names")
+    secrets.add_argument(
+        "prefix", type=_name, metavar="NAME", help="the prefix of the Secrets' names"
+    )
     secrets.set_defaults(run=_secrets)
 
     unblock = add_action(actions, "unblock", "replace nodes that are outdated and not ready")

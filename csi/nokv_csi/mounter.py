@@ -66,7 +66,7 @@ class Mounter:
     # ------------------------------------------------------------ requests
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer one request. Its work goes on if the plugin stops waiting."""
+        """Answer one request. Its work continues if the plugin stops waiting."""
         with closing(writer):
             try:
                 with refusing():

@@ -1,4 +1,4 @@
-"""What the node plugin asks of the mounter: one line of JSON each way, on a Unix socket.
+"""The node plugin's requests to the mounter: one line of JSON each way, on a Unix socket.
 
 The plugin is upgraded before the mounter. So fields are only added, and have defaults.
 """

@@ -42,7 +42,7 @@ _LOG: Final = logging.getLogger("nokv.csi")
 
 
 class Settings(NamedTuple):
-    """What all mounts of a node have in common."""
+    """The settings that all mounts of a node share."""
 
     connect: volume_ids.Connect
     arguments: tuple[str, ...]
@@ -60,7 +60,7 @@ class Settings(NamedTuple):
 
 
 class Record(Struct):
-    """What the next mounter must know about a volume."""
+    """The record of a volume for the next mounter."""
 
     mount: Mount
     targets: list[str] = []
@@ -209,7 +209,7 @@ class Staged:
             self._save()
 
     async def _report_loss(self, *, has_gap: bool) -> bool:
-        """Return whether the workspace is incomplete. If so, record that before the mark goes.
+        """Return whether the workspace is incomplete. Record that before the mark is cleared.
 
         `has_gap`: the mount has ended, so it cannot report the loss to its programs.
         """
@@ -239,7 +239,7 @@ class Staged:
 
     @property
     def loss(self) -> str:
-        """What write-back may have lost; empty if nothing."""
+        """Describes changes that write-back may have lost, or is empty."""
         when_s = self.record.incomplete_s
         text = "a mount with write-back has failed, so changes that were not synced may be lost"
         return f"{text}; noticed at {_shown(when_s)}" if when_s else ""

@@ -509,7 +509,7 @@ class NotReady(NokvError):
 
 
 class Forbidden(NokvError, PermissionError):
-    """The command needs the cluster's token."""
+    """The command needs the admin secret."""
 
     code, errno_value = 70, errno.EPERM
     refused = True
@@ -530,7 +530,7 @@ class Delegated(NokvError):
 
 
 class DryRunPassed(NokvError):
-    """A command that was only tried would succeed, and is undone. The SDK never raises this."""
+    """A dry run would have succeeded, and changed nothing. The SDK never raises this."""
 
     code, errno_value = 106, errno.ECANCELED
 
@@ -647,7 +647,7 @@ class IndexBuilding(NokvError):
     """The index of this directory is not complete yet."""
 
     code, errno_value = 103, errno.EAGAIN
-    default_hint = "ask again in a while: the work goes on, and `nokv index` shows how far it is"
+    default_hint = "ask again in a while: the work continues, and `nokv index` shows how far it is"
 
 
 class UnknownField(InvalidArgument):

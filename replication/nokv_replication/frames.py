@@ -30,7 +30,7 @@ Fingerprint = Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class EntryKind(IntEnum):
-    """What an entry is for. Numbers are never reused."""
+    """The purpose of an entry. Numbers are never reused."""
 
     COMMANDS = 0
     NOOP = 1
@@ -261,7 +261,7 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Purpose(IntEnum):
-    """What a connection is for. Numbers are never reused."""
+    """The purpose of a connection. Numbers are never reused."""
 
     RAFT = 0
     IMAGE = 1

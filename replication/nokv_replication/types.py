@@ -161,7 +161,7 @@ class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What this node knows about a peer; replication fields are 0 unless this node leads."""
+    """The status of a peer; replication fields are 0 unless this node leads."""
 
     node: int
     connected: bool

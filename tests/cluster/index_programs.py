@@ -61,7 +61,7 @@ def body(rng: random.Random, name: str) -> bytes:
     return json.dumps(document).encode() + b" " * (5000 * (rng.random() < 0.1))
 
 
-def access_list(rng: random.Random) -> bytes:
+def access_acl(rng: random.Random) -> bytes:
     """Return an access list that names the user."""
     mask = rng.choice([0, 5])
     entries = [(1, 7, NO_ONE), (2, rng.choice([0, 4, 5, 7]), USER.uid), (4, 5, NO_ONE)]
@@ -133,7 +133,7 @@ class World:
             "chmod": (3, lambda: fs.chmod(file, rng.choice([0o644, 0o600, 0o640, 0o604]))),
             "close": (4, lambda: fs.chmod(directory, rng.choice([0o755] * 5 + [0o700, 0o744]))),
             "chown": (2, lambda: fs.chown(either, rng.choice([0, 1000]), rng.choice([0, 1000]))),
-            "list": (2, lambda: fs.setxattr(either, "system.posix_acl_access", access_list(rng))),
+            "list": (2, lambda: fs.setxattr(either, "system.posix_acl_access", access_acl(rng))),
             "set": (4, lambda: fs.setxattr(file, "user.fields", body(rng, "a.json"))),
             "unset": (1, lambda: fs.removexattr(file, "user.fields")),
             "unlink": (4, lambda: fs.unlink(file)),

@@ -54,7 +54,7 @@ SHORT = ClientConfig(session_ttl_s=10.0)
 
 
 def settings(cluster: LocalCluster) -> Path:
-    """Return a node's settings, which lead to the cluster's token."""
+    """Return a node's settings, which lead to the admin secret."""
     return cluster.folder.node_path(1) / "node.toml"
 
 

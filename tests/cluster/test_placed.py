@@ -24,7 +24,7 @@ from nokv.client.cluster import calls, options, shard_routing
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.cluster.node_routing import Router
-from nokv.client.shell.move_between_shards import move_data, tidy_move
+from nokv.client.shell.move_between_shards import clean_up_move, move_data
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -593,7 +593,7 @@ def test_a_repeated_move_waits_for_one_that_runs(run: Run, cluster, monkeypatch)
         first = asyncio.ensure_future(move_data(fs, "/slow", "/data/v/slow", replace=True))
         await copied.wait()
         async with connect(cluster.addresses) as other:
-            assert await tidy_move(other, "/slow", "/data/v/slow")
+            assert await clean_up_move(other, "/slow", "/data/v/slow")
         await first
         assert await fs.read("/data/v/slow") == b"data"
 
@@ -1016,6 +1016,8 @@ def test_a_silent_shard_hides_no_snapshot_of_another(run: Run, monkeypatch) -> N
         monkeypatch.setattr(silent, "query", lambda *_: asyncio.Event().wait())
         monkeypatch.setattr(calls, "PLACED_S", 0)
         await fs.snapshots.delete("second")
+        monkeypatch.undo()
+        assert "second" not in [one.name for one in await fs.snapshots.list()]
 
     run(work)
 

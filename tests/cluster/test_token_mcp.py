@@ -100,7 +100,7 @@ def test_other_tokens_are_refused(
     url: str, operator: nokv.Client, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
-    of_server = keys.create(keys.tokens_path(), "own", write=True)
+    of_server = keys.create(keys.keys_path(), "own", write=True)
     for secret in ("nokvt_unknown", of_server):
         assert status_with(url, secret) == 401
     secret = operator.tokens.create("brief", read="/agents/a", user=1000).secret

@@ -20,6 +20,7 @@ from tests.cluster.conftest import Nokv
 
 import nokv as sdk
 from nokv.cli.admin import doctor_cluster, up_down
+from nokv.client.cluster.node_routing import Router
 from nokv.errors import ConfigError, Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder, NodePorts, create
@@ -55,11 +56,10 @@ def test_the_default_cluster_is_found_until_it_is_stopped(
     assert nokv("down").code == 0
     with pytest.raises(Unavailable, match="nokv up"):
         sdk.connect_sync()
-    started_s = time.monotonic()
+    monkeypatch.setattr(Router, "start", lambda *_: pytest.fail("it waits for a stopped cluster"))
     assert "nokv up" in nokv("ls", "/").err
     monkeypatch.setenv("NOKV_CLUSTER", addresses)
     assert "nokv up" in nokv("ls", "/").err
-    assert time.monotonic() - started_s < 20, "the deadline of a call is 30 s"
 
 
 @pytest.mark.long

@@ -12,10 +12,10 @@ from tests.unit.rules import Rule
 
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.file_conflicts import Comparison
-from nokv.client.versions.merging.identity import Things
+from nokv.client.versions.merging.identity import MergeFiles
 from nokv.client.versions.merging.merger import _Attempt
 from nokv.client.versions.merging.steps import Steps
-from nokv.client.versions.merging.tree_conflicts import Shaping
+from nokv.client.versions.merging.tree_conflicts import TreeConflicts
 from nokv.errors import NokvError
 
 EXAMPLES = 60
@@ -48,13 +48,13 @@ RULES = {
     "changed twice": (Comparison._merge_inode, "is_new and is_both and text is None", "0"),
     "moved twice": (Comparison._merge_names, "kind = MOVED_TWICE", "pass"),
     "removed and changed": (Comparison._removed, " and not self._differ(base, item)", ""),
-    "removed around it": (Shaping._load_around, "self._things.below(TARGET, item)", "pass"),
+    "removed around it": (TreeConflicts._load_around, "self._files.below(TARGET, item)", "pass"),
     "one name": (Comparison._added, "target is None:", "target is None or True:"),
-    "moved into each other": (Shaping._break, "self._winner(*cycle)", "TARGET"),
-    "pair a replaced file": (Things._counterpart, "if found is None:", "if False:"),
+    "moved into each other": (TreeConflicts._break, "self._winner(*cycle)", "TARGET"),
+    "pair a replaced file": (MergeFiles._counterpart, "if found is None:", "if False:"),
     "a removed name does not return": (
         Comparison._rivals,
-        "found.append((thing, rival, side, True))",
+        "found.append((file, rival, side, True))",
         "pass",
     ),
     "compare bytes": (Contents._have_same_bytes, "size = one.node.size", "return True"),

@@ -21,13 +21,13 @@ NEW = {"a": b"new", "d/kept": b"k" * 5000, "e/f": b"f", "n/added": b"added"}
 PROGRAM = """
 import asyncio, os, signal, sys
 import nokv
-from nokv.client.buckets import filling
+from nokv.client.buckets import import_tree
 from nokv.client.cluster.command_stream import CommandStream
 from nokv.client.versions.merging import merger
 
 addresses, token, action, url, path, step = sys.argv[1:]
 left, submit = int(step), CommandStream.submit
-filling.COMMAND_BYTES = 700
+import_tree.COMMAND_BYTES = 700
 if action == "replace":
     merger.MERGE_STEPS_MAX = 1
 

@@ -466,7 +466,7 @@ def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
             wider = address.headers | {"range": "bytes=0-"}
             assert (await http.send("GET", address.url, wider)).status in (400, 403)
             await http.close()
-            carried = await one.ask(GetForeign(found, (0, end), 5, 10, is_carried=True))
+            carried = await one.ask(GetForeign(found, (0, end), 5, 10, is_proxied=True))
             assert carried.data == MEDIUM[5:15]
             for request in (
                 GetForeign(found, (0, end), end - 1, 2),
@@ -483,7 +483,7 @@ def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
                     await other.fs.sources.import_tree(bucket.url, f"{other.home}/x")
 
             async def never(request, timeout_s, ask=one.store._ask):
-                assert not request.is_carried
+                assert not request.is_proxied
                 return await ask(request, timeout_s)
 
             one.store._ask = never

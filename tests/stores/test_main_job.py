@@ -48,7 +48,7 @@ class Volume:
         return run(*arguments, cluster=self.addresses)
 
     def operate(self, *arguments: str | Path) -> str:
-        """Run a command that needs the cluster's token."""
+        """Run a command that needs the admin secret."""
         return self.nokv(*arguments, "--config", self._settings)
 
     def blocks(self) -> list[str]:

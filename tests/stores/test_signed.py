@@ -275,7 +275,7 @@ def test_no_answer_has_bytes_that_the_file_does_not_show(volume: Volume, tmp_pat
                 if reply.url:
                     assert await send("GET", reply) == (206, data)
                     assert (await send("GET", reply, range=f"bytes=0-{total - 1}"))[0] == 403
-                assert (await one.ask(replace(exact, is_carried=True))).data == data
+                assert (await one.ask(replace(exact, is_proxied=True))).data == data
 
     asyncio.run(run())
 
@@ -480,7 +480,7 @@ def test_revoking_ends_the_connection_to_the_signer(volume: Volume) -> None:
 
 
 @pytest.mark.s3
-@pytest.mark.allow_logs("carries all bytes")
+@pytest.mark.allow_logs("proxies all bytes")
 def test_with_a_short_grace_the_node_carries_all(s3: S3Server) -> None:
     async def run() -> None:
         store = SignerStore(S3Store("short", endpoint=s3.endpoint), "0" * 32, grace_s=29.0)

@@ -246,7 +246,9 @@ class Program:
                 machine.ancestors,
             )
             rows = [decode_events(row) for _, row in machine.event_rows(after)]
-            return [one for row in rows for one in watching.tell(row, scope, after, look)]
+            return [
+                one for row in rows for one in watching.reported_events(row, scope, after, look)
+            ]
 
         self._ask(f"watch {place} after {after}", told)
 
@@ -259,7 +261,7 @@ class Program:
             known, number=known.number + 1, leases=(*known.leases[-2:], building.lease(d))
         )
         allowed: Marks = self._ask(
-            str(marks), lambda shard: replace(shard.machine.allowed_marks(self.caller, marks))
+            str(marks), lambda shard: replace(shard.machine.allowed_progress(self.caller, marks))
         )
         assert session in self.sessions or self._is_own(session), "a foreign session is renewed"
         self.twins.do(c.SessionMarks((allowed,)), ROOT, 0)

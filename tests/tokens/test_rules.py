@@ -313,11 +313,11 @@ def test_a_lease_opens_only_a_body_that_the_token_could_read() -> None:
 
     mine, *closed = (lease_of(f"team/me/{one}") for one in ("f", "shut", "closed/s/f"))
     leases = (mine, *closed, replace(mine, body=closed[0].body), lease_of("s/f"))
-    allowed = machine.allowed_marks(p.caller, Marks(own, 1, 0, 1, leases))
+    allowed = machine.allowed_progress(p.caller, Marks(own, 1, 0, 1, leases))
     assert [one.is_blind for one in allowed.leases] == [False, True, True, True]
     p.world.do(c.SessionMarks((allowed,)), ROOT, 0)
     p.world.do(c.Unlink(p.world.at("team/me"), b"f"))
-    assert machine.allowed_marks(p.caller, Marks(own, 2, 0, 1, (mine,))).leases == (mine,)
+    assert machine.allowed_progress(p.caller, Marks(own, 2, 0, 1, (mine,))).leases == (mine,)
     ask = BodyMap(At(mine.view, mine.inode), 0, 9, 0, own, mine.body, mine.version)
     assert p.read(ask).chunks
     p.world.do(Trash(p.world.at("team"), b"me"))
@@ -469,7 +469,7 @@ def test_only_readable_files_show_their_hashes() -> None:
     for uid, mode, shown in ((UID, 0, digest), (0, 0o604, digest), (0, 0o600, b"")):
         p.world.do(c.SetAttr(at, uid=uid, mode=mode))
         assert p.read(GetAttr(at)).attr.sha256 == shown
-    p.world.do(c.SetXattr(at, ACCESS_LIST, access_list((2, 0, UID), (4, 4, -1), others=4)))
+    p.world.do(c.SetXattr(at, ACCESS_LIST, access_acl((2, 0, UID), (4, 4, -1), others=4)))
     assert not p.read(GetAttr(at)).attr.sha256
 
 
@@ -489,7 +489,7 @@ def test_a_clone_does_not_show_the_view_of_its_origin() -> None:
     assert {one.cloned_view for one in p.read(ListViews()).rows} == {-1}
 
 
-def access_list(*entries: tuple[int, int, int], others: int) -> bytes:
+def access_acl(*entries: tuple[int, int, int], others: int) -> bytes:
     """Return a list with these (tag, permissions, id) between the owner and the mask."""
     every = (1, 7, -1), *entries, (16, 7, -1), (32, others, -1)
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in every)
@@ -508,7 +508,7 @@ def test_modes_restrict_a_token_as_posix_says() -> None:
         p.read(GetUsage(at))
     with refused(errors.NotPermitted):
         p.do(Rollback(At(path=me.path[:-1]), b"me", op.name, op.path, DAY_NS))
-    split = access_list((4, 0, -1), (8, os.W_OK, 50), (8, os.X_OK, UID), others=0)
+    split = access_acl((4, 0, -1), (8, os.W_OK, 50), (8, os.X_OK, UID), others=0)
     p.world.do(c.SetXattr(at, ACCESS_LIST, split))
     older = patch("nokv.state.tree.permissions.LINUX_RIGHTS_FORMAT", 1 << 30)
     with older, refused(errors.PermissionDenied):

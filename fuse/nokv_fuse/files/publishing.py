@@ -19,10 +19,10 @@ from nokv.client.inner import (
     Options,
     Session,
     checked,
+    compact_later,
+    compact_range,
     expect,
-    fold,
     pack,
-    tidy,
     uploading,
 )
 from nokv.errors import (
@@ -242,12 +242,14 @@ async def _send(
         start, end = attr.size, attr.size + end
     for _ in range(TRIES):
         result = await upload.publish(op)
-        if result.code != ResultTooLarge.code or not await fold(core, options, attr, start, end):
+        if result.code != ResultTooLarge.code or not await compact_range(
+            core, options, attr, start, end
+        ):
             break
     values = _values(checked(result))
     for value in values:
         if isinstance(value, Published):
-            tidy(core, options, value, start, end)
+            compact_later(core, options, value, start, end)
     first = values[0]
     # A truncation hides which generation was there before, so it counts as a change.
     before = first.before if isinstance(first, Published) else _attr(first).generation
@@ -273,11 +275,11 @@ async def clear(
             break
         except ResultTooLarge:  # the hole splits an extent of a crowded chunk
             reply = await requests.attributes(at)
-            await fold(core, options, reply.attr, offset, end)
+            await compact_range(core, options, reply.attr, offset, end)
     else:
         raise ResultTooLarge
     done = expect(result.value, Published)
-    tidy(core, options, done, offset, end)
+    compact_later(core, options, done, offset, end)
     return _attr(done)
 
 

@@ -34,7 +34,7 @@ def session_row(session: Session, *, is_whole: bool) -> SessionRow:
     """Return the row of a session. A whole one needs a session that `is_quiet`."""
     row = SessionRow(session.shard, session.id, session.ttl_ns)
     if is_whole and session.valid:
-        stream, floors, uploads = session.stream, session.floors, session.uploads
+        stream, floors, uploads = session.stream, session.read_versions, session.uploads
         assert stream._next_seq == stream.acked + 1
         row.rest = SessionRest(
             *(session._valid_until_ns, session._frame, stream.acked, stream.version),
@@ -61,7 +61,7 @@ def adopt(core: Core, row: SessionRow) -> Session:
     rest = row.rest
     assert rest is not None
     session = core.session_now = _lapsed(core, row.id, row.ttl_ns)
-    stream, floors, uploads = session.stream, session.floors, session.uploads
+    stream, floors, uploads = session.stream, session.read_versions, session.uploads
     session._valid_until_ns, session._frame = rest.valid_until_ns, rest.frame
     stream.acked, stream._next_seq, stream.version = rest.acked, rest.acked + 1, rest.version
     floors.floor, floors.seen = rest.floor, rest.seen
@@ -97,7 +97,7 @@ def body_row(body: OpenBody) -> BodyRow:
 
 def restore_body(core: Core, options: Options, session: Session, row: BodyRow) -> OpenBody:
     """Open a body in the session that retains it, or in one that has ended."""
-    floors, attr = session.floors, row.attr
+    floors, attr = session.read_versions, row.attr
     hold = floors.begin(row.begun_ns)
     hold.version = row.version  # below the floor if it has a lease
     body = OpenBody(core, options, session, hold)

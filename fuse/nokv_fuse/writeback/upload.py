@@ -16,11 +16,11 @@ from nokv.client.inner import (
     Options,
     Session,
     checked,
+    compact_later,
+    compact_range,
     expect,
-    fold,
     pack,
     propose_uploads,
-    tidy,
 )
 from nokv.concurrency.tasks import all_or_none
 from nokv.errors import ResultTooLarge
@@ -151,11 +151,11 @@ class BatchUpload:
             if result.code != ResultTooLarge.code:
                 break
             for _, attr, start in self._patches:
-                await fold(core, options, attr, start, start + CHUNK_BYTES)
+                await compact_range(core, options, attr, start, start + CHUNK_BYTES)
         done = expect(checked(result).value, Replayed)
         for at, _, start in self._patches if done.values else ():
             published = expect(done.values[len(self._packs) + at], Published)
-            tidy(core, options, published, start, start + CHUNK_BYTES)
+            compact_later(core, options, published, start, start + CHUNK_BYTES)
         return done
 
     def release(self) -> None:

@@ -172,7 +172,7 @@ async def check_volume(
 ) -> Report:
     """Check the cluster of `core`, using an empty folder for temporary data.
 
-    Needs the cluster's token.
+    Needs the admin secret.
 
     With `deep`, also read and verify all objects, and check objects of unknown sessions. With
     `repair`, delete leaked objects, unless the nodes have different records.

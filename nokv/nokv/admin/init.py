@@ -1,8 +1,8 @@
 """Implements `nokv init`: initialises the first node of a new cluster, and further nodes.
 
 It neither starts a node nor uses the network. The first node writes a *join file* with the data
-that all members share, which the operator copies to the other machines. It contains the cluster's
-token, so it is readable by its owner only and should be deleted afterwards.
+that all members share, which the operator copies to the other machines. It contains the admin
+secret, so it is readable by its owner only and should be deleted afterwards.
 """
 
 from __future__ import annotations

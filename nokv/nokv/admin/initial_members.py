@@ -29,7 +29,7 @@ T = TypeVar("T")
 _FOUNDED: Final = "founded-"
 
 
-class Founder(msgspec.Struct, frozen=True):
+class InitialMember(msgspec.Struct, frozen=True):
     """An empty data directory, and the member that it can become."""
 
     member: MemberAddress
@@ -42,11 +42,11 @@ class Founding(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = 1
     volume: Volume
-    founders: tuple[Founder, ...]
+    founders: tuple[InitialMember, ...]
     root_uid: int
     root_gid: int
     backup: str = ""
-    """The backup that the only founder restores; empty for a new volume."""
+    """The backup that the only initial member restores; empty for a new volume."""
 
 
 def digest_of(token: str) -> str:
@@ -54,7 +54,7 @@ def digest_of(token: str) -> str:
     return hashlib.sha256(f"nokv token {token}".encode()).hexdigest()[:32]
 
 
-async def announce(store: ObjectStore, cluster: str, founder: Founder) -> None:
+async def announce(store: ObjectStore, cluster: str, founder: InitialMember) -> None:
     """Record that a directory waits for the founding, instead of an earlier one at its place."""
     if await announced(store, cluster, [founder.member]) != [founder]:
         await store.put(_waiting(cluster, founder.member), msgspec.json.encode(founder))
@@ -62,12 +62,12 @@ async def announce(store: ObjectStore, cluster: str, founder: Founder) -> None:
 
 async def announced(
     store: ObjectStore, cluster: str, members: Sequence[MemberAddress]
-) -> list[Founder]:
+) -> list[InitialMember]:
     """Return the directories that were announced for these members, with the same addresses."""
     found = []
     for member in members:
         try:
-            founder = await _read(store, _waiting(cluster, member), Founder)
+            founder = await _read(store, _waiting(cluster, member), InitialMember)
         except ObjectMissing:
             continue
         if founder.member == member:

@@ -147,7 +147,7 @@ async def check_allowed(store: ObjectStore, head: Head, *, held: bool) -> None:
             found: Manifest = await read_manifest(store, place(head))
         except BackupGone as error:
             message = f"its cluster no longer keeps backup {head.name}: {error.message}"
-            hint = "restore another one; only if that cluster is gone for good, add --unheld"
+            hint = "restore another one; only if that cluster is permanently gone, add --unheld"
             raise BackupGone(message, hint=hint) from None
         if found.head != head:
             raise BackupDamaged(f"{place(head)}{MANIFEST} belongs to another backup")

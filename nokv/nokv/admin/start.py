@@ -4,8 +4,8 @@
 |---|---|---|
 | has an identity | is not asked | serves |
 | is empty | has no founding | announces itself; the first member founds once all have |
-| is empty | lists it as a founder | becomes an initial member, or restores the backup |
-| is empty | lists other founders, or a first start | replaces the member at its address |
+| is empty | lists it as an initial member | becomes an initial member, or restores the backup |
+| is empty | lists other members, or a first start | replaces the member at its address |
 
 Each attempt begins with what directory, bucket and leader show, so a kill at any point is harmless.
 The identity is written last. A new member's worker then gets the votes
@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.admin import init, initial_members
-from nokv.admin.initial_members import Founder, Founding
+from nokv.admin.initial_members import Founding, InitialMember
 from nokv.admin.restore import RESTORING_FILE, check_allowed, restore
 from nokv.admin.store import ANSWER_S
 from nokv.backup.first_start import first_starts
@@ -76,7 +76,7 @@ _REFUSALS: Final = (
 )  # fmt: skip
 """Errors that another attempt cannot cure."""
 _WAY_OUT: Final = (
-    "If most disks are lost for good, restore a backup under a new cluster id"
+    "If most disks are permanently lost, restore a backup under a new cluster id"
     " (--restore, or nodes.restore of the Helm chart)"
 )
 
@@ -101,7 +101,7 @@ class _Starting(msgspec.Struct, frozen=True):
 
     founder: int
     newcomer: int
-    """Another one, because a founder that could not accept its record must replace itself."""
+    """Another one, because a member that could not accept its record must replace itself."""
 
 
 class _NotYet(Exception):
@@ -193,7 +193,7 @@ class _Attempt:
         self._members = sorted(wanted.members, key=lambda member: member.node)
         self._starting = self._read_starting()
         digest = initial_members.digest_of(wanted.token)
-        self._founder = Founder(self._here, self._starting.founder, digest)
+        self._founder = InitialMember(self._here, self._starting.founder, digest)
 
     async def run(self) -> None:
         load_tls(self._config.tls, self._wanted.cluster, self._here.node)
@@ -207,7 +207,8 @@ class _Attempt:
         if first.founders[0].token_digest != self._founder.token_digest:
             message = f"{TOKEN_ENV} is not the token of cluster {self._wanted.cluster}"
             raise ConfigError(message, hint="give all nodes the same one; it never changes")
-        # If the cluster has served, this may be a disk snapshot of a founder that voted later.
+        # If the cluster has served, this may be a disk snapshot of an initial member that voted
+        # later.
         if has_served or len(found) > 1 or self._founder not in first.founders:
             await self._join(first)
         elif first.backup:
@@ -218,7 +219,7 @@ class _Attempt:
                 for one in first.founders
             ]
             with self._emptied():
-                self._create(self._founders_identity(first), tuple(founders))
+                self._create(self._initial_identity(first), tuple(founders))
             log.info("this node is an initial member of cluster %s", self._wanted.cluster)
 
     # ------------------------------------------------------------ the directory
@@ -266,7 +267,7 @@ class _Attempt:
             kms_key=self._wanted.store.kms_key or msgspec.UNSET,
         )
 
-    def _founders_identity(self, record: Founding) -> NodeFile:
+    def _initial_identity(self, record: Founding) -> NodeFile:
         cluster = self._cluster_file(record, [one.member for one in record.founders])
         return NodeFile(
             node=self._here.node, incarnation=self._founder.incarnation, cluster=cluster
@@ -365,7 +366,7 @@ class _Attempt:
                 rpc=self._here.rpc,
                 silence_ns=SILENCE_NS,
                 name=source,
-                identity=self._founders_identity(record),
+                identity=self._initial_identity(record),
                 kms_key=self._wanted.store.kms_key,
             )
         finally:

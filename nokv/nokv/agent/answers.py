@@ -24,7 +24,7 @@ class Table(msgspec.Struct, omit_defaults=True):
     after: str = ""
     """Pass it as `after` to continue; empty: this was all."""
     note: str = ""
-    """Says what was left out, and why."""
+    """Describes what was left out, and why."""
     unread: str = ""
     """The first file or directory that a search could not read."""
 

@@ -128,7 +128,7 @@ class Remove(Arguments, frozen=True):
 
 
 class Cite(Arguments, frozen=True):
-    """Keep the cited generation of a file for good."""
+    """Keep the cited generation of a file permanently."""
 
     uri: str
 
@@ -171,7 +171,7 @@ class Merge(Arguments, frozen=True):
 
 
 class Discard(Arguments, frozen=True):
-    """Delete a copy for good."""
+    """Delete a copy permanently."""
 
     path: str
 

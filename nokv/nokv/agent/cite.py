@@ -1,4 +1,4 @@
-"""Keep what a citation names for good, as a copy that shares the file's data."""
+"""Keep what a citation names permanently, as a copy that shares the file's data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every verb gets beside its arguments."""
+"""The context that every verb gets beside its arguments."""
 
 from __future__ import annotations
 

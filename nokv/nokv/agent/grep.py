@@ -69,7 +69,7 @@ BROKEN: Final = "broken links"
 
 
 class Matches(NamedTuple):
-    """What was found in one file."""
+    """The matches in one file."""
 
     path: str
     generation: int
@@ -133,8 +133,8 @@ async def grep(context: Context, wanted: Grep) -> Table:
     if wanted.where:
         matching = partial(queries.directories, path=top, where=wanted.where)
         tops, unread = await ask(context, top, matching)
-    reached = split = foreign = ""
-    n_foreign = 0
+    reached = split = not_utf8 = ""
+    n_not_utf8 = 0
     async with aclosing(_search_all(job, _files(job, wanted, tops, skipped))) as results:
         async for found in results:
             if found.skipped:
@@ -142,7 +142,7 @@ async def grep(context: Context, wanted: Grep) -> Table:
             if found.is_split and re.search(r"[*+]|,\}", wanted.pattern):
                 split = split or f"matches over 64 KiB may be missed in long lines of {found.path}"
             if not found.is_utf8:
-                foreign, n_foreign = foreign or shown_path(found.path), n_foreign + 1
+                not_utf8, n_not_utf8 = not_utf8 or shown_path(found.path), n_not_utf8 + 1
             if found.lines:
                 lines = found.lines[:left]
                 rows.append((str(Citation(found.path, found.generation)), lines))
@@ -150,12 +150,12 @@ async def grep(context: Context, wanted: Grep) -> Table:
             if not left:
                 reached = str(Citation(found.path, None, rows[-1][1][-1][0]))
                 break
-    if foreign:
-        foreign = (
-            f"files that are not UTF-8: {n_foreign}, such as {foreign}; their other bytes are"
+    if not_utf8:
+        not_utf8 = (
+            f"files that are not UTF-8: {n_not_utf8}, such as {not_utf8}; their other bytes are"
             " shown as \\xNN, and a dot matches one, but no letter does"
         )
-    note = "; ".join(filter(None, [skipped.note(), split, foreign, unread]))
+    note = "; ".join(filter(None, [skipped.note(), split, not_utf8, unread]))
     return Table(("uri", "lines"), rows, after=reached, note=note, unread=skipped.unread)
 
 

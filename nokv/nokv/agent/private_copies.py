@@ -132,7 +132,7 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
 
 
 async def discard(context: Context, wanted: arguments.Discard) -> Discarded:
-    """Remove a copy for good."""
+    """Remove a copy permanently."""
     run = await _whole(context, wanted.path)
     await context.client.runs.discard(run.name)
     return Discarded(run.copy)

@@ -43,7 +43,7 @@ class Kind(IntEnum):
 
 
 class Record(Strict, frozen=True):
-    """What a change did, as the attribute of its record says it."""
+    """The description of a change, as stored in its record's attribute."""
 
     kind: int
     path: bytes

@@ -63,7 +63,7 @@ class Verb(Generic[P, T]):
 
 
 class Verbs(Generic[C]):
-    """What agents can do with a namespace.
+    """The operations that agents can use on a namespace.
 
     With a synchronous client, the methods return their answer without `await`.
 

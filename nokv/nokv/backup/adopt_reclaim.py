@@ -42,7 +42,7 @@ async def adopt(
     core: Core,
     store: ObjectStore,
     own: str,
-    said: Collection[str],
+    named_gone: Collection[str],
     *,
     abandon: bool,
     timeout_s: float,
@@ -50,13 +50,13 @@ async def adopt(
     """Make cluster `own` the only owner of a restored volume. Return the clusters declared gone.
 
     The cluster of the original volume is included automatically. All others that may share the
-    bucket must be in `said`: restored clusters, earlier originals and clusters that adopted the
-    volume.
+    bucket must be in `named_gone`: restored clusters, earlier originals and clusters that adopted
+    the volume.
 
     Raises:
         NotPermitted: one of them is missing; or, without `abandon`, the bucket has backups that
             this cluster does not know and therefore does not hold.
-        UsageError: `said` contains a cluster that never shared the volume.
+        UsageError: `named_gone` contains a cluster that never shared the volume.
         ForeignVolume: this cluster itself was declared gone.
     """
     volume, origin = core.volume.volume, await core.read(GetOrigin(), OriginReply)
@@ -74,9 +74,9 @@ async def adopt(
     original = origin.lineage[-1][0]
     copies = {cluster for _, cluster in await restored(store, volume)}
     others = (copies | {who for who, _ in origin.lineage} | {*before.values()}) - {own}
-    _ask(said, others, {original, *before}, "may share the bucket")
+    _ask(named_gone, others, {original, *before}, "may share the bucket")
     await _unknown(core, store, abandon=abandon)
-    gone = {original, *said} - {own}
+    gone = {original, *named_gone} - {own}
     await state_gone(store, volume, gone, own)
     # These clusters cannot complete a backup any more. Check for backups and restores from before
     # that.
@@ -96,7 +96,7 @@ async def end_backup(
     store: ObjectStore,
     own: str,
     row: BackupRow,
-    said: Collection[str],
+    named_gone: Collection[str],
     *,
     abandon: bool,
     timeout_s: float,
@@ -117,9 +117,9 @@ async def end_backup(
         )
         raise NotPermitted(message, hint="delete it there, or see nokv volume adopt")
     where = place_of_row(volume, row)
-    gone = frozenset((*said, *await stated(store, volume), own))
+    gone = frozenset((*named_gone, *await stated(store, volume), own))
     await check_unmarked(store, where, gone)
-    ended = {*await marks_of(store, where)} & {*said} - {own}
+    ended = {*await marks_of(store, where)} & {*named_gone} - {own}
     await _theirs(store, volume, ended, abandon=abandon)
     await state_gone(store, volume, ended, own)
     await _drop(store, await _theirs(store, volume, ended, abandon=abandon))
@@ -128,21 +128,21 @@ async def end_backup(
 
 
 async def reclaim(
-    store: ObjectStore, volume: str, own: str, said: Collection[str], *, abandon: bool = False
+    store: ObjectStore, volume: str, own: str, named_gone: Collection[str], *, abandon: bool = False
 ) -> str:
     """Take the volume back from a cluster that adopted it by mistake. Return that cluster.
 
     Raises:
-        NotPermitted: no cluster adopted the volume from `own`; or `said` lacks the adopting
+        NotPermitted: no cluster adopted the volume from `own`; or `named_gone` lacks the adopting
             cluster, or one that was restored from it or adopted from it and needs its objects;
             or, without `abandon`, these clusters have backups, which nobody would keep.
-        UsageError: `said` contains another cluster.
+        UsageError: `named_gone` contains another cluster.
     """
     before = await statements(store, volume)
     if own not in before:
         raise NotPermitted("nobody stated that this cluster is gone")
     by = before[own]
-    if by not in said:
+    if by not in named_gone:
         message = f"cluster {by} has the volume"
         raise NotPermitted(message, hint=f"if it was stopped permanently: --gone {by}")
     # In each pair, the second cluster was restored from the first's backup or adopted its volume.
@@ -150,26 +150,26 @@ async def reclaim(
     heirs = {by}
     while more := {to for of, to in passed if of in heirs} - {own, UNKNOWN, *heirs}:
         heirs |= more
-    _ask(said, heirs, {*before}, f"may share what cluster {by} stored")
+    _ask(named_gone, heirs, {*before}, f"may share what cluster {by} stored")
     await _theirs(store, volume, heirs, abandon=abandon)
     # First, because the two clusters must never delete at the same time.
-    await state_gone(store, volume, said, own)
+    await state_gone(store, volume, named_gone, own)
     await _drop(store, await _theirs(store, volume, heirs, abandon=abandon))
     await take_back(store, volume, own)
     return by
 
 
-def _ask(said: Collection[str], others: set[str], known: set[str], may: str) -> None:
-    """Check that `said` contains each of `others` that is not in `known`, and no other cluster.
+def _ask(named_gone: Collection[str], others: set[str], known: set[str], may: str) -> None:
+    """Check that `named_gone` has each of `others` that is not in `known`, and no other cluster.
 
     Raises UsageError, NotPermitted.
     """
-    for name in said:
+    for name in named_gone:
         if name not in others:
             names = ", ".join(sorted(others))
             hint = f"these may share it: {names}" if names else "there are none: leave --gone out"
             raise UsageError(f"--gone {name}: no such cluster shared this volume", hint=hint)
-    if left := sorted(others - known - {*said}):
+    if left := sorted(others - known - {*named_gone}):
         message = f"cluster {', '.join(left)} {may}"
         raise NotPermitted(message, hint="add --gone CLUSTER for each that no longer exists")
 

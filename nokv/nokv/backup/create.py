@@ -205,7 +205,7 @@ class _ReaderFailed(Exception):
 async def create_backup(
     core: Core, store: ObjectStore, *, name: str, keep_ns: int, to: Path | None, slot: int = 0
 ) -> Manifest:
-    """Create a backup of all shards of the cluster of `core`. Needs the cluster's token.
+    """Create a backup of all shards of the cluster of `core`. Needs the admin secret.
 
     Tries up to TRIES_MAX times if a node fails or lags too far. The sessions hold the data until
     the manifest is stored, so a failed backup releases it. A node whose records differ from those

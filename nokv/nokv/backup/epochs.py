@@ -21,7 +21,7 @@ EPOCHS: Final = "epochs/"
 _FILE: Final = re.compile(r"(.+)-([0-9a-f]{8})\.json")
 
 
-async def tell_epoch(store: ObjectStore, volume: str, cluster: str, epoch: int) -> None:
+async def store_epoch(store: ObjectStore, volume: str, cluster: str, epoch: int) -> None:
     """Store the owner epoch (32 bits) of a restored cluster. Raises ObjectStoreError."""
     await store.put(f"{EPOCHS}{volume}/{cluster}-{epoch:08x}.json", b'{"format":1}')
 

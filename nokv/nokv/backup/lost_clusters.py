@@ -103,5 +103,5 @@ async def check_not_gone(store: ObjectStore, volume: str, cluster: str) -> None:
     by = _read(data)
     raise ForeignVolume(
         f"cluster {by} {ADOPTED}: it was told that this one, {cluster}, is gone",
-        hint=f"stop this one for good; if that one ends instead: nokv volume reclaim --gone {by}",
+        hint=f"retire this one; to retire that one instead: nokv volume reclaim --gone {by}",
     )

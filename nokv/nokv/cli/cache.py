@@ -52,7 +52,7 @@ def add_cache(parser: argparse.ArgumentParser) -> None:
     """Add the actions of `nokv cache`. They need no cluster."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     status = add_action(
-        actions, "status", "show size and hits of your cache; a size changes its limit"
+        actions, "status", "show size and hits of your cache; --cache-size changes its limit"
     )
     add_cache_options(status)
     add_flag(status, "--json", "print a JSON object")

@@ -1,4 +1,4 @@
-"""Finds the cluster and its token, and runs a command with a connected client."""
+"""Finds the cluster and its admin secret, and runs a command with a connected client."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def use_certificate(tls: TlsConfig) -> None:
 
 
 def node_token(config: NodeConfig) -> str:
-    """Return the cluster's token, if a command that names a node needs it and can read it.
+    """Return the admin secret, if a command that names a node needs it and can read it.
 
     It needs it if the node requires a token, or if the environment has one with fewer rights.
     """
@@ -136,12 +136,12 @@ async def own_cluster(core: Core, options: argparse.Namespace) -> str:
 
 
 def add_config(parser: argparse.ArgumentParser) -> None:
-    """Add the option that names a node's settings, to find the cluster's token."""
+    """Add the option that names a node's settings, to find the admin secret."""
     parser.add_argument(
         "--config",
         type=Path,
         metavar="FILE",
-        help="settings of a node whose data directory has the cluster's token (default: node.toml,"
+        help="settings of a node whose data directory has the admin secret (default: node.toml,"
         " or the cluster that `nokv up` started); without --cluster and NOKV_CLUSTER, also the node"
         " to connect to",
     )
@@ -170,7 +170,7 @@ def config_path(named: Path | None) -> Path:
     try:
         folder = ClusterFolder(default_cluster.default_folder())
     except DataDirectoryError:
-        message = "this command needs the cluster's token, which each node has"
+        message = "this command needs the admin secret, which each node has"
         hint = (
             "name the settings of a node: --config /etc/nokv/node.toml, or DIR/node-1/node.toml"
             " after nokv up --dir DIR"
@@ -186,8 +186,8 @@ def _note_own_config() -> None:
             output.note("using the cluster of ./node.toml")
 
 
-def cluster_token(options: argparse.Namespace) -> str:
-    """Return the cluster's token, from the data directory of a node.
+def admin_secret(options: argparse.Namespace) -> str:
+    """Return the admin secret, from the data directory of a node.
 
     Without --config, the environment may have it instead. If the node is that of ./node.toml, it
     becomes the one of --config, so the command goes there.
@@ -214,7 +214,7 @@ def cluster_token(options: argparse.Namespace) -> str:
         return read_identity(Path(load(path).data_dir)).cluster.worker_token
     except DataDirectoryError as error:
         if isinstance(error.__cause__, PermissionError):
-            hint = "this command needs the cluster's token: run it as root, or as the node's user"
+            hint = "this command needs the admin secret: run it as root, or as the node's user"
             raise DataDirectoryError(error.message, hint=hint) from None
         if path != OWN_CONFIG:
             raise
@@ -231,13 +231,13 @@ def with_client(
 ) -> Callable[[argparse.Namespace], int]:
     """Return a command function that resolves its paths, and runs `work` with a connected client.
 
-    `operator`: authenticate with the cluster's token, for administration (see `add_config`).
+    `operator`: authenticate with the admin secret, for administration (see `add_config`).
     `only_reads`: it changes no files, so the present mount need not look again afterwards.
     """
 
     def run(options: argparse.Namespace) -> int:
         paths.locate(options)
-        token = cluster_token(options) if operator else ""
+        token = admin_secret(options) if operator else ""
         code = asyncio.run(_connected(work, options, token))
         if not only_reads:
             refresh_mount()
@@ -247,7 +247,7 @@ def with_client(
 
 
 def set_for_operators(parser: argparse.ArgumentParser, work: Work) -> None:
-    """Add the options of a command that needs the cluster's token, and let it run `work`."""
+    """Add the options of a command that needs the admin secret, and let it run `work`."""
     add_cluster(parser)
     add_config(parser)
     parser.set_defaults(run=with_client(work, operator=True))

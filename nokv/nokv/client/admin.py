@@ -97,7 +97,7 @@ class Admin:
 
     Args:
         addresses: `host:port` of some nodes, as for `connect`.
-        token: the cluster's token. Changes need it; `status` and `member` do not.
+        token: the admin secret. Changes need it; `status` and `member` do not.
         timeout_s: limit for each answer of the leader, in seconds.
         tls: for all connections; None: unencrypted, whatever NOKV_TLS_* names.
     """

@@ -144,10 +144,10 @@ def connect(
         cluster_id: refuse nodes of any other cluster.
         tls: the client's certificate and key, and the authority to trust. None: the files named by
             NOKV_TLS_CA, NOKV_TLS_CERT and NOKV_TLS_KEY, or no TLS if these are not set.
-        token: the secret of a token (`fs.tokens`), whose user then replaces `caller`; or the
-            cluster's token, for administration. Empty: the one in NOKV_TOKEN, or in the file of
-            NOKV_TOKEN_FILE, if set. The client follows the renewals of that file. A token needs
-            TLS or loopback, but no certificate.
+        token: an access token (`fs.tokens`), whose user then replaces `caller`; or the admin
+            secret, for administration. Empty: the one in NOKV_TOKEN, or in the file of
+            NOKV_TOKEN_FILE, if set. The client follows the renewals of that file. A token needs TLS
+            or loopback, but no certificate.
         store: the object store; None: the volume's own, with the credentials of this process.
         fault_point: for tests: called at named points (`nokv.client.cluster.core.FaultPoint`).
         rng: random numbers for the delays between retries.
@@ -156,8 +156,8 @@ def connect(
             entries and events are not restricted.
         cache_dir: keep the contents that are read in this local directory, which processes and
             mounts share. None: the one in NOKV_CACHE_DIR, if set. Empty: no cache.
-        cache_size: its limit, such as "100GiB". None: the one in NOKV_CACHE_SIZE, or else the last
-            one given for the directory, at first 10 GiB.
+        cache_size: its limit, such as "100GiB". None: the one in NOKV_CACHE_SIZE, or else the limit
+            that was last set for this directory. A new cache has 10 GiB.
 
     Raises:
         ConfigError: immediately if no cluster is named, or an address or the cache's size is

@@ -377,7 +377,7 @@ class AsyncClient(ReadHandle):
             )
 
     async def move(self, source: AnyPath, target: AnyPath) -> None:
-        """Rename to a name that is free. Raise AlreadyExists if it is taken."""
+        """Rename without replacing. Raise AlreadyExists if the target exists."""
         await self.rename(source, target, replace=False)
 
     async def replace(self, source: AnyPath, target: AnyPath) -> None:
@@ -896,8 +896,8 @@ class AsyncClient(ReadHandle):
 
         Args:
             at: read the sources in this snapshot.
-            preserve: keep modes, times and extended attributes; for root, also owners. A directory
-                or link that cannot get them has a second outcome.
+            preserve: keep modes, times and extended attributes; for root, also owners. If that
+                fails for a directory or link, `on_outcome` is called again with the error.
             keep_links: copy a source that is a link as a link, instead of following it.
             force: also copy a directory that `is_incomplete`.
         """
@@ -930,7 +930,8 @@ class AsyncClient(ReadHandle):
     ) -> ExportResult:
         """Write one version of a directory to a bucket as plain objects, like `nokv export`.
 
-        A further call sends only what differs. [Export](../guides/export.md) has the rules.
+        A repeated call sends only the files that differ. [Export](../guides/export.md) has the
+        rules.
 
         Args:
             path: the directory.
@@ -940,10 +941,12 @@ class AsyncClient(ReadHandle):
             allow_empty: let `delete` proceed although the directory has no files.
             force: export it even if it, or a workspace in it, `is_incomplete`.
             dry_run: report the outcomes, and change nothing.
-            endpoint: URL of the server, or "aws"; empty: that of the profile, or of the volume.
+            endpoint: URL of the server, or "aws"; empty: the profile's endpoint, or else the
+                volume's.
             region: the bucket's region, if its server does not name it.
             profile: the AWS profile with the credentials; empty: the usual ones.
-            kms_key: the server encrypts with it; empty: in the volume's bucket, the volume's key.
+            kms_key: the KMS key with which the server encrypts the objects. If it is empty and the
+                target is in the volume's bucket, the volume's key is used.
             on_start: called with the number of objects to write and their bytes.
             progress: called with the number of bytes of each piece that was written.
             on_outcome: called for each key. Without it, the first failure is raised at the end.
@@ -1077,7 +1080,7 @@ class AsyncClient(ReadHandle):
 
     @property
     def tokens(self) -> Tokens:
-        """The tokens: create, list, revoke, and the client's own."""
+        """The access tokens: create, list, extend, revoke, own."""
         return Tokens(self._core, self._options)
 
     @property
@@ -1110,7 +1113,7 @@ class AsyncClient(ReadHandle):
 
         Args:
             source: the directory to copy.
-            target: a path that is free.
+            target: a path that does not exist yet.
             at: copy this snapshot of `source`. It must be a snapshot of that path or of the same
                 directory, not of an ancestor.
             keep_base: keep the cloned state as a snapshot, so that `merge` still works after the
@@ -1145,28 +1148,30 @@ class AsyncClient(ReadHandle):
         """Bring the changes of a clone into its origin, or those of the origin into the clone.
 
         The target keeps its own changes. It changes in place, all at once or not at all, and the
-        cost follows the source's changes. A later merge brings only what is new.
+        cost depends on the number of changes in the source. A later merge brings only what is new.
 
         Args:
             source: the directory whose changes are taken. It remains as it is.
             target: the directory that changes.
             dry_run: only find the changes and conflicts, and check rights, quotas and locks.
-            ours: patterns, as in `.gitignore` but without `!`, of conflicts that the target wins.
-            theirs: those that the source wins. The longer pattern decides, then `ours`.
-            ignore: patterns of what to leave out.
+            ours: resolve conflicts at paths that match these patterns in favour of the target.
+                Patterns are as in `.gitignore`, but without `!`.
+            theirs: likewise, in favour of the source. If both match, the longer pattern wins; at
+                equal length, `ours` wins.
+            ignore: patterns of paths to leave out of the merge.
             text: first try to merge text files by lines, with `git merge-file`.
             replace: if the merge is too large for one command, replace the target as
                 `runs.accept` does. Files that are open in it become Stale.
-            message: for the log.
+            message: a note that `log` shows.
             keep_s: how long `undo_merge` is possible, in seconds.
             force: merge the source even if it is incomplete (`workspaces.is_incomplete`).
 
         Raises:
             InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
-            MergeConflict: its `conflicts` lists them all. A locked file is one too.
+            MergeConflict: the error's `conflicts` lists all conflicts. A locked file counts as one.
             NotFound: the base is gone, because the clone was flattened.
             PermissionDenied: the caller may not read a change, or may not make it in the target.
-            PredicateFailed: the target has changed again and again where the merge depends on it.
+            PredicateFailed: other clients kept changing the affected files of the target.
             QuotaExceeded: the result is too large for a quota.
             ResultTooLarge: the merge needs `replace`.
         """
@@ -1190,7 +1195,8 @@ class AsyncClient(ReadHandle):
     ) -> MergeResult:
         """Reverse a merge, and keep what has changed since. The clone can then be merged again.
 
-        This is a merge whose source is the state before, with the options and errors of `merge`.
+        The undo is itself a merge, whose source is the state before the original merge. It has the
+        options and errors of `merge`.
 
         Args:
             path: the merge's target.
@@ -1280,8 +1286,8 @@ class AsyncClient(ReadHandle):
         """Return the generations of a file that can still be read.
 
         The current one comes first. Those that snapshots, clones, backups, pins and open files
-        retain follow, newest first. `revert` accepts those with `Generation.revertible`. What
-        `cite` keeps is another file, and is not listed.
+        retain follow, newest first. `revert` accepts those with `Generation.revertible`. A copy
+        made by `cite` is a separate file, so it is not listed.
 
         Raises:
             NotFound: the file does not exist now; read it in a snapshot instead.
@@ -1301,7 +1307,7 @@ class AsyncClient(ReadHandle):
         return await Logs(self._core, self._options).log(path)
 
     async def lineage(self, path: AnyPath) -> Lineage:
-        """Return the publish, accept or merge that made a file's contents, and their way here.
+        """Return the publish, accept or merge that wrote a file, and the later steps since.
 
         Other writes leave no record. For a directory, return the entries of its log that its
         present contents come from. Symbolic links are followed.
@@ -1346,10 +1352,11 @@ class AsyncClient(ReadHandle):
     async def pinned(self, path: AnyPath = "/") -> AsyncIterator[PinnedView]:
         """Yield a read-only handle of the live tree at its current version, valid inside the block.
 
-        Placed directories have versions of their own. Name one, or a path in it, to read it.
+        Each shard has its own versions. To read a directory that is placed on another shard, pass
+        its path or a path below it.
 
-        If the session ends, reads through the handle raise VersionNotPinned. With over 4,095
-        clones, workspaces and rolled-back directories, so do reads in these.
+        If the session ends, reads through the handle raise VersionNotPinned. If there are more than
+        4,095 clones, workspaces and rolled-back directories, reads inside them raise it too.
         """
         deadline_s = self._options.deadline_s
         core, placed = self._core, None

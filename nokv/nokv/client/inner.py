@@ -51,7 +51,7 @@ from nokv.client.files.read_many import File, Group, group, plan, read_group
 from nokv.client.buckets.copy_into_volume import Copier
 from nokv.client.copying.copy_file import Origin, copy_unchanged
 from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move
-from nokv.client.files.compaction import TRIES, fold, tidy
+from nokv.client.files.compaction import TRIES, compact_range, compact_later
 from nokv.client.files.range_packing import pack
 from nokv.client.files.segmented_upload import SEGMENT_BYTES
 from nokv.client.files.upload import BodyUpload, propose_uploads, uploading

@@ -172,8 +172,9 @@ class ReadHandle:
     async def locate(self, path: AnyPath) -> tuple[At, int]:
         """Return the address of a path, for use in predicates, and the version read.
 
-        That is the version of this handle, 0 for the present. For a file's own, use `stat`:
-        `VersionIs(at, attr.version)`, `GenerationIs(at, attr.generation)`.
+        The version is the one that this handle reads, or 0 for the live tree. To get the version of
+        the file itself, use `stat`: `VersionIs(at, attr.version)`, `GenerationIs(at,
+        attr.generation)`.
         """
         return await self._at(path), self._options.at_version
 
@@ -258,7 +259,7 @@ class ReadHandle:
         A clone or a rolled-back directory inherits its files, and they count there only once they
         change. To count all that a directory shows, use `usage`.
 
-        If a shard does not answer within a second, its last known numbers count.
+        If a shard does not answer within a second, its last known numbers are used.
         """
         return await count_volume(self._core, self._options, usage=False)
 
@@ -405,7 +406,7 @@ class ReadHandle:
             onerror: called with the PermissionDenied of each directory below that the caller may
                 not read. `filename` is its path. The walk continues with the next directory. It
                 also gets the NameTooLong of a path over 4 KiB, and in a snapshot the CrossesShard
-                of a placed directory. These two are raised without `onerror`.
+                of a placed directory. If there is no `onerror`, these two are raised.
         """
         components(path)
         waiting = [shown_path(path)]
@@ -618,7 +619,7 @@ class ReadHandle:
     async def is_incomplete(self, path: AnyPath) -> bool:
         """Return whether a path lies in a workspace that may lack changes of a write-back mount.
 
-        A snapshot answers for the time at which it was made.
+        In a snapshot, the answer describes the workspace when the snapshot was created.
         """
         if name := self._options.snapshot:
             view = (await self.stat(path)).view
@@ -662,9 +663,9 @@ class ReadHandle:
         progress: Progress | None = None,
         onerror: OnError | None = None,
     ) -> None:
-        """Fetch files, and all below directories, into the [disk cache](caches.md).
+        """Fetch files or whole directories into the [disk cache](../guides/caches.md).
 
-        The cache evicts its oldest contents for them. Symbolic links in the directories are not
+        The cache evicts its oldest contents to make room. Symbolic links in the directories are not
         followed.
 
         Args:

@@ -72,7 +72,7 @@ DIRECTORY_MODE: Final = 0o755
 RESERVED_MODE: Final = 0o1777
 
 CONNECTED_S: Final = 5.0
-"""How long a new leader may take to hear of all voters."""
+"""How long a new leader may take to reach all voters."""
 POLL_S: Final = 0.1
 
 
@@ -99,7 +99,7 @@ class ShardInfo(NamedTuple):
     placed: tuple[str, ...]
     """The directories that are placed on it."""
     ending: bool = False
-    """Whether it was removed, and goes when its trash, snapshots and objects are gone."""
+    """Whether it is being removed. It is deleted once its trash, snapshots and objects are gone."""
     adding: bool = False
     """Whether `add` is still running or was interrupted. The next `add` finishes this shard."""
     commands_per_s: int = 0
@@ -110,7 +110,7 @@ class ShardInfo(NamedTuple):
 
 @checked_methods
 class ShardSet(Part):
-    """The shards: `fs.shards`. Changes need a client with the cluster's token."""
+    """The shards: `fs.shards`. Changes need a client with the admin secret."""
 
     async def list(self) -> tuple[ShardInfo, ...]:
         """Return all shards and what is placed on them, inside the client's root."""
@@ -155,7 +155,7 @@ class ShardSet(Part):
         """Return the placed directory that holds a path, or None: shard 0 holds it.
 
         Renames and hard links work between paths with the same answer. So a program that renames
-        its results into place must write them beside.
+        its results into place must write its temporary files in the same placed directory.
         """
         shard, there = await self._core.shards.find(at(path))
         if not shard:
@@ -246,16 +246,16 @@ class ShardSet(Part):
                 return status
             if time.monotonic() > end_s:
                 away = ", ".join(map(str, sorted(voters - heard)))
-                message = f"a shard begins on all voters, and the leader does not hear node {away}"
+                message = f"a shard begins on all voters, and the leader cannot reach node {away}"
                 raise Unavailable(message, hint="start it, or remove it: nokv member remove")
             await asyncio.sleep(POLL_S)
 
     async def remove(self, number: int) -> None:
-        """Remove a shard to which no directory leads. Its number is never used again.
+        """Remove a shard on which no directory is placed. Its number is never used again.
 
         Raises:
             InvalidArgument: it is shard 0.
-            NotEmpty: a directory leads there, or the shard has copies of `cite` or `run`.
+            NotEmpty: a directory is placed on it, or the shard has copies of `cite` or `run`.
             NotFound: there never was such a shard.
         """
         found = await self._placed()

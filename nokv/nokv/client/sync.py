@@ -786,7 +786,7 @@ class Client(SyncReadHandle[AsyncClient]):
 
     @property
     def tokens(self) -> SyncTokens:
-        """The tokens: create, list, revoke, and the client's own."""
+        """The access tokens: create, list, extend, revoke, own."""
         return SyncTokens(self._owner, self._then(attrgetter("tokens")))
 
     def at(self, snapshot: str) -> SyncSnapshotView:

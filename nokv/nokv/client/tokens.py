@@ -76,9 +76,9 @@ class TokenInfo(NamedTuple):
     state: str
     """`active`, `expired` or `revoked`."""
     left_s: float | None
-    """Seconds until its end, negative after it. None: it lasts until it is revoked."""
+    """Seconds until it expires, negative afterwards. None: it lasts until it is revoked."""
     heirs: tuple[str, ...] = ()
-    """In a list: the names of the active tokens with which some of its clients go on."""
+    """Names of the active tokens that its clients have switched to. Only `list` sets this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class NewToken:
 
 @checked_methods
 class Tokens(Part):
-    """The tokens of a volume: `fs.tokens`. All but `own` need a client with the cluster's token."""
+    """The access tokens of a volume: `fs.tokens`. All methods but `own` need the admin secret."""
 
     async def create(
         self,
@@ -104,9 +104,10 @@ class Tokens(Part):
         groups: Accounts = (),
         expires_s: float | None = EXPIRES_S,
     ) -> NewToken:
-        """Create a token, which gives a client one user's rights in up to 16 scopes.
+        """Create an access token, which gives a client one user's rights in up to 16 scopes.
 
-        Modes and access lists still count inside, so the user should own the write scopes.
+        Permission bits and ACLs still apply inside the scopes, so the user should own the write
+        scopes.
 
         Args:
             name: up to 63 letters, digits and `. _ @ : -`. Events show it.
@@ -116,11 +117,11 @@ class Tokens(Part):
             user: a uid, a name on this machine, or `USER:GROUP`; never root. The default group is
                 the user's own on this machine, or else has the same number.
             groups: its supplementary groups, by number or name.
-            expires_s: seconds until it ends; None: never.
+            expires_s: seconds until it expires; None: never.
 
         Raises:
-            AlreadyExists: a token that has not ended has the name.
-            InvalidArgument: a directory is no workspace (see `fs.workspaces.convert`), or a read
+            AlreadyExists: an active token has this name.
+            InvalidArgument: a directory is not a workspace (see `fs.workspaces.convert`), or a read
                 scope lies in a write scope.
             NotSupported: some nodes run an older version.
         """
@@ -179,9 +180,9 @@ class Tokens(Part):
         return tuple(found)
 
     async def extend(self, name: str, *, expires_s: float | None = EXPIRES_S) -> TokenInfo:
-        """Let a token last for `expires_s` from now on, unless it lasts longer; None: for ever.
+        """Keep a token valid for at least `expires_s` seconds from now; None: forever.
 
-        Its clients go on without noticing, on all shards.
+        Clients that use the token continue without interruption, on all shards.
 
         Raises:
             NotFound: it does not exist, or has ended already.
@@ -199,7 +200,7 @@ class Tokens(Part):
         return _info(token.caller, places, token.until_cluster_ns, await self._cluster_ns())
 
     async def revoke(self, name: str) -> None:
-        """End a token. Its connections end within two seconds, on every node.
+        """Revoke a token. Every node closes its connections within two seconds.
 
         Raises:
             NotFound: it does not exist, or has ended already.
@@ -211,7 +212,8 @@ class Tokens(Part):
     async def own(self) -> TokenInfo | None:
         """Return the token of this client, or None.
 
-        After a renewal it has the new name and end, but the first label and private workspace.
+        After a renewal, the result has the name and expiry of the new token. The label and the
+        private workspace remain those of the first token.
         """
         caller = self._core.caller
         if caller.grant is None:

@@ -179,7 +179,7 @@ class TrashCan(Part):
             return await core.propose(op, (), deadline_s)
         except NotFound as error:
             if op.parent is not None:
-                raise self._core.shards.told(core.shard, error) from None
+                raise self._core.shards.with_full_paths(core.shard, error) from None
             rows = await self.list()
             paths = [row.path for row in rows if id_of(row) == (op.view, op.trash)]
             if not paths or not paths[0].startswith(b"/"):
@@ -253,8 +253,8 @@ class TrashCan(Part):
         """
         if entries is None:
             rows = await self.list()
-            foreign = set(map(id_of, await self._outside(rows)))
-            ids = [one for one in map(id_of, rows) if one not in foreign]
+            outside = set(map(id_of, await self._outside(rows)))
+            ids = [one for one in map(id_of, rows) if one not in outside]
         else:
             ids = [id_of(entry) for entry in entries]
             await self._need_inside(ids)

@@ -82,7 +82,7 @@ async def check_name(fs: Hosted) -> None:
 def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return the blocking form of a coroutine method.
 
-    After Ctrl-C or `timeout`, nothing of the call goes on. With fsspec's `sync_wrapper` it would,
+    After Ctrl-C or `timeout`, no part of the call continues. With fsspec's `sync_wrapper` it would,
     even beyond the end of its transaction.
     """
 
@@ -112,7 +112,7 @@ def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-def refuse_foreign(fs: Hosted, options: Mapping[str, object]) -> None:
+def refuse_sdk_options(fs: Hosted, options: Mapping[str, object]) -> None:
     """Raise TypeError for options of the SDK's methods. Other unknown ones are usual in fsspec."""
     if options.get("at") not in {None, fs.at}:
         raise TypeError("`at` is an option of the filesystem: fsspec.filesystem('nokv', at=...)")
@@ -127,7 +127,7 @@ def hosted(cls: C) -> C:
     def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
         async def run(self: Hosted, *args: object, **kwargs: object) -> object:
-            refuse_foreign(self, kwargs)
+            refuse_sdk_options(self, kwargs)
             call = _CALL.get()
             with self.following_name(), call.joined() if call else nullcontext():
                 return await self.owner.host(lambda: checked(self, *args, **kwargs))

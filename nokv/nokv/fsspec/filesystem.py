@@ -71,7 +71,7 @@ from nokv.errors import (
     TooLarge,
     TooManyLinks,
 )
-from nokv.fsspec.calls import blocking, check_name, hosted, refuse_foreign
+from nokv.fsspec.calls import blocking, check_name, hosted, refuse_sdk_options
 from nokv.fsspec.compressed import CompressedFile
 from nokv.fsspec.reader import NokvFile
 from nokv.fsspec.tokens import key_of, present_token, restricts
@@ -134,7 +134,7 @@ class Surroundings:
         return os.environ.get("NOKV_CLUSTER"), token, threading.get_ident()
 
 
-FOREIGN_OPTIONS: Final = {
+IGNORED_OPTIONS: Final = {
     "block_size",
     "buffering",
     "client_kwargs",
@@ -169,7 +169,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             NOKV_CACHE_DIR and NOKV_CACHE_SIZE, if set.
         asynchronous, loop: accepted for fsspec; they change nothing.
         batch_size: how many files fsspec handles at a time.
-        others: those in FOREIGN_OPTIONS are ignored.
+        others: those in IGNORED_OPTIONS are ignored.
 
     Raises:
         ConfigError: no cluster is named, or an address is wrong.
@@ -202,7 +202,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         **others: object,
     ) -> None:
         del loop
-        if unknown := sorted(others.keys() - FOREIGN_OPTIONS):
+        if unknown := sorted(others.keys() - IGNORED_OPTIONS):
             message = f"NokvFileSystem has no option {unknown[0]!r}; see help(NokvFileSystem)"
             raise TypeError(message)
         # Otherwise the base class starts an event loop that nothing uses.
@@ -573,7 +573,7 @@ class NokvFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         Raises:
             NotSupported: `autocommit` is False outside of a transaction.
         """
-        refuse_foreign(self, kwargs)
+        refuse_sdk_options(self, kwargs)
         compression = get_compression(path, compression)
         if "r" not in mode and not kwargs.get("autocommit", True) and not self._intrans:
             message = "autocommit=False is not supported"

@@ -31,7 +31,7 @@ def present_token() -> str | TokenFile:
 
 
 def key_of(token: str | TokenFile) -> bytes:
-    """Return what tells tokens apart without showing them. A renewal does not change it."""
+    """Return a value that identifies a token and hides its secret. A renewal does not change it."""
     return hash_secret(token if isinstance(token, str) else f"{token.first} {token.path}")
 
 

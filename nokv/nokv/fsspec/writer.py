@@ -174,7 +174,7 @@ class Writer(AsyncClient):
             if not op.ops:
                 return
             result = await propose_uploads(core, session, op, held.uploads, (), deadline_s)
-            # Somebody else may have created or removed one of the directories in between.
+            # Another client may have created or removed one of the directories in between.
             if result.code not in {AlreadyExists.code, NotFound.code} or missing == before:
                 checked(result)
                 return

@@ -138,7 +138,7 @@ class ClusterFolder:
 
     @property
     def token(self) -> str:
-        """The cluster's token, for administration."""
+        """The admin secret, for administration."""
         from nokv.server.datadir import read_identity
 
         return read_identity(self.first_path / "data").cluster.worker_token

@@ -1,4 +1,4 @@
-"""Signed addresses of an S3 bucket, and the probe that finds whether its server enforces them.
+"""Presigned URLes of an S3 bucket, and the probe that finds whether its server enforces them.
 
 botocore signs, because obstore signs no headers. Only a node's signer uses this module.
 """
@@ -46,7 +46,7 @@ class Address(NamedTuple):
 
 
 class Presigner:
-    """Signs addresses of a store whose region is known. Await `refresh` before it signs.
+    """Presigns URLs of a store whose region is known. Await `refresh` before it signs.
 
     Create it in a thread, because it reads the AWS settings.
     """
@@ -72,11 +72,11 @@ class Presigner:
         return f"/{self._store.bucket}/{self._store.key_of(name)}"
 
     def get(self, name: str, offset: int, length: int, age_s: float = 0.0) -> Address:
-        """Return an address that reads only this range."""
+        """Return a presigned URL that reads only this range."""
         return self.sign("GET", name, {"range": f"bytes={offset}-{offset + length - 1}"}, age_s)
 
     def put(self, name: str, length: int, age_s: float = 0.0) -> Address:
-        """Return an address that stores an object of this length, unless it exists."""
+        """Return a presigned URL that stores an object of this length, unless it exists."""
         headers = {"content-length": str(length), "if-none-match": "*", **self.guards}
         return self.sign("PUT", name, headers | encryption(self._store.kms_key).headers, age_s)
 
@@ -88,7 +88,7 @@ class Presigner:
         age_s: float = 0.0,
         version: str = "",
     ) -> Address:
-        """Return an address whose life began `age_s` ago."""
+        """Return a presigned URL whose life began `age_s` ago."""
         auth, url = self._auth, self._store.url_of(name)
         assert auth is not None
         if version:
@@ -107,7 +107,7 @@ class Presigner:
 
 
 class Flaws(NamedTuple):
-    """What the store does wrong with an address; empty if nothing."""
+    """How the store fails to enforce a presigned URL; empty if it does not fail."""
 
     get: str
     put: str
@@ -115,7 +115,7 @@ class Flaws(NamedTuple):
 
 
 async def probe(store: ObjectStore, presigner: Presigner) -> Flaws:
-    """Try to violate each limit of an address, with objects that are deleted afterwards.
+    """Try to violate each limit of a presigned URL, with objects that are deleted afterwards.
 
     Raises:
         ObjectStoreError: the store failed, so nothing is known.
@@ -184,7 +184,7 @@ class _Probe:
             except ConnectionError:  # a server that refuses may close before its answer is read
                 answer = await send()
         if answer.status in (408, 429, 502, 503, 504):
-            message = f"probe of signed addresses: status {answer.status}"
+            message = f"probe of presigned URLes: status {answer.status}"
             raise ObjectStoreUnavailable(message)
         return answer
 

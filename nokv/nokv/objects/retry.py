@@ -78,7 +78,7 @@ class Outcomes:
 
 
 class _Line:
-    """What the last operations of one kind tell about the way to the store."""
+    """The speed of the connection to the store, judged by recent operations of one kind."""
 
     def __init__(self) -> None:
         self.room = ByteBudget(4 * BLOCK_BYTES)

@@ -62,7 +62,9 @@ async def take_store(store: ObjectStore, volume: str, claimed: Path) -> bool:
         await check_volume(store, volume)
     except ObjectStoreError as error:
         if _is_unmarked(error):
-            error.hint = f"mount or reach the store; if it was emptied for good, delete {claimed}"
+            error.hint = (
+                f"mount or reach the store; if it was emptied permanently, delete {claimed}"
+            )
         raise
     return False
 

@@ -194,7 +194,7 @@ class AuthConfig(_Section, frozen=True, kw_only=True):
     required: bool = False
     """Refuse clients that have neither a token nor a certificate, also on loopback. With TLS, the
     node refuses them in any case. Without TLS, peers then need a password that they derive from the
-    cluster's token, so set it on all nodes."""
+    admin secret, so set it on all nodes."""
     upload_bytes_max: Annotated[int, msgspec.Meta(ge=16 * MIB, le=1 << 62)] = 1 << 40
     """Bytes that one token may have stored through this node and not published. This also limits
     the size of its files."""

@@ -17,7 +17,7 @@ from nokv.errors import (
     NotSupported,
     ResultTooLarge,
 )
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.tree import acl
 from nokv.types.commands import (
     TIME_NOW,
@@ -92,7 +92,7 @@ def check_name(name: bytes) -> None:
     if not 0 < len(name) <= NAME_BYTES_MAX or _SLASH in name or 0 in name:
         _check_component(name)
     if name in _DOTS:
-        _refuse(f"'{told(name)}' can't name an entry")
+        _refuse(f"'{printable(name)}' can't name an entry")
 
 
 def _check_component(name: bytes) -> None:
@@ -100,7 +100,7 @@ def _check_component(name: bytes) -> None:
         message = f"a name of {len(name)} bytes; the limit is {NAME_BYTES_MAX}"
         raise NameTooLong(message)
     if not name or b"/" in name or b"\0" in name:
-        _refuse(f"'{told(name)}' is empty, or has '/' or NUL")
+        _refuse(f"'{printable(name)}' is empty, or has '/' or NUL")
 
 
 def check_at(at: At) -> None:
@@ -146,9 +146,9 @@ def check_xattr_name(name: bytes) -> None:
         message = f"an attribute name of {len(name)} bytes"
         raise NameTooLong(message, hint=f"the limit is {NAME_BYTES_MAX}")
     if not name or b"\0" in name:
-        _refuse(f"'{told(name)}' can't name an attribute")
+        _refuse(f"'{printable(name)}' can't name an attribute")
     if (not name.startswith(_XATTR_SPACES) or name in _XATTR_SPACES) and name not in acl.NAMES:
-        message = f"attribute {told(name)}"
+        message = f"attribute {printable(name)}"
         raise NotSupported(message, hint="names start with user., trusted. or security.")
 
 

@@ -234,7 +234,7 @@ class Context:
         assert record is not None, f"a directory of view {view}, which does not exist"
         if not directory or ino == record.root or record.origin is None:
             return
-        for above_it in upwards(self.txn, view, directory):
+        for above_it in iter_ancestors(self.txn, view, directory):
             key = keys.changed(view, above_it, ino)
             if self.txn.get(Family.META, key) is not None:
                 return
@@ -296,7 +296,7 @@ class Context:
     ) -> tuple[list[tuple[int, int]], tuple[int, int] | None]:
         """Return a directory and its ancestors below the first known one, and that one."""
         new: list[tuple[int, int]] = []
-        for view, up in chains_above(self.txn, *place):
+        for view, up in ancestors_above(self.txn, *place):
             for ino in up:
                 if (view, ino) in known:
                     return new, (view, ino)
@@ -308,7 +308,7 @@ class Context:
         self.settle_usage()
         for (view, ino), before in self.limited.items():
             alive = is_alive(self.txn, view) and load_inode(self.txn, view, ino) is not None
-            if alive and self._is_shown(view, upwards(self.txn, view, ino)):
+            if alive and self._is_shown(view, iter_ancestors(self.txn, view, ino)):
                 check_quota(self.txn, view, ino, before, self.usage(view, ino))
 
     def _add_above(self, place: tuple[int, int], entries: int, size: int, grafts: int) -> None:
@@ -317,9 +317,9 @@ class Context:
             return
         view, directory = place
         if not view:
-            self.add_usage_to(view, chain(self.txn, view, directory), entries, size, grafts)
+            self.add_usage_to(view, ancestors_of(self.txn, view, directory), entries, size, grafts)
         else:
-            for view, up in chains_above(self.txn, *place):
+            for view, up in ancestors_above(self.txn, *place):
                 self.add_usage_to(view, up, entries, size, grafts)
 
     def add_usage_to(
@@ -347,7 +347,7 @@ class Context:
             new = structs.replace(old, children=old.children + entries, nlink=old.nlink + nlink)
             assert new.children >= 0, f"directory {ino} with fewer than no entries"
             self.store_inode(view, ino, new)
-            for holder, up in chains_above(txn, view, ino):
+            for holder, up in ancestors_above(txn, view, ino):
                 self._write_usage(holder, up, entries, size, 0)
         self.postponed.clear()
         txn.version = version
@@ -376,7 +376,7 @@ class Context:
             if old.entries_max or old.size_bytes_max:
                 if self.counters.format > FIRST_STATE_FORMAT:
                     self.limited.setdefault((view, ino), old)
-                elif self._is_shown(view, chain(txn, view, ino)):
+                elif self._is_shown(view, ancestors_of(txn, view, ino)):
                     check_quota(txn, view, ino, old, new)
             assert new.entries >= 0, f"entries below inode {ino}: {new.entries}"
             assert new.size_bytes >= 0, f"bytes below inode {ino}: {new.size_bytes}"
@@ -467,7 +467,7 @@ class Context:
     def _new_chain(self, view: int, directory: int) -> int:
         found: tuple[int, ...] = ()
         while True:
-            up = chain(self.txn, view, directory)
+            up = ancestors_of(self.txn, view, directory)
             if up[-1] != root_of(self.txn, view, in_trash=True):
                 return -1
             found += up
@@ -650,7 +650,7 @@ def _is_inside(
     `inside` caches the answers, because names in the same tree share most of the walk up.
     """
     path: list[int] = []
-    for ino in upwards(source, view, directory):
+    for ino in iter_ancestors(source, view, directory):
         if ino in inside:
             break
         path.append(ino)
@@ -697,7 +697,7 @@ def load_usage(source: Source, view: int, directory: int) -> Usage:
     return Usage(0, 0) if value is None else decode_usage(body_of(value))
 
 
-def chain(source: Source, view: int, directory: int) -> tuple[int, ...]:
+def ancestors_of(source: Source, view: int, directory: int) -> tuple[int, ...]:
     """Return a directory and its ancestors, up to the root of its tree, both included.
 
     The last one is the root of the view, or of a staged or detached tree. For a directory outside a
@@ -732,12 +732,12 @@ def _walk_up(source: Source, view: int, directory: int) -> tuple[int, ...]:
     return tuple(found)
 
 
-def chains_above(
+def ancestors_above(
     source: Source, view: int, directory: int
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
     """Yield (view, `chain`) of a directory, and of each graft above it that is reachable."""
     while True:
-        up = chain(source, view, directory)
+        up = ancestors_of(source, view, directory)
         yield view, up
         holder = above(source, view)
         if holder is None or up[-1] != root_of(source, view, in_trash=True):
@@ -745,8 +745,8 @@ def chains_above(
         view, directory, _ = holder
 
 
-def upwards(source: Source, view: int, directory: int) -> Iterator[int]:
-    """Yield the same as `chain`, at any depth, for work that must succeed in a buried tree too."""
+def iter_ancestors(source: Source, view: int, directory: int) -> Iterator[int]:
+    """Yield the same as `ancestors_of`, at any depth, so that it also works in a buried tree."""
     parents: dict[tuple[int, int], int] = getattr(source, "parents", {})
     root = _root_of(source, view)
     yield directory

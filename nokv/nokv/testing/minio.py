@@ -11,9 +11,9 @@ from nokv.testing.s3server import S3Server
 class HttpServer(S3Server):
     """An S3 server that is ready when it answers over HTTP."""
 
-    def _is_ready(self, said: bytes) -> bool:
+    def _is_ready(self, printed: bytes) -> bool:
         """Return whether it answers; while it starts, it may answer 503."""
-        del said
+        del printed
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=1)
         try:
             connection.request("GET", "/")

@@ -122,10 +122,10 @@ class S3Server:
                 stderr=log,
                 start_new_session=self._detached,
             )
-            said = self._await_ready(log, begun)
-        if not self._is_ready(said):
+            printed = self._await_ready(log, begun)
+        if not self._is_ready(printed):
             self.stop()
-            raise S3ServerError(f"the S3 server did not start:\n{said.decode(errors='replace')}")
+            raise S3ServerError(f"the S3 server did not start:\n{printed.decode(errors='replace')}")
         self.endpoint = f"http://127.0.0.1:{self._port}"
 
     def _command(self) -> list[str]:
@@ -138,8 +138,8 @@ class S3Server:
     def _variables(self) -> dict[str, str]:
         return {"RCLONE_AUTH_KEY": f'"{self.access_key},{self.secret_key}"'}
 
-    def _is_ready(self, said: bytes) -> bool:
-        return _READY in said
+    def _is_ready(self, printed: bytes) -> bool:
+        return _READY in printed
 
     def _await_ready(self, log: BinaryIO, begun: int) -> bytes:
         """Return the server's output when it listens, has exited or has run out of time."""
@@ -148,9 +148,9 @@ class S3Server:
         ended = False
         while True:
             log.seek(begun)
-            said = log.read()
-            if ended or self._is_ready(said) or time.monotonic() > end:
-                return said
+            printed = log.read()
+            if ended or self._is_ready(printed) or time.monotonic() > end:
+                return printed
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(POLL_S)
                 ended = True

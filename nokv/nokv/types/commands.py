@@ -818,7 +818,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     RemoveSource,
     SetKmsKey,
 )
-"""Accepted only from clients that have the cluster's token."""
+"""Accepted only from clients that have the admin secret."""
 
 SHRINKING_OPS: tuple[type[Strict], ...] = (
     Unlink,

@@ -59,7 +59,7 @@ NAMED_OBJECTS_FORMAT: Final = 19
 """From this format on, the collector deletes the objects that a token leaves out of a publish."""
 
 LINUX_RIGHTS_FORMAT: Final = 19
-"""From this format on, access lists, access times and the set-group-id bit follow Linux exactly."""
+"""From this format on, ACLs, access times and the set-group-id bit follow Linux exactly."""
 
 SAFE_MERGE_FORMAT: Final = 19
 """From this format on, merges respect locks, stage directories, and can be tried."""

@@ -102,7 +102,7 @@ class LogReply(Lenient, frozen=True, tag=46):
     records: tuple[LogRecord, ...]
     more: bool = False
     dropped: int = 0
-    """How many older records the log has lost to its limit."""
+    """The number of older records that were deleted because the log was full."""
     staged: tuple[tuple[int, int, int], ...] = ()
     """Each range of `FullRecord.staged`, after the id of its record."""
 

@@ -75,7 +75,7 @@ class Aspect(IntFlag):
 
     DATA = 1
     ATTRIBUTES = 2
-    """Mode, owner, flags, access lists and extended attributes."""
+    """Mode, owner, flags, ACLs and extended attributes."""
     TREE = 4
     """A directory and everything below it."""
 
@@ -230,7 +230,7 @@ class Node(Lenient, frozen=True):
     gid: int
     flags: int
     acls: tuple[bytes, bytes]
-    """Access list and default list, as the values of their attributes; empty if absent."""
+    """Access ACL and default ACL, as the values of their attributes; empty if absent."""
     xattrs: tuple[tuple[bytes, bytes], ...]
     """(name, hash of the value)."""
     size: int

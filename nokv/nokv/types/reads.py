@@ -302,7 +302,7 @@ Read = (
 )
 
 OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens)
-"""Answered only for clients that have the cluster's token."""
+"""Answered only for clients that have the admin secret."""
 
 
 # ---------------------------------------------------------------- replies

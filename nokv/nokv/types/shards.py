@@ -165,7 +165,7 @@ class ListPlaced(Strict, frozen=True, tag=63):
 
 
 class Routed(Lenient, frozen=True, tag=38):
-    """Where an address goes on."""
+    """Where an address continues."""
 
     shard: int
     """The shard that was asked, if the address does not leave it."""

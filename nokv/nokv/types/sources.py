@@ -169,7 +169,7 @@ class Import(Strict, frozen=True, tag=102):
     parent: At
     source: int
     directory: str
-    """What their keys have between the source's prefix and the name, without outer slashes."""
+    """The part of their keys between the source's prefix and the name, without outer slashes."""
     files: tuple[ImportedFile, ...]
     """Ascending by name, at most BULK_NAMES_MAX."""
     mode: int

@@ -15,7 +15,7 @@ from nokv.types.limits import RENEW_EXPIRED_NS, RENEW_REVOKED_NS
 from nokv.types.values import At, Caller, Grant, Lenient, Scope, Strict
 
 SECRET_PREFIX: Final = "nokvt_"  # noqa: S105 - it is public
-"""Begins each secret, so that programs and scanners can tell it from the cluster's token."""
+"""Begins each secret, so that programs and scanners can tell it from the admin secret."""
 
 PRIVATE_PREFIX: Final = b"token-"
 """Followed by the token's label, the name of its private workspace in `/.nokv`."""

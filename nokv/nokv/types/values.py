@@ -59,7 +59,7 @@ class InodeFlag(IntFlag):
 
 
 class ScopeKind(IntEnum):
-    """What a token may do in a scope. The numbers are stored."""
+    """The rights of a token in a scope. The numbers are stored."""
 
     READ = 1
     WRITE = 2
@@ -157,13 +157,13 @@ class Attr(Lenient, frozen=True):
     body: int = 0
     """Internal id of the body; 0: none."""
     sha256: bytes = b""
-    """Of the whole body: 32 bytes, or empty if its publish recorded none."""
+    """SHA-256 of the whole body: 32 bytes, or empty if its publish recorded none."""
     parent: int = 0
     """A directory that contains the inode; for a directory, its '..'."""
     acls: int = 0
-    """1: access control list, 2: default list, 3: both, 0: neither."""
+    """1: it has an access ACL, 2: a default ACL, 3: both, 0: neither."""
     is_imported: Annotated[bool, since(FOREIGN_FORMAT)] = False
-    """It has the contents of an imported object, wherever they are stored now."""
+    """Whether the contents came from an import, even if they were since copied into the volume."""
 
     @property
     def is_whole(self) -> bool:

@@ -107,7 +107,7 @@ class Rollback(Strict, frozen=True, tag=49):
 class Accept(Strict, frozen=True, tag=90):
     """Replace the contents of a directory by those of a changed copy of it. Result: RolledBack.
 
-    The directory keeps its identity, owner, mode, access lists and quota. Fails with
+    The directory keeps its identity, owner, mode, ACLs and quota. Fails with
     PredicateFailed if it may have changed since the snapshot `since` of it.
     """
 
@@ -195,7 +195,7 @@ class Compare(Strict, frozen=True, tag=64):
 
 
 class Compared(Lenient, frozen=True, tag=40):
-    """What a part of the comparison found."""
+    """The result of one part of the comparison."""
 
     changed: bool
     more: bool = False
@@ -241,7 +241,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     views: int
     """Number of views that it keeps."""
     clones: int
-    """Number of clones of its contents, also those made from another snapshot that has the same."""
+    """Number of its clones, including clones of other snapshots with the same contents."""
     cluster_ns: int
     """Cluster time of the reply."""
     alone_bytes: int = 0
@@ -250,7 +250,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     backups: int = 0
     """Number of backups that keep the same version."""
     maker: int = 0
-    """uid of its maker."""
+    """uid of its creator."""
     clone_paths: tuple[bytes, ...] = ()
     """Paths of up to 16 of those clones, if the caller may know them; empty for a removed one."""
     backup_names: tuple[str, ...] = ()

@@ -462,8 +462,8 @@ class RpcConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all open calls."""
-        told = reason_of(exc) if isinstance(exc, ssl.SSLError) else str(exc or "")
-        reason = f": {told}" if told else ""
+        details = reason_of(exc) if isinstance(exc, ssl.SSLError) else str(exc or "")
+        reason = f": {details}" if details else ""
         if not self._lost.done():
             self._lost.set_result(None)
         self._fail(Unavailable(f"the connection to {self.address} ended{reason}"))

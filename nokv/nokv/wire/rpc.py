@@ -31,7 +31,7 @@ class Role(IntEnum):
 
     CLIENT = 0
     WORKER = 1
-    """A node's own worker. It authenticates with the cluster's token and may send internal
+    """A node's own worker. It authenticates with the admin secret and may send internal
     commands."""
     ADMIN = 2
     """An operator's tool, which may change members and the leader, manage backups and adopt a
@@ -56,7 +56,7 @@ class Hello(Strict, frozen=True, tag=1):
     volume: str = ""
     role: int = Role.CLIENT
     token: bytes = b""
-    """The cluster's token; or with Role.CLIENT, the secret of a token (`nokv.types.tokens`)."""
+    """The admin secret; or with Role.CLIENT, the secret of a token (`nokv.types.tokens`)."""
     agent: str = ""
     """The client's description of itself for the server's log; at most 255 characters."""
 
@@ -141,8 +141,8 @@ class OpenBackup(Strict, frozen=True, tag=12):
     """Return the properties of a backup's image, at the node that serves it. Reply: BackupOpened.
 
     NotReady until that node has applied the backup's entry; BackupGone if the image is no longer
-    available. This and the next two requests give access to all data, so they need the cluster's
-    token (Forbidden for Role.CLIENT).
+    available. This and the next two requests give access to all data, so they need the admin secret
+    (Forbidden for Role.CLIENT).
     """
 
     backup: int
@@ -208,7 +208,7 @@ class ReportGc(Strict, frozen=True, tag=18):
     office: int
     """`office` of the last orders that it received; 0 if there were none."""
     finished: int
-    """The newest run of that office that it has finished; 0 if there was none."""
+    """The newest run of that shard process that it has finished; 0 if there was none."""
     error: str = ""
     """Why that run could not collect everything, or empty."""
     gone: str | None = None
@@ -262,7 +262,7 @@ class GetObject(Strict, frozen=True, tag=23):
     length: int
     tickets: tuple[Ticket, ...]
     """1 to TICKETS_MAX."""
-    is_carried: bool = False
+    is_proxied: bool = False
     """Whether the client wants the bytes instead of an address."""
 
 
@@ -285,7 +285,7 @@ class GetForeign(Strict, frozen=True, tag=25):
     offset: int
     length: int
     """At most BLOCK_BYTES."""
-    is_carried: bool = False
+    is_proxied: bool = False
 
 
 RequestBody = (
@@ -594,7 +594,7 @@ class RecallsReply(Lenient, frozen=True, tag=21):
 
 
 class ObjectReply(Lenient, frozen=True, tag=23):
-    """A signed address, or carried bytes."""
+    """A presigned URL, or proxied bytes."""
 
     url: str = ""
     headers: dict[str, str] = {}  # noqa: RUF012 - msgspec copies it
@@ -609,7 +609,7 @@ class StoreReply(Lenient, frozen=True, tag=22):
     """How a client with a token reaches the store."""
 
     mark: ObjectReply | None = None
-    """The address of `volume.json`; None if the node carries all bytes."""
+    """A presigned URL of `volume.json`; None if the node proxies all bytes."""
     authorities: bytes = b""
     """Further certificates that the node trusts for the store, as PEM."""
     signs_puts: bool = False

@@ -26,7 +26,7 @@ _PREFIX: Final = SECRET_PREFIX.encode()
 
 @dataclass(eq=False)
 class TokenFile:
-    """A file whose token may be renewed. A client that connects again goes on from this state."""
+    """A file whose token may be renewed. A client that connects again continues from this state."""
 
     path: str
     first: str = field(repr=False)
@@ -54,12 +54,12 @@ def both(first: str, last: str) -> bytes:
 
 
 def is_scoped(secret: bytes) -> bool:
-    """Return whether a secret is one of `nokv token create`, and not the cluster's token."""
+    """Return whether a secret is one of `nokv token create`, and not the admin secret."""
     return secret.startswith(_PREFIX)
 
 
 def hello_with(secret: bytes, cluster: str, agent: str) -> Hello:
-    """Return the hello of a client with a token, with the cluster's token, or with neither."""
+    """Return the hello of a client with an access token, with the admin secret, or with neither."""
     role = Role.ADMIN if secret and not is_scoped(secret) else Role.CLIENT
     return Hello(PROTOCOL, cluster, role=role, token=secret, agent=agent[:255])
 

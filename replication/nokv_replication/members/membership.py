@@ -58,7 +58,7 @@ class Membership:
         """A peer with a lower machine format could not apply the log, so it is refused."""
         self._incarnations = {identity.node: identity.incarnation}
         # Digests of peers that have a complete list while this node has none.
-        self._foreign_digests: dict[int, bytes] = {}
+        self._other_digests: dict[int, bytes] = {}
         # Incarnation in each node's last accepted hello.
         self._greeted: dict[int, int] = {}
         self._digest = b""
@@ -176,7 +176,7 @@ class Membership:
             ),
         )
         digest = members.founders
-        for node, other in self._foreign_digests.items():
+        for node, other in self._other_digests.items():
             if other != digest:
                 self._conflict = (
                     f"node {node} was founded with another list of members than the one this node"
@@ -212,7 +212,7 @@ class Membership:
         if self.bootstrapping:
             self._incarnations[hello.node] = hello.incarnation
             if hello.digest:
-                self._foreign_digests[hello.node] = hello.digest
+                self._other_digests[hello.node] = hello.digest
         return hello.node
 
     def machine_format(self, node: int) -> int:

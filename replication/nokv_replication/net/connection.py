@@ -129,7 +129,7 @@ class Connection(asyncio.Protocol):
             self._tls = TlsStream(tls, server=self.dialed is None)
             self._flush_tls()
         elif self.dialed is not None:
-            self._say_hello()
+            self._send_hello()
         if self._first:
             self.data_received(self._first)
 
@@ -139,7 +139,7 @@ class Connection(asyncio.Protocol):
             return
         if not self._claimed:
             self._first += data
-            if self._is_foreign(self._first):
+            if self._is_for_other_group(self._first):
                 return
             data, self._first = self._first, b""
         try:
@@ -177,7 +177,7 @@ class Connection(asyncio.Protocol):
                 if self._certified not in {None, settings.certified_as(self.dialed)}:
                     message = f"node {self._certified} answers at the address of node {self.dialed}"
                     raise ProtocolError(message)
-                self._say_hello()
+                self._send_hello()
         return data
 
     def _take(self, data: bytes) -> None:
@@ -236,17 +236,17 @@ class Connection(asyncio.Protocol):
         self._network.established(self)
         self.settled.set()
 
-    def _is_foreign(self, first: bytes) -> bool:
+    def _is_for_other_group(self, first: bytes) -> bool:
         """Whether the connection is for another group, or may be. This one forgets it then."""
         assert self._transport is not None
         sock = self._transport.get_extra_info("socket")
-        foreign = self._network.pass_on(sock.fileno(), first)
-        if foreign is None and len(first) < FIRST_MAX_BYTES:
+        is_passed_on = self._network.pass_on(sock.fileno(), first)
+        if is_passed_on is None and len(first) < FIRST_MAX_BYTES:
             return True
         self._claimed = True
-        if foreign:
+        if is_passed_on:
             self.abort()
-        return bool(foreign)
+        return bool(is_passed_on)
 
     def _refuse(self, refusal: HandshakeRefused) -> None:
         self._network.reject(self, str(refusal))
@@ -260,7 +260,7 @@ class Connection(asyncio.Protocol):
 
     # ------------------------------------------------------------------ bytes out
 
-    def _say_hello(self) -> None:
+    def _send_hello(self) -> None:
         network = self._network
         self.write(network.endpoint.hello(self.epoch, self.purpose) + network.password)
 

@@ -1,4 +1,4 @@
-"""What a leader appends: a no-op, the list of members, all waiting proposals, and ticks."""
+"""A leader's new entries: a no-op, the list of members, waiting proposals, and ticks."""
 
 from dataclasses import dataclass
 

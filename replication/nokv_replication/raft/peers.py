@@ -15,7 +15,7 @@ _ENTRY_OVERHEAD_BYTES = 16
 
 
 class Peer(msgspec.Struct):
-    """What this node knows about one peer. Sequence numbers last as long as the process."""
+    """This node's record of one peer. Sequence numbers last as long as the process."""
 
     node: int
     incarnation: int = 0

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
-from tests.simulation.whole.doors import install
+from tests.simulation.whole.handoff import install
 from tests.simulation.whole.loop import CLIENTS, CURRENT, Loop, Process
 
 import nokv

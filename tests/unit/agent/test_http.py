@@ -25,7 +25,7 @@ from mcp.shared._httpx_utils import create_mcp_http_client
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.mcp import http
-from nokv.agent.mcp.token_clients import Bearers
+from nokv.agent.mcp.token_clients import TokenClients
 
 
 @pytest.fixture(scope="module")
@@ -171,8 +171,8 @@ def test_a_connection_without_a_request_ends(cluster, tmp_path, monkeypatch):
         with socket.create_server(("127.0.0.1", 0)) as listening:
             async with nokv.connect(cluster) as client:
                 address, verbs = http.Address(listening, "127.0.0.1"), Verbs(client)
-                bearers = Bearers(lambda secret: nokv.connect(cluster, token=secret))
-                accepted = http.Tokens(tmp_path / "tokens", verbs, bearers)
+                token_clients = TokenClients(lambda secret: nokv.connect(cluster, token=secret))
+                accepted = http.Tokens(tmp_path / "tokens", verbs, token_clients)
                 serving = asyncio.create_task(http.serve(accepted, address))
                 async with asyncio.timeout(60):
                     port = listening.getsockname()[1]

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.agent.index.folder import folder as indexes
-from nokv.agent.mcp.keys import tokens_path
+from nokv.agent.mcp.keys import keys_path
 from nokv.cli import output
 from nokv.cli.admin.debug import decode, plain, unfolded
 from nokv.cli.admin.status import table
@@ -26,7 +26,7 @@ from nokv.cli.namespace.chmod_chown import new_mode
 from nokv.client.paths import basename, child
 from nokv.errors import ConfigError, NokvError, NotFound, ResultTooLarge, UsageError
 from nokv.local.folder import Store
-from nokv.state.store.printable import told as text_of
+from nokv.state.store.printable import printable as text_of
 from nokv.types.values import Attr
 
 NAMES = st.binary(min_size=1, max_size=64).filter(lambda name: b"/" not in name)
@@ -68,10 +68,10 @@ def test_an_error_stays_on_its_line(data: bytes) -> None:
     ],
 )  # fmt: skip
 def test_complaints_name_what_they_are_about_once(
-    error: NokvError, about: str, told: str, capsys: pytest.CaptureFixture[str]
+    error: NokvError, about: str, printable: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     complain(error, about=about)
-    assert capsys.readouterr().err.splitlines()[0] == f"nokv: {told}"
+    assert capsys.readouterr().err.splitlines()[0] == f"nokv: {printable}"
 
 
 def test_a_name_is_one_line_by_itself_only_for_programs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,10 +79,10 @@ def test_a_name_is_one_line_by_itself_only_for_programs(monkeypatch: pytest.Monk
         def isatty(self) -> bool:
             return True
 
-    odd, told = "a\x1b[2J\n\udcff\u202e", "a\\x1b[2J\\n\\xff\\u202e"
-    assert (output.shown(odd), output.bare(odd)) == (told, odd)
+    odd, printable = "a\x1b[2J\n\udcff\u202e", "a\\x1b[2J\\n\\xff\\u202e"
+    assert (output.shown(odd), output.bare(odd)) == (printable, odd)
     monkeypatch.setattr(sys, "stdout", Terminal())
-    assert (output.shown(odd), output.bare(odd)) == (told, told)
+    assert (output.shown(odd), output.bare(odd)) == (printable, printable)
     assert output.shown("plain") == "plain"
 
 
@@ -166,7 +166,7 @@ def test_modes_and_paths() -> None:
     ("place", "variable", "usual"),
     [
         (default_folder, "XDG_DATA_HOME", ".local/share/nokv/local"),
-        (tokens_path, "XDG_CONFIG_HOME", ".config/nokv/mcp-tokens.json"),
+        (keys_path, "XDG_CONFIG_HOME", ".config/nokv/mcp-tokens.json"),
         (indexes, "XDG_CACHE_HOME", ".cache/nokv/index"),
     ],
 )

@@ -240,7 +240,7 @@ class Cluster:
         for node in self.nodes:
             await node.start()
         self.leader = self.nodes[0]
-        self.recalls.take_office()
+        self.recalls.start_leading()
 
     async def stop(self) -> None:
         for node in self.nodes:
@@ -336,7 +336,7 @@ class Cluster:
         self.renewed.set()
         if self.lose_renewals:
             return
-        marks = self.machine.allowed_marks(call.connection.caller or ROOT, marks)
+        marks = self.machine.allowed_progress(call.connection.caller or ROOT, marks)
         session = self.machine.marks_of(marks.session)
         if session is None:
             call.fail(UnknownSession("no such session"))
@@ -406,7 +406,7 @@ class Cluster:
         return connect(self.addresses, **how)
 
     def operator(self, **how: Any) -> Connecting:
-        """Return a client with the cluster's token, for `fs.tokens`. Any text counts here."""
+        """Return a client with the admin secret, for `fs.tokens`. Any text counts here."""
         return self.connect(token="of-the-cluster", **how)
 
 

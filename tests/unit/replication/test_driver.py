@@ -253,9 +253,10 @@ def test_three_nodes_order_commands_and_read_them_anywhere(
         follower = next(n for n in cluster.drivers if n != leader)
         with pytest.raises(NotLeader, match=f"node {leader} does"):
             await cluster.drivers[follower].propose(b"x")
-        steps = cluster.groups[leader].counters.steps
-        await asyncio.sleep(0.3)
-        assert cluster.groups[leader].counters.steps - steps < 100  # it does not spin
+        counters = cluster.groups[leader].counters
+        steps, frames = counters.steps, counters.frames_sent
+        await cluster.until(lambda: counters.frames_sent >= frames + 6)  # three heartbeats
+        assert counters.steps - steps < 100  # it does not spin
 
     run(scenario, tmp_path, uv=uv, tls=either, config=STEADY)
 

@@ -18,7 +18,7 @@ from tests.unit.state.shard import VOLUME, at
 from nokv.admin import fsck
 from nokv.admin.fsck import Report, check_volume
 from nokv.backup.compare_replicas import Comparison
-from nokv.backup.epochs import tell_epoch
+from nokv.backup.epochs import store_epoch
 from nokv.backup.lost_clusters import state_gone
 from nokv.client.cluster.core import Core
 from nokv.errors import NotPermitted
@@ -328,9 +328,9 @@ def test_what_a_discarded_copy_stored_is_leaked_once_it_is_stated_to_be_gone(
     others = files.put(1, session=0x0000_000A_0000_0007)
     origin = Origin("c1", 1, (), 5, ready=True, adopted=True, epochs=(2,))
     files.lmdb.write(Family.META, [(keys.ORIGIN, encode(origin))])
-    asyncio.run(tell_epoch(files.store, VOLUME.volume, "d", 10))
+    asyncio.run(store_epoch(files.store, VOLUME.volume, "d", 10))
     steps = [
-        tell_epoch(files.store, VOLUME.volume, "b-1", 9),
+        store_epoch(files.store, VOLUME.volume, "b-1", 9),
         state_gone(files.store, VOLUME.volume, ["b-1"], "c1"),
     ]
     for step in steps if told == "before" else reversed(steps):

@@ -33,7 +33,7 @@ GONE: Final = (Stale, NotFound, PermissionDenied)
 
 
 class Content(NamedTuple):
-    """What was read of a file."""
+    """The bytes that were read from a file."""
 
     version: int
     """Of the last change of the file."""

@@ -1,6 +1,6 @@
 """Sets of fields. Each belongs to (inode, generation, format, fields set by hand).
 
-What such a key stands for never changes. So renames, clones, rollbacks and snapshots parse nothing.
+The fields under such a key never change. So renames, clones, rollbacks and snapshots parse nothing.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Sets:
         row: tuple[Any, ...] | None = self._db.execute(one, (inode, generation, kind)).fetchone()
         return row
 
-    def tidy(self) -> None:
+    def prune(self) -> None:
         """Delete the oldest sets that no name shows."""
         unused = (
             "SELECT id FROM sets WHERE NOT EXISTS (SELECT 1 FROM names WHERE file=sets.id)"

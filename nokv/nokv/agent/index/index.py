@@ -127,7 +127,7 @@ class Tree(NamedTuple):
 
 
 class Index:
-    """What one user may read below a directory, in a database on this machine.
+    """The files that one user may read below a directory, in a database on this machine.
 
     Args:
         core: the client.
@@ -156,7 +156,7 @@ class Index:
         """Return the answer to a question, which runs in a thread and sees one state.
 
         Raises:
-            IndexBuilding: the index needs more time. The work goes on in the background.
+            IndexBuilding: the index needs more time. The work continues in the background.
             Unavailable: the cluster has no leader.
             InvalidArgument: the question takes too long.
         """
@@ -250,7 +250,7 @@ class Index:
         try:
             return await query_version(self._core, self._options, request)
         except NokvError as error:
-            raise self._core.shards.told(self._core.shard, error) from error.__cause__
+            raise self._core.shards.with_full_paths(self._core.shard, error) from error.__cause__
 
     # ------------------------------------------------------------ rounds
 

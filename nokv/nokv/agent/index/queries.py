@@ -307,14 +307,14 @@ def aggregate(
         + f" LIMIT {limit + 1:d}"
     )
     # Sums and averages are rounded. Values that the files have are not: one may ask for them.
-    told: list[Callable[[Value], object]] = [shown] * len(groups)
+    formatters: list[Callable[[Value], object]] = [shown] * len(groups)
     rounding: dict[str, Callable[[Value], object]] = {
         "sum": lambda value: _rounded(value, SUM_DIGITS),
         "avg": _rounded,
     }
-    told += [rounding.get(str(one[2]).lower(), shown) if one else shown for one in found]
+    formatters += [rounding.get(str(one[2]).lower(), shown) if one else shown for one in found]
     table = [
-        [tell(value) for tell, value in zip(told, row, strict=True)]
+        [tell(value) for tell, value in zip(formatters, row, strict=True)]
         for row in tree.db.execute(statement, [*args, *rows_found.args])
     ]
     caveats = _caveats(tree, path, columns, condition, [*groups, *measured])

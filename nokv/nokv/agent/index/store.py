@@ -33,7 +33,7 @@ NAMES_MAX: Final = 5_000_000
 TREES_MAX: Final = 5
 """The present and the snapshots that were asked for last."""
 
-TIDY_SETS: Final = 50_000
+PRUNE_SETS: Final = 50_000
 """Unused fields are deleted after this many new sets of them."""
 
 DIRECTORY: Final = FileType.DIRECTORY.value
@@ -111,7 +111,7 @@ class Store:
         self._loose: list[int] = []
         """Nodes that may have lost their last name."""
         self._directories: dict[Place, int] = {}
-        """Listed directories, until one of them goes."""
+        """Listed directories, until one of them is removed."""
         self._last_node = 0
         self.db = connect(path)
         self._sets = Sets(self.db)
@@ -259,11 +259,11 @@ class Store:
         db.execute(used, (time.time(), tree))
         last = db.execute("SELECT max(id) FROM sets").fetchone()[0] or 0
         tidied = db.execute("SELECT max(tidied) FROM trees").fetchone()[0]
-        if tidied and last - tidied <= TIDY_SETS:
+        if tidied and last - tidied <= PRUNE_SETS:
             return
         with self._write():
             if tidied:
-                self._sets.tidy()
+                self._sets.prune()
             db.execute("CREATE INDEX IF NOT EXISTS fields_value ON fields(label, value)")
             db.execute("UPDATE trees SET tidied=?", (last or 1,))
 

@@ -1,4 +1,4 @@
-"""MCP over HTTP, for many agents. Every request needs a token."""
+"""MCP over HTTP, for many agents. Every request needs an access token or an MCP key."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from nokv.agent.mcp.keys import find
 from nokv.agent.mcp.server import CALL_S, MESSAGE_BYTES_MAX, WRITE, batch_of, make_server
-from nokv.agent.mcp.token_clients import Bearers
+from nokv.agent.mcp.token_clients import TokenClients
 from nokv.agent.verbs import Verbs
 from nokv.client import AsyncClient
 from nokv.errors import ConfigError, NokvError, TokenRefused
@@ -65,19 +65,23 @@ class Agent(SimpleUser):
 
 
 class Tokens(AuthenticationBackend):
-    """Accepts the tokens of the cluster, and those of a file.
+    """Accepts the cluster's access tokens, and the MCP keys in a file.
 
     Args:
         path: the file.
-        verbs: for the tokens of the file, over the server's own client; None: it has no client.
-        bearers: the clients for the tokens of the cluster.
+        verbs: for MCP keys, over the server's own client; None: it has no client.
+        token_clients: the clients for access tokens.
         at: the snapshot that these read; None: the present.
     """
 
     def __init__(
-        self, path: Path, verbs: Verbs[AsyncClient] | None, bearers: Bearers, at: str | None = None
+        self,
+        path: Path,
+        verbs: Verbs[AsyncClient] | None,
+        token_clients: TokenClients,
+        at: str | None = None,
     ) -> None:
-        self._path, self._verbs, self._bearers, self._at = path, verbs, bearers, at
+        self._path, self._verbs, self._bearers, self._at = path, verbs, token_clients, at
 
     async def authenticate(self, conn: HTTPConnection) -> tuple[AuthCredentials, SimpleUser]:
         """Return who sent a request, and whether the token may write."""

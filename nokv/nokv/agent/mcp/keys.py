@@ -1,4 +1,4 @@
-"""Tokens for MCP over HTTP. Their file has only hashes, so reading it gives nobody access."""
+"""MCP keys, for MCP over HTTP. Their file has only hashes, so reading it gives nobody access."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from nokv.errors import AlreadyExists, ConfigError, NotFound
 from nokv.user_folders import user_folder
 
 PREFIX: Final = "nokv_"
-"""Lets programs that search for leaked secrets recognise a token."""
+"""Lets programs that search for leaked secrets recognise an MCP key."""
 
 
-class Token(msgspec.Struct, frozen=True):
-    """What is stored of a token."""
+class Key(msgspec.Struct, frozen=True):
+    """The stored form of an MCP key."""
 
     name: str
     sha256: str
     write: bool
 
 
-def tokens_path() -> Path:
-    """Return the file with this user's tokens."""
+def keys_path() -> Path:
+    """Return the file with this user's MCP keys."""
     return user_folder("XDG_CONFIG_HOME") / "mcp-tokens.json"
 
 
-def load(path: Path) -> list[Token]:
-    """Return the stored tokens; none if the file does not exist.
+def load(path: Path) -> list[Key]:
+    """Return the stored keys; none if the file does not exist.
 
     Raises:
         ConfigError: the file is damaged, or others may change it.
@@ -39,54 +39,54 @@ def load(path: Path) -> list[Token]:
     try:
         with path.open("rb") as file:
             others = os.fstat(file.fileno()).st_mode & 0o022
-            found = msgspec.json.decode(file.read(), type=list[Token])
+            found = msgspec.json.decode(file.read(), type=list[Key])
     except FileNotFoundError:
         return []
     except msgspec.DecodeError as error:
         message = f"{path} is damaged: {error}"
-        raise ConfigError(message, hint="delete it, and create tokens again") from None
+        raise ConfigError(message, hint="delete it, and create the MCP keys again") from None
     if others:
         raise ConfigError(f"others may change {path}", hint=f"chmod 600 {path}")
     return found
 
 
-def _save(path: Path, tokens: list[Token]) -> None:
+def _save(path: Path, keys: list[Key]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     new = path.with_suffix(f".{os.getpid()}")
     with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(msgspec.json.format(msgspec.json.encode(tokens)))
+        file.write(msgspec.json.format(msgspec.json.encode(keys)))
     new.replace(path)
 
 
 def create(path: Path, name: str, *, write: bool) -> str:
-    """Store a new token and return its secret, which cannot be shown again.
+    """Store a new key and return its secret, which cannot be shown again.
 
     Raises:
         AlreadyExists: the name is in use.
     """
-    tokens = load(path)
-    if any(token.name == name for token in tokens):
-        raise AlreadyExists(f"there is a token {name!r}", hint="delete it, or use another name")
+    keys = load(path)
+    if any(key.name == name for key in keys):
+        raise AlreadyExists(f"there is an MCP key {name!r}", hint="delete it, or use another name")
     secret = PREFIX + secrets.token_urlsafe(32)
-    _save(path, [*tokens, Token(name, _hash(secret), write)])
+    _save(path, [*keys, Key(name, _hash(secret), write)])
     return secret
 
 
 def delete(path: Path, name: str) -> None:
-    """Delete a token. Servers refuse it at once.
+    """Delete an MCP key. Servers refuse it at once.
 
     Raises:
-        NotFound: no token has this name.
+        NotFound: no MCP key has this name.
     """
-    tokens = load(path)
-    kept = [token for token in tokens if token.name != name]
-    if len(kept) == len(tokens):
-        raise NotFound(f"there is no token {name!r}", hint="list them: nokv mcp token list")
+    keys = load(path)
+    kept = [key for key in keys if key.name != name]
+    if len(kept) == len(keys):
+        raise NotFound(f"there is no MCP key {name!r}", hint="list them: nokv mcp token list")
     _save(path, kept)
 
 
-def find(path: Path, secret: str) -> Token | None:
-    """Return the token with this secret."""
+def find(path: Path, secret: str) -> Key | None:
+    """Return the key with this secret."""
     wanted = _hash(secret)
     return next((one for one in load(path) if secrets.compare_digest(one.sha256, wanted)), None)
 

@@ -31,7 +31,7 @@ from nokv.errors import (
 logger = logging.getLogger(__name__)
 
 WRITE: Final = "write"
-"""What a token for writing stands for."""
+"""The permission of an access token or MCP key that may write."""
 
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Maximum size of a request."""
@@ -62,9 +62,7 @@ REMEDIES: Final[dict[Remedy | None, str]] = {
 }
 """Words for remedies whose own texts name functions of the SDK, which an agent cannot call."""
 
-READ_ONLY_HINT: Final = (
-    "use a token made with --write; one of nokv mcp token also needs a server with --root"
-)
+READ_ONLY_HINT: Final = "use a token made with --write; an MCP key also needs a server with --root"
 
 
 def make_server(

@@ -1,4 +1,4 @@
-"""Clients for agents that send a token of the cluster, so that each has only its own rights."""
+"""Clients for agents that send an access token, so that each has only its own rights."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Connect = Callable[[str], Awaitable[AsyncClient]]
 """Connects to the cluster with a token."""
 
 
-class Bearers:
+class TokenClients:
     """One client for each token that was used lately."""
 
     def __init__(self, connect: Connect) -> None:

@@ -49,9 +49,9 @@ def as_in(data: bytes, text: str) -> bytes:
     literal, known = set(ESCAPE.findall(data)), set(characters)
     n_invalid = len(data) - len(characters.encode(errors="ignore"))
     n_valid = len(characters) - len(data.decode("ascii", "ignore")) - n_invalid
-    foreign = next((one for one in text if not one.isascii() and one not in known), "")
-    if foreign and 4 * n_invalid > n_valid:  # some characters of GBK are valid UTF-8 by chance
-        message = f"the file is not UTF-8, so the bytes for {foreign!r} are not known"
+    unknown = next((one for one in text if not one.isascii() and one not in known), "")
+    if unknown and 4 * n_invalid > n_valid:  # some characters of GBK are valid UTF-8 by chance
+        message = f"the file is not UTF-8, so the bytes for {unknown!r} are not known"
         hint = "write them as \\xNN; or write the whole file without \\xNN, which makes it UTF-8"
         raise InvalidArgument(message, hint=hint)
 

@@ -83,7 +83,8 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     set_for_operators(delete, _delete)
     delete.add_argument("name", metavar="NAME", help="a name that `nokv backup list` shows")
     add_gone(
-        delete, "a cluster that was restored from this backup and is gone for good; may be repeated"
+        delete,
+        "a cluster that was restored from this backup and is permanently gone; may be repeated",
     )
     add_flag(delete, "--abandon", "with --gone: discard the backups that those clusters made")
     restore = add_action(actions, "restore", "create a new cluster from a backup")
@@ -114,7 +115,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     add_flag(
         restore, "--unheld",
         "restore even if the original cluster does not keep the backup; only if that"
-        " cluster is gone for good",
+        " cluster is permanently gone",
     )  # fmt: skip
     add_flag(restore, "--json", "print one JSON object")
     restore.set_defaults(run=lambda options: asyncio.run(_restore(options)))
@@ -388,7 +389,7 @@ async def _verified(options: argparse.Namespace) -> int:
     return 0
 
 
-def _tell_other_store(options: argparse.Namespace, volume: Volume) -> None:
+def _warn_of_other_store(options: argparse.Namespace, volume: Volume) -> None:
     """Warn if the backup is read from another store than the volume's own."""
     from nokv.objects.s3.bucket_urls import without_bucket
 
@@ -416,7 +417,7 @@ async def _restore(options: argparse.Namespace) -> int:
             raise BackupGone(f"file {path} does not exist")
         with path.open("rb") as stream:
             head, _, sources = verify_stream(stream, options.source)
-        _tell_other_store(options, head.volume)
+        _warn_of_other_store(options, head.volume)
         # The new cluster uses the volume's own store, wherever the backup was read from.
         store = open_store(head.volume)
         try:

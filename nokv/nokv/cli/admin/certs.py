@@ -78,7 +78,7 @@ def _init(options: argparse.Namespace) -> int:
         message = f"a cluster's id is 32 lower-case hex digits, got {cluster!r}"
         raise UsageError(message, hint="use the one that nokv init printed, or --config node.toml")
     made = certs.make_authority(options.dir, cluster, _days(options, certs.CA_DAYS))
-    _tell(made)
+    _print_result(made)
     print(f"keep {made.key} secret and off the nodes: it can create a certificate for any node")
     print(f"next: nokv certs node NUMBER --dir {quoted(str(options.dir))}")
     return 0
@@ -89,7 +89,7 @@ def _node(options: argparse.Namespace) -> int:
 
     hosts = options.host or certs.HOSTS
     made = certs.make_node(options.dir, options.number, hosts, _days(options, certs.LEAF_DAYS))
-    _tell(made)
+    _print_result(made)
     whose = "each node" if options.number is None else f"node {options.number}"
     print(f"add this to node.toml of {whose}, with the paths on that machine:\n")
     print("[tls]")
@@ -102,14 +102,14 @@ def _client(options: argparse.Namespace) -> int:
     from nokv.admin import certs
 
     made = certs.make_client(options.dir, options.name, _days(options, certs.LEAF_DAYS))
-    _tell(made)
+    _print_result(made)
     print("set these for the client, with the paths on its machine:\n")
     for name in ("ca", "cert", "key"):
         print(f"export NOKV_TLS_{name.upper()}={quoted(str(getattr(made, name).absolute()))}")
     return 0
 
 
-def _tell(made: Minted) -> None:
+def _print_result(made: Minted) -> None:
     who = made.identity.uri if made.identity is not None else "the authority"
     print(f"wrote {made.cert} and {made.key}: {who}, valid until {made.expires:%Y-%m-%d}")
 

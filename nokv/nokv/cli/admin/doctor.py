@@ -42,7 +42,7 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
 def _doctor(options: argparse.Namespace) -> int:
     findings: list[Finding] = []
 
-    def tell(finding: Finding) -> None:
+    def on_finding(finding: Finding) -> None:
         findings.append(finding)
         if options.json:
             output.line(finding._asdict())
@@ -55,37 +55,37 @@ def _doctor(options: argparse.Namespace) -> int:
     from nokv.cli.admin import doctor_cluster, doctor_local
 
     for finding in doctor_local.machine():
-        tell(finding)
+        on_finding(finding)
     if sys.platform == "linux":
         for finding in doctor_local.mounts():
-            tell(finding)
+            on_finding(finding)
     directory: Path | None = options.dir
     config = None
     if options.config is not None:
         for finding in doctor_local.configuration(options.config):
-            tell(finding)
+            on_finding(finding)
         config = doctor_local.settings(options.config)
     if directory is None and config is not None:
         directory = Path(config.data_dir)
     try:
         for finding in doctor_local.disk(directory or Path.cwd(), named=directory is not None):
-            tell(finding)
+            on_finding(finding)
     except FileNotFoundError:
         text = "not checked: the working directory was removed"
-        tell(doctor_local.Finding("warning", "disk", text, "name a directory with --dir"))
+        on_finding(doctor_local.Finding("warning", "disk", text, "name a directory with --dir"))
     for finding in doctor_local.client_certificate():
-        tell(finding)
+        on_finding(finding)
     if config is not None:
         use_certificate(config.tls)
     named = options.cluster or os.environ.get("NOKV_CLUSTER", "")
     if named:
         every_ms, own = (config.backup.every_ms, _cluster_id(config)) if config else (0, "")
         token = node_token(config) if config else ""
-        doctor_cluster.run(named, tell, cluster_id=own, backup_every_ms=every_ms, token=token)
+        doctor_cluster.run(named, on_finding, cluster_id=own, backup_every_ms=every_ms, token=token)
     elif options.config is None:
-        _check_default_cluster(tell)
+        _check_default_cluster(on_finding)
     elif config is not None:
-        _check_cluster_of(config, tell)
+        _check_cluster_of(config, on_finding)
     return EXIT_FAILED if any(one.level == "failure" for one in findings) else 0
 
 
@@ -99,20 +99,20 @@ def _cluster_id(config: NodeConfig) -> str:
         return ""
 
 
-def _check_cluster_of(config: NodeConfig, tell: Callable[[Finding], None]) -> None:
+def _check_cluster_of(config: NodeConfig, on_finding: Callable[[Finding], None]) -> None:
     """Check the cluster of a node, if the node runs."""
     from nokv.cli.admin import doctor_cluster
     from nokv.cli.admin.doctor_local import Finding
 
     if not default_cluster.is_locked(Path(config.data_dir) / "lock"):
         advice = "start it, or name other nodes with --cluster or NOKV_CLUSTER"
-        tell(Finding("ok", "cluster", "not checked: this node does not run", advice))
+        on_finding(Finding("ok", "cluster", "not checked: this node does not run", advice))
     else:
         every_ms, token = config.backup.every_ms, node_token(config)
-        doctor_cluster.run(config.rpc.address, tell, backup_every_ms=every_ms, token=token)
+        doctor_cluster.run(config.rpc.address, on_finding, backup_every_ms=every_ms, token=token)
 
 
-def _check_default_cluster(tell: Callable[[Finding], None]) -> None:
+def _check_default_cluster(on_finding: Callable[[Finding], None]) -> None:
     """Check the cluster started by `nokv up`, if it runs."""
     from nokv.cli.admin import doctor_cluster
     from nokv.cli.admin.doctor_local import Finding
@@ -120,9 +120,9 @@ def _check_default_cluster(tell: Callable[[Finding], None]) -> None:
     local = default_cluster.find()
     if local is None:
         advice = "set NOKV_CLUSTER, or start a local cluster: nokv up"
-        tell(Finding("ok", "cluster", "not checked: no cluster is named", advice))
+        on_finding(Finding("ok", "cluster", "not checked: no cluster is named", advice))
     elif not local.running:
         error = default_cluster.stopped()
-        tell(Finding("warning", "cluster", error.message, error.hint))
+        on_finding(Finding("warning", "cluster", error.message, error.hint))
     else:
-        doctor_cluster.run(local.addresses, tell, cluster_id=local.cluster_id)
+        doctor_cluster.run(local.addresses, on_finding, cluster_id=local.cluster_id)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from nokv.client.tokens import TokenInfo
     from nokv.objects.interface import ObjectStore
 
-Tell = Callable[[Finding], None]
+OnFinding = Callable[[Finding], None]
 
 SKEW_NS_MAX: Final = 2_000_000_000
 """A larger difference makes file times wrong. At 10 s the leader clamps the times."""
@@ -46,28 +46,35 @@ REQUEST_S: Final = 5.0
 
 
 def run(
-    cluster: str, tell: Tell, *, cluster_id: str = "", backup_every_ms: int = 0, token: str = ""
+    cluster: str,
+    on_finding: OnFinding,
+    *,
+    cluster_id: str = "",
+    backup_every_ms: int = 0,
+    token: str = "",
 ) -> None:
     """Check the nodes, then their object store and the backups.
 
     Args:
         cluster: addresses of the nodes.
-        tell: receives each finding.
+        on_finding: receives each finding.
         cluster_id: treat nodes of any other cluster as unreachable; empty: accept any.
         backup_every_ms: interval of scheduled backups; 0: there is no schedule.
-        token: the cluster's token; empty: the one that the environment names, if any.
+        token: the admin secret; empty: the one that the environment names, if any.
     """
-    asyncio.run(_run(cluster, tell, cluster_id, backup_every_ms, token))
+    asyncio.run(_run(cluster, on_finding, cluster_id, backup_every_ms, token))
 
 
-async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int, token: str) -> None:
+async def _run(
+    cluster: str, on_finding: OnFinding, cluster_id: str, backup_every_ms: int, token: str
+) -> None:
     from nokv.wire.secret import token_from_environment
 
     try:
         token = token or token_from_environment()
         seen = await look(cluster, cluster_id, token=token)
     except (ConfigError, TokenRefused) as error:
-        tell(Finding("failure", "cluster", error.message, error.hint))
+        on_finding(Finding("failure", "cluster", error.message, error.hint))
         return
     answered = [one for one in seen if one.status is not None]
     if _are_all_members(answered):
@@ -75,29 +82,29 @@ async def _run(cluster: str, tell: Tell, cluster_id: str, backup_every_ms: int, 
             if one.status is None:
                 text = "no answer, but all members answer at other addresses"
                 advice = "if its node was removed, take it out of NOKV_CLUSTER or --cluster"
-                tell(Finding("warning", f"address {one.address}", text, advice))
+                on_finding(Finding("warning", f"address {one.address}", text, advice))
         seen = answered
     for one in seen:
-        tell(_node(one))
+        on_finding(_node(one))
     if not answered:
         return
-    tell(_quorum(seen))
+    on_finding(_quorum(seen))
     try:
         for shard, found in (await look_at_others(seen, cluster_id, token)).items():
-            tell(_quorum(found, f"shard {shard}"))
+            on_finding(_quorum(found, f"shard {shard}"))
             for one in found:
                 if one.status is None:
                     subject, advice = f"shard {shard} at {one.address}", "read that node's log"
-                    tell(Finding("failure", subject, f"no answer: {one.error}", advice))
+                    on_finding(Finding("failure", subject, f"no answer: {one.error}", advice))
                 elif has_quorum(found) and (text := one.trouble or one.warning):
-                    tell(Finding("warning", f"shard {shard} on node {one.status.node}", text))
+                    on_finding(Finding("warning", f"shard {shard} on node {one.status.node}", text))
     except Unavailable as error:
-        tell(Finding("failure", "shards", error.message, "repair shard 0 first"))
+        on_finding(Finding("failure", "shards", error.message, "repair shard 0 first"))
     for finding in (*_lags(seen), *_disks(seen), *_one_cluster(answered)):
-        tell(finding)
-    tell(_clocks(answered))
+        on_finding(finding)
+    on_finding(_clocks(answered))
     if has_quorum(seen):
-        await _round_trips(cluster, tell, backup_every_ms, token)
+        await _round_trips(cluster, on_finding, backup_every_ms, token)
 
 
 def _are_all_members(answered: list[Seen]) -> bool:
@@ -233,13 +240,15 @@ def _clocks(answered: list[Seen]) -> Finding:
 # ---------------------------------------------------------------- a read, and the object store
 
 
-async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int, token: str) -> None:
+async def _round_trips(
+    cluster: str, on_finding: OnFinding, backup_every_ms: int, token: str
+) -> None:
     from nokv.client.connect import connect
 
     try:
         async with connect(cluster, token=token) as fs:
             if (own := await fs.tokens.own()) is not None:
-                await _with_token(fs, own, tell)
+                await _with_token(fs, own, on_finding)
                 return
             started_s = time.perf_counter()
             counts = await fs.core.read(
@@ -247,39 +256,43 @@ async def _round_trips(cluster: str, tell: Tell, backup_every_ms: int, token: st
             )  # other shards have their own finding
             took_ms = (time.perf_counter() - started_s) * 1e3
             text = f"a linearizable read took {took_ms:.1f} ms; {counts.entries} entries, "
-            tell(Finding("ok", "read", f"{text}{output.size(counts.bytes)}"))
+            on_finding(Finding("ok", "read", f"{text}{output.size(counts.bytes)}"))
             started_s = time.perf_counter()
             await fs.session_id()
             took_ms = (time.perf_counter() - started_s) * 1e3
-            tell(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
-            tell(await _volume_store(fs.volume))
+            on_finding(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
+            on_finding(await _volume_store(fs.volume))
             origin = await fs.core.read(GetOrigin(), OriginReply)
             if not origin.adopted:
-                advice = "if its original is gone for good: nokv volume adopt"
-                tell(Finding("warning", "volume", "it is restored, and frees no space", advice))
+                advice = "if its original is permanently gone: nokv volume adopt"
+                on_finding(
+                    Finding("warning", "volume", "it is restored, and frees no space", advice)
+                )
             kept = await fs.core.read(ListBackups(), BackupsReply)
             for finding in _backups(kept.rows, time.time_ns(), backup_every_ms):
-                tell(finding)
+                on_finding(finding)
     except NokvError as error:
-        tell(Finding("failure", "cluster", error.message, error.hint))
+        on_finding(Finding("failure", "cluster", error.message, error.hint))
 
 
-async def _with_token(fs: AsyncClient, own: TokenInfo, tell: Tell) -> None:
+async def _with_token(fs: AsyncClient, own: TokenInfo, on_finding: OnFinding) -> None:
     """Check what a token may do. It has no keys of the object store, and sees no backups."""
     end = "never ends" if own.left_s is None else f"ends in {output.duration(own.left_s)}"
-    tell(Finding("ok", "token", f"{own.name} has the rights of uid {own.uid}, and {end}"))
+    on_finding(Finding("ok", "token", f"{own.name} has the rights of uid {own.uid}, and {end}"))
     for scope in own.scopes:
         if scope.place:
-            tell(Finding("ok", f"{scope.kind} scope", output.shown(scope.place)))
+            on_finding(Finding("ok", f"{scope.kind} scope", output.shown(scope.place)))
         else:
             advice = "if you need it, ask the operator to restore it, or for another token"
             text = "it was removed, or is in the trash"
-            tell(Finding("warning", f"{scope.kind} scope", text, advice))
+            on_finding(Finding("warning", f"{scope.kind} scope", text, advice))
     started_s = time.perf_counter()
     await fs.session_id()
     took_ms = (time.perf_counter() - started_s) * 1e3
-    tell(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
-    tell(await _store_with_token(fs, f"/.nokv/token-{own.label}/doctor-{os.urandom(8).hex()}"))
+    on_finding(Finding("ok", "commit", f"opening a session took {took_ms:.1f} ms"))
+    on_finding(
+        await _store_with_token(fs, f"/.nokv/token-{own.label}/doctor-{os.urandom(8).hex()}")
+    )
 
 
 async def _store_with_token(fs: AsyncClient, path: str) -> Finding:

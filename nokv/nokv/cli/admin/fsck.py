@@ -85,9 +85,9 @@ def _print_report(report: Report, *, deep: bool) -> None:
         print(f"source {one.what} was not checked completely: {one.detail}")
     for one in report.uncompared:
         print(f"{shard_label(one.shard)}{one.what} was not compared with the others: {one.detail}")
-    told = len(report.findings)
-    if sum(report.counts.values()) > told:
-        print(f"... and {sum(report.counts.values()) - told} more")
+    n_shown = len(report.findings)
+    if sum(report.counts.values()) > n_shown:
+        print(f"... and {sum(report.counts.values()) - n_shown} more")
     shards = f"{report.shards} shards, " if report.shards > 1 else ""
     print(
         f"version {report.version}: {shards}{output.plural(report.inodes, 'inode')}, "

@@ -1,6 +1,6 @@
 """`nokv member`: list and change the members of a cluster.
 
-Changes need the cluster's token, which only the owner of a node's `node.json` can read. The
+Changes need the admin secret, which only the owner of a node's `node.json` can read. The
 caller's uid is not enough, because any client can claim any uid.
 """
 
@@ -17,7 +17,7 @@ from nokv.cli import output
 from nokv.cli.arguments import add_action, add_cluster, add_flag
 from nokv.cli.connection import (
     add_config,
-    cluster_token,
+    admin_secret,
     config_path,
     find_cluster,
     found_token,
@@ -61,7 +61,7 @@ def add_member(parser: argparse.ArgumentParser) -> None:
         "node",
         type=int,
         metavar="NUMBER",
-        help="larger than that of every earlier member; with --shard, that of a member",
+        help="a number above all earlier members'; with --shard, an existing member",
     )
     add.add_argument(
         "--incarnation",
@@ -72,13 +72,13 @@ def add_member(parser: argparse.ArgumentParser) -> None:
     add.add_argument("--peer", metavar="ADDRESS", help="its address for members")
     add.add_argument("--rpc", metavar="ADDRESS", help="its address for clients")
     add_flag(add, "--wait", "wait up to an hour until it has caught up, then promote it")
-    _add_shard(add, "give a member of the cluster a part of this shard only, with a vote")
+    _add_shard(add, "add an existing member of the cluster to this shard only, as a voter")
     _change(add, _add)
 
     promote = add_action(actions, "promote", "give a learner that has caught up a vote")
     promote.add_argument("node", type=int, metavar="NUMBER", help="the number of the learner")
     add_flag(promote, "--wait", "wait up to an hour until it has caught up")
-    _add_shard(promote, "concern this shard only")
+    _add_shard(promote, "apply to this shard only")
     _change(promote, _promote)
 
     remove = add_action(actions, "remove", "remove a member permanently; a leader steps down first")
@@ -88,7 +88,7 @@ def add_member(parser: argparse.ArgumentParser) -> None:
         metavar="NUMBER",
         help="the number of the member; it cannot be used again",
     )
-    _add_shard(remove, "take this shard only from the node, which can get it again later")
+    _add_shard(remove, "remove the node from this shard only; it can be added again later")
     _change(remove, _remove)
 
     transfer = add_action(actions, "transfer", "transfer leadership to another voter")
@@ -100,7 +100,7 @@ def add_member(parser: argparse.ArgumentParser) -> None:
         metavar="NUMBER",
         help="the new leader (default: the one with the most complete log)",
     )
-    _add_shard(transfer, "concern this shard only")
+    _add_shard(transfer, "apply to this shard only")
     _change(transfer, _transfer)
 
     join_file = add_action(actions, "join-file", "write the file with which a new node joins")
@@ -141,7 +141,7 @@ async def _connected(work: Work, options: argparse.Namespace) -> int:
     from nokv.client.admin import Admin
     from nokv.wire.tls import connect_context
 
-    token = cluster_token(options) if work is not _list else ""
+    token = admin_secret(options) if work is not _list else ""
     addresses, _ = find_cluster(options)
     token = token or found_token(options)
     async with Admin(addresses, token, timeout_s=options.timeout, tls=connect_context()) as admin:

@@ -134,7 +134,7 @@ def _init(options: argparse.Namespace) -> int:
     store = store._replace(region=find_region(store))
     config = load(options.config, overrides)
     if not os.path.lexists(Path(config.data_dir, IDENTITY_FILE)) and is_claimed(store):
-        hint = "use another one, or empty this one if its cluster is gone for good"
+        hint = "use another one, or empty this one if its cluster is permanently gone"
         raise UsageError(f"{options.store} is the store of another volume", hint=hint)
     spec = init.StoreSpec(**store._asdict())
     if options.inline_max is not None:
@@ -184,8 +184,9 @@ def add_start(parser: argparse.ArgumentParser) -> None:
 
     parser.epilog = (
         "Run the same command on every node, each time it starts. NOKV_CLUSTER_ID (32 hex digits)"
-        " and NOKV_CLUSTER_TOKEN (64) name the cluster. A node finds itself among the members by"
-        " its peer address. With an empty data directory it founds the cluster together with the"
+        " names the cluster; NOKV_CLUSTER_TOKEN (64) is its admin secret."
+        " A node finds itself among the members by"
+        " its peer address. With an empty data directory it creates the cluster together with the"
         " others, or replaces the member at its address while the others have a majority."
     )
     _add_config(parser)

@@ -272,7 +272,7 @@ def _verify(options: argparse.Namespace) -> int:
         fields = _examine(data_dir, shard)
         if len(shards) > 1 and not options.json:
             print(f"shard {shard}:")
-        _tell(options, fields | {"shard": shard})
+        _print_result(options, fields | {"shard": shard})
         code = max(code, {"whole": 0, "torn": EXIT_TORN, "damaged": EXIT_DAMAGED}[fields["state"]])
     return code
 
@@ -337,7 +337,7 @@ def _report_fields(report: Report, applied: Applied) -> dict[str, Any]:
     }
 
 
-def _tell(options: argparse.Namespace, fields: dict[str, Any]) -> None:
+def _print_result(options: argparse.Namespace, fields: dict[str, Any]) -> None:
     if options.json:
         output.line(fields)
         return

@@ -36,7 +36,9 @@ def add_shard(parser: argparse.ArgumentParser) -> None:
     set_for_operators(add, _add)
 
     remove = add_action(actions, "remove", "remove a shard on which no directory is placed")
-    remove.add_argument("number", type=int, metavar="NUMBER", help="it is never used again")
+    remove.add_argument(
+        "number", type=int, metavar="NUMBER", help="the shard; its number is never used again"
+    )
     set_for_operators(remove, _remove)
 
 

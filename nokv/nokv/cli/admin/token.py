@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, duration_ns, set_command
-from nokv.cli.connection import add_config, cluster_token, set_for_operators, with_client
+from nokv.cli.connection import add_config, admin_secret, set_for_operators, with_client
 from nokv.cli.paths import READ
 from nokv.errors import NotFound, UsageError, quoted
 
@@ -26,8 +26,8 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     )
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
 
-    create = add_action(actions, "create", "create a token and print its secret, this one time")
-    create.add_argument("name", metavar="NAME", help="events and listings show it")
+    create = add_action(actions, "create", "create an access token and print its secret once")
+    create.add_argument("name", metavar="NAME", help="a name, which events and listings show")
     for flag, text in (
         ("--write", "a workspace, clone or placed directory that it may read and change"),
         ("--read", "one that it may only read"),
@@ -55,21 +55,23 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     add_flag(create, "--json", "print one JSON object, with the secret")
     set_for_operators(create, _create)
 
-    listed = add_action(actions, "list", "list the tokens with their users, scopes and ends")
+    listed = add_action(actions, "list", "list the tokens with their users, scopes and expiry")
     add_flag(listed, "-a --all", "include those that ended in the last week")
     add_flag(listed, "--json", "print one JSON object per line")
     set_for_operators(listed, _list)
 
-    extend = add_action(actions, "extend", "let a token last longer, unless it has ended")
+    extend = add_action(actions, "extend", "postpone the expiry of an active token")
     extend.add_argument("name", metavar="NAME", help="as nokv token list shows it")
     extend.add_argument(
         "--expires", type=_expires_s, default="24h", metavar="DURATION",
-        help="how long it lasts from now on at least, such as 7d, or never (default: 24h)",
+        help="its minimum lifetime from now, such as 7d, or never (default: 24h)",
     )  # fmt: skip
     add_flag(extend, "--json", "print one JSON object")
     set_for_operators(extend, _extend)
 
-    revoke = add_action(actions, "revoke", "end a token, and its connections within two seconds")
+    revoke = add_action(
+        actions, "revoke", "revoke a token; its connections close within two seconds"
+    )
     revoke.add_argument("name", metavar="NAME", help="as nokv token list shows it")
     set_for_operators(revoke, _revoke)
 
@@ -77,7 +79,7 @@ def add_token(parser: argparse.ArgumentParser) -> None:
     add_flag(show, "--json", "print one JSON object")
     set_command(show, with_client(_show, only_reads=True))
 
-    own = add_action(actions, "cluster", "print the cluster's own token, which has all rights")
+    own = add_action(actions, "cluster", "print the admin secret, which has all rights")
     own.epilog = "With it in NOKV_TOKEN, all commands work where [auth] required is set."
     add_config(own)
     own.set_defaults(run=_print_clusters)
@@ -175,7 +177,7 @@ async def _show(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 def _print_clusters(options: argparse.Namespace) -> int:
-    print(cluster_token(options))
+    print(admin_secret(options))
     return 0
 
 

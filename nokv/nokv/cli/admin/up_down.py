@@ -211,7 +211,7 @@ def _start(
     """Start the nodes that are not running and wait until all are ready.
 
     On an error, stop them again. Nodes that are merely slow continue to start, and a majority of an
-    existing cluster goes on without a node that has exited.
+    existing cluster continues without a node that has exited.
     """
     folder: ClusterFolder | None = None
     idle: list[int] = []
@@ -231,7 +231,7 @@ def _start(
         lost = [one.node for one in folder.members if one not in folder.present]
         for node in lost:
             text = f"{folder.node_path(node)} is missing, so node {node} does not run"
-            output.warn(text, f"if it is lost for good: nokv member remove {node}")
+            output.warn(text, f"if it is permanently lost: nokv member remove {node}")
         if not lost:
             _wait_upgraded(folder, check_interrupt)
         if options.shards > 1:

@@ -33,13 +33,13 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     adopt = add_action(
         actions,
         "adopt",
-        "declare that the original of a restored volume is gone for good, and start deleting "
+        "declare that the original of a restored volume is permanently gone, and start deleting "
         "objects that only the original needed",
     )
     set_for_operators(adopt, _adopt)
     add_gone(
         adopt,
-        "the original, or another cluster that shares the bucket, once it is gone for good; may be "
+        "the original, or another cluster that shares the bucket, once it no longer exists; may be "
         "repeated",
     )
     add_flag(
@@ -116,10 +116,10 @@ def _confirm(original: str, gone: list[str]) -> None:
     print(f"The original is cluster {original}. Stop it first.")
     print("If it runs, it accepts writes for up to a minute more, which this volume will not have.")
     if sys.stdin.isatty():
-        gone.append(input("If it is gone for good, type its id: ").strip())
+        gone.append(input("If it is permanently gone, type its id: ").strip())
     if original not in gone:
         message = f"cluster {original} was not declared gone, and nothing was changed"
-        raise UsageError(message, hint=f"if it is gone for good: add --gone {original}")
+        raise UsageError(message, hint=f"if it is permanently gone: add --gone {original}")
 
 
 async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:

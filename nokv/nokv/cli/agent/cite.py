@@ -1,4 +1,4 @@
-"""`nokv cite`: keep a version of a file for good."""
+"""`nokv cite`: keep a version of a file permanently."""
 
 from __future__ import annotations
 

@@ -100,7 +100,11 @@ def _add_rows(parser: argparse.ArgumentParser) -> None:
 
 def _add_limit(parser: argparse.ArgumentParser, default: int) -> None:
     parser.add_argument(
-        "-n", "--limit", type=int, metavar="ROWS", help=f"show at most so many (default: {default})"
+        "-n",
+        "--limit",
+        type=int,
+        metavar="ROWS",
+        help=f"show at most this many (default: {default})",
     )
     add_common(parser)
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
 
 BEARER_LIMITS: Final = {"cache_bytes": 4 << 20, "read_bytes": 32 << 20, "upload_bytes": 16 << 20}
-"""Memory of the client of each agent that brings a token of the cluster."""
+"""Memory of the client of each agent that brings an access token."""
 
 
 def add_mcp(parser: argparse.ArgumentParser) -> None:
@@ -55,18 +55,18 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
     add_at(parser)
     set_command(parser, _run)
     groups = parser.add_subparsers(title="for --listen", metavar="[token]")
-    token = add_action(groups, "token", "create, list and delete tokens for --listen")
+    token = add_action(groups, "token", "create, list and delete MCP keys for --listen")
     actions = token.add_subparsers(title="actions", metavar="ACTION", required=True)
-    create = add_action(actions, "create", "create a token and print it; it is not shown again")
+    create = add_action(actions, "create", "create an MCP key and print it once")
     create.add_argument("token_name", metavar="NAME", help="who or what uses it, for the log")
     add_flag(create, "--write", "let it change files, if the server has --write")
-    create.set_defaults(run=_create_token)
-    listing = add_action(actions, "list", "list the names of all tokens")
+    create.set_defaults(run=_create_key)
+    listing = add_action(actions, "list", "list the names of all MCP keys")
     add_flag(listing, "--json", "print one JSON object per line")
-    listing.set_defaults(run=_list_tokens)
-    delete = add_action(actions, "delete", "delete a token; servers refuse it at once")
-    delete.add_argument("token_name", metavar="NAME", help="the name of a token")
-    delete.set_defaults(run=_delete_token)
+    listing.set_defaults(run=_list_keys)
+    delete = add_action(actions, "delete", "delete an MCP key; servers refuse it at once")
+    delete.add_argument("token_name", metavar="NAME", help="the name of an MCP key")
+    delete.set_defaults(run=_delete_key)
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -113,12 +113,14 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
             f"{host} is not a loopback address, and tokens would cross the network unencrypted"
         )
         raise UsageError(message, hint="add --tls-cert and --tls-key, or listen on 127.0.0.1")
-    keys.load(keys.tokens_path())  # report a damaged file now
+    keys.load(keys.keys_path())  # report a damaged file now
     from nokv.agent.mcp import http  # it takes a second
-    from nokv.agent.mcp.token_clients import Bearers
+    from nokv.agent.mcp.token_clients import TokenClients
 
-    bearers = Bearers(partial(connect_to, options, options.timeout, limits=BEARER_LIMITS))
-    accepted = http.Tokens(keys.tokens_path(), verbs, bearers, options.at or None)
+    token_clients = TokenClients(
+        partial(connect_to, options, options.timeout, limits=BEARER_LIMITS)
+    )
+    accepted = http.Tokens(keys.keys_path(), verbs, token_clients, options.at or None)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family) as listening:
         name = options.name or format_address(host, 0).rpartition(":")[0]
@@ -130,20 +132,20 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
         try:
             await http.serve(accepted, address, write=options.write, root=options.root)
         finally:
-            await bearers.close()
+            await token_clients.close()
 
 
-def _create_token(options: argparse.Namespace) -> int:
+def _create_key(options: argparse.Namespace) -> int:
     from nokv.agent.mcp import keys
 
-    print(keys.create(keys.tokens_path(), options.token_name, write=options.write))
+    print(keys.create(keys.keys_path(), options.token_name, write=options.write))
     return 0
 
 
-def _list_tokens(options: argparse.Namespace) -> int:
+def _list_keys(options: argparse.Namespace) -> int:
     from nokv.agent.mcp import keys
 
-    for token in keys.load(keys.tokens_path()):
+    for token in keys.load(keys.keys_path()):
         if options.json:
             output.line({"name": token.name, "write": token.write})
             continue
@@ -151,8 +153,8 @@ def _list_tokens(options: argparse.Namespace) -> int:
     return 0
 
 
-def _delete_token(options: argparse.Namespace) -> int:
+def _delete_key(options: argparse.Namespace) -> int:
     from nokv.agent.mcp import keys
 
-    keys.delete(keys.tokens_path(), options.token_name)
+    keys.delete(keys.keys_path(), options.token_name)
     return 0

@@ -89,13 +89,13 @@ async def _copy(
         error.filename2 = None  # a message without a path is about the source
         raise
     at = f" at snapshot {options.at}" if options.at else ""
-    _tell(options, made, path, f"a copy of {output.shown(options.source)}{at}")
+    _print_result(options, made, path, f"a copy of {output.shown(options.source)}{at}")
     if fs.core.caller.uid and (owner := (await fs.stat(path)).uid) != fs.core.caller.uid:
         text = f"the copy belongs to uid {owner}, as its source does, so you can change only what"
         output.warn(f"{text} you could change there", "for a copy of your own: nokv cp -r")
 
 
-def _tell(options: argparse.Namespace, made: ViewMade, path: str, what: str) -> None:
+def _print_result(options: argparse.Namespace, made: ViewMade, path: str, what: str) -> None:
     if options.json:
         fields = {"view": made.view, "inode": made.inode, "version": made.created}
         output.line(output.named("path", path) | fields)
@@ -161,7 +161,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
         made = await fs.workspaces.create(path, int(mode))
         if options.mode is not None:
             await complete_mode(fs, path, int(mode))
-        _tell(options, made, path, "an empty workspace")
+        _print_result(options, made, path, "an empty workspace")
         return 0
     if options.mode is not None:
         raise UsageError(
@@ -175,7 +175,7 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 
 async def _convert(fs: AsyncClient, options: argparse.Namespace) -> int:
-    _tell(options, await fs.workspaces.convert(options.path), options.path, "a workspace")
+    _print_result(options, await fs.workspaces.convert(options.path), options.path, "a workspace")
     return 0
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def add_export(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv export`."""
-    parser.epilog = "A further run sends only what differs. It never replaces other objects."
+    parser.epilog = "A repeated export sends only changes. It replaces only objects that it wrote."
     add_path(parser, "path", READ.but(matches=False, follows=True), "the directory")
     parser.add_argument("url", metavar="URL", help="the target, as s3://BUCKET/PREFIX")
     add_at(parser)
@@ -33,7 +33,11 @@ def add_export(parser: argparse.ArgumentParser) -> None:
         ("--endpoint", "URL", "the server, or `aws` (default: that of the profile or the volume)"),
         ("--region", "REGION", "the bucket's region, if its server does not name it"),
         ("--profile", "NAME", "the AWS profile with the credentials for the target"),
-        ("--kms-key", "KEY", "the KMS key for the objects (default: in its bucket, the volume's)"),
+        (
+            "--kms-key",
+            "KEY",
+            "the KMS key for the objects (default: the volume's key, if the bucket is the same)",
+        ),
     ):
         parser.add_argument(flag, default="", metavar=metavar, help=text)
     set_command(parser, with_client(_export))

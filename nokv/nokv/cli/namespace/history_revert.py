@@ -22,7 +22,7 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The columns are the generation, its time and size, the file's owner, the session that"
         " wrote it, and what keeps it. If the time of its publish is not known, the line has the"
-        " file's mtime instead, says so, and lacks the session. What only nokv cite keeps is not"
+        " file's mtime instead, says so, and lacks the session. A copy made by nokv cite is not"
         " listed: read it with nokv cat CITATION."
     )
     add_path(parser, "path", READ.but(follows=True), "a regular file")

@@ -34,7 +34,7 @@ def add_import(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv import`."""
     parser.epilog = (
         "It reads only the listing; files are read from the bucket when they are used, and NoKV"
-        " never changes it. The first import from a prefix needs the cluster's token."
+        " never changes it. The first import from a prefix needs the admin secret."
     )
     parser.add_argument("url", metavar="URL", help="s3://BUCKET/PREFIX")
     add_path(parser, "path", CREATE, "a new directory; with --refresh or --copy, an imported one")
@@ -75,7 +75,7 @@ class _NeedsOperator(Exception):
 
 
 def _run(options: argparse.Namespace) -> int:
-    """Look for the cluster's token only if it is needed, because compute nodes do not have it."""
+    """Look for the admin secret only if it is needed, because compute nodes do not have it."""
     if not options.refresh and (options.ours or options.theirs or options.replace):
         raise UsageError("--ours, --theirs and --replace need --refresh")
     try:

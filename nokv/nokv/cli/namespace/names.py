@@ -43,7 +43,7 @@ def add_mkdir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--shard", type=int, default=0, metavar="NUMBER",
         help="place the directories and all that will be below on this shard (nokv shard list);"
-        " needs the cluster's token",
+        " needs the admin secret",
     )  # fmt: skip
     add_cluster(parser)
     add_config(parser)
@@ -78,7 +78,7 @@ def add_rmdir(parser: argparse.ArgumentParser) -> None:
     add_path(parser, "paths", CHANGE, "an empty directory to remove", "+")
     add_flag(
         parser, "--shard",
-        "remove directories that are placed on a shard; needs the cluster's token",
+        "remove directories that are placed on a shard; needs the admin secret",
     )  # fmt: skip
     add_cluster(parser)
     add_config(parser)

@@ -16,7 +16,7 @@ from nokv.cli.arguments import add_flag, filled, set_command
 from nokv.cli.connection import explaining_links, with_client
 from nokv.cli.mount_paths import awaiting_if_relative
 from nokv.cli.namespace.outcomes import note_links_out
-from nokv.cli.namespace.trash import replaced_fields, tell_replaced
+from nokv.cli.namespace.trash import print_replaced, replaced_fields
 from nokv.cli.paths import CREATE, add_path
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
 
@@ -40,7 +40,7 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_flag(
         how, "--merge",
-        "add to an existing directory, and overwrite files of the same names for good; fails"
+        "add to an existing directory, and overwrite files of the same names permanently; fails"
         " if the change does not fit into one log entry",
     )  # fmt: skip
     add_flag(parser, "--no-trash", "with --replace: delete the old contents immediately")
@@ -96,7 +96,7 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
         f"{output.plural(len(published.files), 'file')}, {output.size(n_bytes)} in {took_s:.1f} s"
     )
     if published.replaced is not None:
-        tell_replaced(options, published.replaced)
+        print_replaced(options, published.replaced)
     elif options.no_trash and count:  # below state format 2
         print(f"replaced {output.plural(count, 'entry', 'entries')}, deleted permanently")
     return 0
@@ -144,7 +144,7 @@ def _hint(options: argparse.Namespace, count: int) -> str:
     if not count:
         return f"{inside}the directory is empty: use --replace"
     entries = output.plural(count, "entry", "entries")
-    merge = "--merge overwrites those of the same names for good"
+    merge = "--merge overwrites those of the same names permanently"
     return f"{inside}--replace moves the {entries} to the trash, {merge}"
 
 

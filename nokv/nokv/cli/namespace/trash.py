@@ -137,7 +137,7 @@ async def _restore(fs: AsyncClient, options: argparse.Namespace) -> int:
             f"restored {where}, removed at {output.moment(row.trashed_wall_ns)}: {_contents(row)}"
         )
         if replaced is not None:
-            tell_replaced(options, replaced)
+            print_replaced(options, replaced)
 
     return await each(names, one)
 
@@ -149,7 +149,7 @@ async def _lstat(fs: AsyncClient, path: str) -> Attr | None:
         return None
 
 
-def tell_replaced(options: argparse.Namespace, replaced: Replaced) -> None:
+def print_replaced(options: argparse.Namespace, replaced: Replaced) -> None:
     """Print what happened to replaced contents, and the command that restores them."""
     from nokv.client.shell.trash import id_text
 

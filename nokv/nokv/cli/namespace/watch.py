@@ -58,10 +58,10 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
     watch = fs.watch(options.path, recursive=options.recursive, since=options.since, types=types)
     show = _show_json if options.json else _show
     left = options.count
-    told = options.since
+    reported = options.since
     try:
         async with watch:
-            told = watch.cursor
+            reported = watch.cursor
             if options.recursive:
                 await warn_of_placed(fs, options.path, "the watch", "watch")
             while True:
@@ -69,17 +69,17 @@ async def _watch(fs: AsyncClient, options: argparse.Namespace) -> int:
                 changes = [one for one in changes if not options.by or one.by in options.by]
                 for change in changes:
                     show(change)
-                    told = change.cursor
-                if not changes and options.bookmarks and options.json and watch.cursor != told:
+                    reported = change.cursor
+                if not changes and options.bookmarks and options.json and watch.cursor != reported:
                     output.line({"type": "bookmark", "cursor": watch.cursor})
-                told = watch.cursor
+                reported = watch.cursor
                 sys.stdout.flush()
                 left -= len(changes)
                 if options.count and left <= 0:
                     return 0
     except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
-        if told is not None:
-            print(f"nokv: to continue: --since {told}", file=sys.stderr)
+        if reported is not None:
+            print(f"nokv: to continue: --since {reported}", file=sys.stderr)
         raise
 
 

@@ -57,12 +57,12 @@ _OF_ONE_FILE: Final = (
 
 
 class Copied(NamedTuple):
-    """What a copy of imported files has stored, or a dry run would store."""
+    """The result of `fs.sources.copy`, or of its dry run."""
 
     files: int
     bytes: int
     failed: int
-    """Files and directories that remain foreign because of an error."""
+    """Files and directories that were not copied because of an error."""
     urls: tuple[str, ...] = ()
     """The sources in which these files had bytes."""
     still_foreign: tuple[Use, ...] = ()
@@ -81,7 +81,7 @@ class Copier:
     """Copies one file, or what lies below one directory.
 
     Args:
-        on_error: receives the error of each file that remains foreign, with its `filename`.
+        on_error: receives the error of each file that was not copied, with its `filename`.
             None: `run` raises the first one at its end.
         on_bytes: receives the bytes that are finished, also those of files that are the volume's.
     """

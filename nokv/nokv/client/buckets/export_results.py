@@ -1,4 +1,4 @@
-"""What an export reports."""
+"""The results of an export."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ ExportState = Literal["written", "unchanged", "deleted", "skipped", "failed"]
 
 
 class Exported(NamedTuple):
-    """What an export did with one file, directory or object."""
+    """The outcome of an export for one file, directory or object."""
 
     key: str
-    """Relative to the prefix, and to the exported directory. That of a directory ends with `/`."""
+    """Relative to the prefix, and to the exported directory. A directory's key ends with `/`."""
     state: ExportState
     """`written`, `unchanged` or `deleted`; `skipped`: a bucket cannot hold it, or the object is not
     the export's to delete; `failed`: the target lacks data, or retains an old object."""

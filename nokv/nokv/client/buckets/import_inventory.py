@@ -1,4 +1,4 @@
-"""What a bucket lists and what was imported before, in a temporary database.
+"""A bucket's listing and the previously imported one, in a temporary database.
 
 So the order of the listing does not matter. Every method may block.
 """

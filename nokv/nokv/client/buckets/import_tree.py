@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 
 class Totals(NamedTuple):
-    """What a bucket lists."""
+    """The totals of a bucket's listing."""
 
     files: int
     bytes: int

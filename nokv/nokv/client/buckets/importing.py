@@ -45,7 +45,7 @@ from nokv.wire.codec import checked, expect
 
 
 class Imported(NamedTuple):
-    """What an import has made, or a dry run would make."""
+    """The result of an import, or of its dry run."""
 
     source: Source
     files: int
@@ -56,7 +56,7 @@ class Imported(NamedTuple):
 
 
 class Refreshed(NamedTuple):
-    """What a refresh has changed, or a dry run would change."""
+    """The result of a refresh, or of its dry run."""
 
     source: Source
     merge: MergeResult

@@ -62,7 +62,7 @@ async def locate(core: Core, url: str, endpoint: str, region: str, profile: str)
     if "@" in endpoint:
         message = "an endpoint must not contain a user or a password"
         raise InvalidArgument(message, hint="keep credentials in an AWS profile")
-    check_location(bucket, endpoint, is_foreign=True)
+    check_location(bucket, endpoint, is_external=True)
     return Source(endpoint.rstrip("/"), bucket, prefix, region, profile)
 
 

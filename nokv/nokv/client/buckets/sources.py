@@ -90,7 +90,7 @@ class Sources(Part):
 
         Args:
             url: `s3://BUCKET/PREFIX`.
-            path: a free path. Missing parents are created.
+            path: a path that does not exist yet. Missing parents are created.
             endpoint, region, profile, anonymous: as for `add`.
             skip_invalid: leave out the objects that cannot be files, instead of failing.
             dry_run: only list the objects.
@@ -148,7 +148,7 @@ class Sources(Part):
             dry_run: only find the changes and conflicts.
 
         Raises:
-            InvalidArgument: it is no imported directory, or an object cannot be imported.
+            InvalidArgument: the directory was not imported, or an object cannot be imported.
             MergeConflict: a file has changed on both sides.
             ResultTooLarge: the refresh needs `replace`.
         """
@@ -245,19 +245,20 @@ class Sources(Part):
         profile: str = "",
         anonymous: bool = False,
     ) -> Source:
-        """Add a source, or change how it is read. This needs a client with the cluster's token.
+        """Add a source, or change how it is read. This needs a client with the admin secret.
 
         Afterwards, other clients can import from it. No credentials are stored.
 
         Args:
             url: `s3://BUCKET/PREFIX`.
-            endpoint: URL of the server, or `aws`; empty: that of the profile, or of the volume.
+            endpoint: URL of the server, or `aws`; empty: the profile's endpoint, or else the
+                volume's.
             region: the bucket's region; empty: ask the server.
             profile: the AWS profile that each reader looks up; empty: its usual credentials.
             anonymous: do not sign requests. This is also tried if the credentials are refused.
 
         Raises:
-            Forbidden: the client lacks the cluster's token.
+            Forbidden: the client lacks the admin secret.
             InvalidArgument: the prefix overlaps that of the volume.
             NotFound: no object lies below the prefix.
             ObjectStoreError: the bucket cannot be listed.
@@ -268,9 +269,9 @@ class Sources(Part):
         return source
 
     async def remove(self, url: str, *, endpoint: str = "") -> None:
-        """Remove a source whose objects no file needs, also not through another source.
+        """Remove a source if no file needs its objects, even through an overlapping source.
 
-        This needs a client with the cluster's token. It reads the maps of all files and snapshots.
+        This needs a client with the admin secret. It reads the maps of all files and snapshots.
         It deletes the snapshots that the imports began with, and does not touch the bucket.
 
         Args:
@@ -316,7 +317,7 @@ class Sources(Part):
         try:
             await self._do_in(0, AddSource(source))
         except Forbidden:
-            message = f"adding the source {source.url} needs the cluster's token"
+            message = f"adding the source {source.url} needs the admin secret"
             raise Forbidden(
                 message,
                 hint=f"add --config NODE.toml; or an operator runs: nokv source add {source.url}",

@@ -166,12 +166,12 @@ async def query_version(core: Core, options: Options, read: Read) -> tuple[int, 
         return await query_version(core, options, read)
     session = core.session_now
     if session is not None:
-        session.floors.note(reply.version)
+        session.read_versions.note(reply.version)
     return reply.version, reply.value
 
 
 async def with_placed(core: Core, options: Options, value: T) -> T:
-    """Return attributes or a listing with what the shards of placed directories say of them.
+    """Return attributes or a listing with what the shards of placed directories report.
 
     If a shard does not answer soon, the rest of a listing is worth more. Answers of further shards
     have no placed directories, so they do not need shard 0.
@@ -211,7 +211,7 @@ async def with_placed(core: Core, options: Options, value: T) -> T:
 async def count_volume(core: Core, options: Options, *, usage: bool) -> StatFsReply:
     """Return the inodes and bytes of all shards, or with `usage`, those of all names below `/`.
 
-    If a shard does not answer soon, its last known numbers count.
+    If a shard does not answer soon, its last known numbers are used.
     """
     known = core.shards.counts
 

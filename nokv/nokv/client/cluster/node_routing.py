@@ -58,7 +58,7 @@ from nokv.wire.tls import CLIENT_HINT, NO_TLS_HINT, PLAIN_HINT
 
 log = logging.getLogger("nokv.client")
 waiting_log = logging.getLogger("nokv.client.waiting")
-"""Says what a client waits for. The command line shows it at a terminal."""
+"""Logs what a client waits for. The command line shows it at a terminal."""
 
 CONNECT_TIMEOUT_S: Final = 2.0
 PROBE_TIMEOUT_S: Final = 1.0
@@ -135,7 +135,7 @@ class Router:
         rng: random numbers for pauses and the order of nodes.
         tls: for all connections; None: unencrypted.
         renew_tls: reads the files of `tls` again, after a connection could not be opened.
-        token: the secret of a token, or the cluster's token; empty: neither.
+        token: an access token, or the admin secret; empty: neither.
         shard: the number of the shard.
     """
 
@@ -160,7 +160,7 @@ class Router:
         self.format = 1
         """The newest state format that a node reported. A cluster's format never decreases."""
         self.sharded = False
-        """Whether the volume had further shards when a node last told."""
+        """Whether the volume had further shards in a node's last answer."""
         self.root: tuple[bytes, ...] = ()
         """The directory to which commands and reads are confined; empty: the whole namespace."""
         self.caller: Caller | None = None
@@ -807,8 +807,8 @@ class Router:
 
 def _no_answer(reasons: Mapping[str, str]) -> Unavailable:
     """Return the error for a read that no node answered, with each node's reason."""
-    told = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-    return Unavailable(f"no node answered the read in time: {told or 'no node is connected'}")
+    details = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
+    return Unavailable(f"no node answered the read in time: {details or 'no node is connected'}")
 
 
 def _forget(node: Node, task: asyncio.Task[RpcConnection]) -> None:

@@ -1,7 +1,7 @@
 """The object store of a client with a token, which has no keys.
 
-A node's signer answers each request with a signed address, or carries the bytes itself. Whatever
-fails at an address is left to the node too, which then knows the reason.
+A node's signer answers each request with a presigned URL, or proxies the bytes itself. If a request
+to a presigned URL fails, the node repeats it and reports the reason.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("nokv.client")
 
-CARRY_S: Final = 30.0
+PROXY_S: Final = 30.0
 """Deadline of a request for which the node uses the store."""
 WATCH_S: Final = 0.5
 """How often the client checks that its signer's node still answers."""
@@ -63,11 +63,11 @@ SILENT_S: Final = 10.0
 FAILURES_MAX: Final = 4
 """A signer is left after its store has failed so often in a row: another node may reach it."""
 MARK_S: Final = 4.0
-"""Deadline of the check that addresses lead to the volume's store."""
+"""Deadline of the check that presigned URLs lead to the volume's store."""
 RECHECK_S: Final = 5.0
-"""While the node carries the bytes, that check is repeated this often."""
+"""While the node proxies the bytes, that check is repeated this often."""
 UNREACHED_S: Final = 60.0
-"""How long the node carries the bytes of a source whose host has not answered this client."""
+"""How long the node proxies the bytes of a source whose host has not answered this client."""
 
 _BUSY: Final = frozenset({408, 409, 429, 503})
 
@@ -149,7 +149,7 @@ class SignerLink:
         if self._node.live is None:
             connection.abort()
         elif time.monotonic() - self._heard_s > self._silent_s:
-            self._silent_s = min(2 * self._silent_s, CARRY_S)  # the line may be slow
+            self._silent_s = min(2 * self._silent_s, PROXY_S)  # the line may be slow
             connection.abort()
         else:
             self._watching = asyncio.get_running_loop().call_later(WATCH_S, self._watch)
@@ -167,19 +167,19 @@ class SignedStore:
         self._http: HttpClient | None = None
         self._signs_puts = False
         self._is_direct = False
-        """Whether signed addresses have led to the volume's store."""
+        """Whether presigned URLes have led to the volume's store."""
         self._check_due_s = 0.0
         self._unreached: dict[int, float] = {}
         self._checking: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Find out whether this client can use signed addresses.
+        """Find out whether this client can use presigned URLes.
 
         Raises:
             ObjectStoreError: the node cannot use the store.
         """
         self._check_due_s = time.monotonic() + RECHECK_S
-        reply = expect(await self._link.call(OpenStore(), CARRY_S), StoreReply)
+        reply = expect(await self._link.call(OpenStore(), PROXY_S), StoreReply)
         mark, volume = reply.mark, self._router.volume
         if mark is None or volume is None:
             return
@@ -190,7 +190,7 @@ class SignedStore:
             async with asyncio.timeout(MARK_S):
                 answer = await self._http.send("GET", mark.url, mark.headers)
         except (OSError, ValueError) as error:
-            log.info("the nodes carry the bytes, because the store does not answer: %r", error)
+            log.info("the nodes proxy the bytes, because the store does not answer: %r", error)
         else:
             # From here, the endpoint may be another server, which would accept uploads too.
             self._is_direct = answer.status == 200 and volume.volume.encode() in bytes(answer.body)
@@ -204,14 +204,14 @@ class SignedStore:
         assert isinstance(found, StoredObject)
         tickets = tuple(one for one in part.tickets if -one.length < one.offset - offset < length)
         request = self._router.shard, found, offset, length, tickets
-        is_carried = part.is_masked or not self._may_go_direct()
-        timeout_s = CARRY_S if is_carried else READ_ATTEMPT_S
-        reply = await self._ask(GetObject(*request, is_carried), timeout_s)
+        is_proxied = part.is_masked or not self._may_go_direct()
+        timeout_s = PROXY_S if is_proxied else READ_ATTEMPT_S
+        reply = await self._ask(GetObject(*request, is_proxied), timeout_s)
         if reply.url:
             answer = await self._send("GET", name, reply)
             if answer and answer.is_range_of(found.length):
                 return answer.body
-            reply = await self._ask(GetObject(*request, is_carried=True), CARRY_S)
+            reply = await self._ask(GetObject(*request, is_proxied=True), PROXY_S)
             self._is_direct = False
         if part.is_masked and sums_of(reply.data) != reply.sums:
             raise ObjectCorrupt(f"get {name}: the bytes changed on their way from the node")
@@ -224,7 +224,7 @@ class SignedStore:
         is_direct = self._may_go_direct() and time.monotonic() > self._unreached.get(
             found.source, 0
         )
-        reply = await self._ask(GetForeign(*request, not is_direct), CARRY_S)
+        reply = await self._ask(GetForeign(*request, not is_direct), PROXY_S)
         if reply.url:
             answer = await self._send("GET", found.key, reply)
             if answer is None:
@@ -233,7 +233,7 @@ class SignedStore:
                 f'"{found.etag}"'
             ):
                 return answer.body
-            reply = await self._ask(GetForeign(*request, is_carried=True), CARRY_S)
+            reply = await self._ask(GetForeign(*request, is_proxied=True), PROXY_S)
         if sums_of(reply.data) != reply.sums:
             raise ObjectCorrupt(f"get {found.key}: the bytes changed on their way from the node")
         return reply.data
@@ -250,7 +250,7 @@ class SignedStore:
             answer = await self._send("PUT", name, reply, data)
             if answer is not None and answer.status in (200, 412):
                 return
-        await self._ask(PutObject(name, len(data), bytes(data)), CARRY_S)
+        await self._ask(PutObject(name, len(data), bytes(data)), PROXY_S)
         if reply is not None:
             self._is_direct = False
 
@@ -279,7 +279,7 @@ class SignedStore:
         return answer
 
     def _may_go_direct(self) -> bool:
-        """Return whether to ask for an address. If not, check again in the background."""
+        """Return whether to ask for a presigned URL. If not, check again in the background."""
         is_idle = self._checking is None or self._checking.done()
         if not self._is_direct and is_idle and time.monotonic() >= self._check_due_s:
             self._checking = asyncio.create_task(self.open())

@@ -1,7 +1,7 @@
 """The versions that a session still reads, which protect their bodies from the collector.
 
-The session reports its floor, the oldest version that it still reads. The collector retains all
-bodies that were current at the floor or later.
+The session reports its oldest read version, which the formats call `floor`. The collector retains
+all bodies that were current at that version or later.
 
 - A read in progress holds the newest version known when it began.
 - An open file holds the version at which it was opened.
@@ -44,7 +44,7 @@ class Hold:
         """A lease that can replace this hold, of the same version; None until one exists."""
 
 
-class Floors:
+class ReadVersions:
     """The holds of one session.
 
     Args:

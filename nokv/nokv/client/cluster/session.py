@@ -22,7 +22,7 @@ from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import AGAIN, CommandStream
 from nokv.client.cluster.lock_waits import LockWaits
 from nokv.client.cluster.node_routing import Router, backoff_s
-from nokv.client.cluster.read_versions import Floors
+from nokv.client.cluster.read_versions import ReadVersions
 from nokv.client.cluster.upload_numbers import UploadNumbers
 from nokv.errors import (
     DeadlineExceeded,
@@ -75,7 +75,7 @@ class Session:
         self.shard: Final = router.shard
         self.ttl_ns: Final = opened.ttl_ns
         self.stream: Final = CommandStream(router, opened.session, caller, rng)
-        self.floors: Final = Floors(opened.floor, opened.ttl_ns // 2)
+        self.read_versions: Final = ReadVersions(opened.floor, opened.ttl_ns // 2)
         self.uploads: Final = UploadNumbers(self._lease_uploads)
         self.lock_waits: Final = LockWaits(router, opened.session, caller, lambda: self.valid, rng)
         self.staging: Final = asyncio.Semaphore(STAGES_MAX)
@@ -184,7 +184,11 @@ class Session:
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ns / 1e9 / RENEWALS_PER_TTL
         while self.valid:
-            pause_s = min(interval_s, LEASE_POLL_S) if self.floors.waiting_for_lease else interval_s
+            pause_s = (
+                min(interval_s, LEASE_POLL_S)
+                if self.read_versions.waiting_for_lease
+                else interval_s
+            )
             try:
                 async with asyncio.timeout(pause_s):
                     await self._renewed.wait()
@@ -214,7 +218,7 @@ class Session:
         """
         sent_ns = self._clock_ns()
         self._frame += 1
-        floor, leases = self.floors.marks(self._frame, sent_ns)
+        floor, leases = self.read_versions.marks(self._frame, sent_ns)
         marks = Marks(self.id, self._frame, floor, self.uploads.watermark, leases)
         reply = await self._router.call_leader(Renew(marks), timeout_s)
         if not isinstance(reply, RenewReply):
@@ -222,8 +226,8 @@ class Session:
             raise Unavailable(message)
         until_ns = sent_ns + min(reply.ttl_ns, self.ttl_ns) - self._margin_ns
         self._valid_until_ns = max(self._valid_until_ns, until_ns)
-        self.floors.note(reply.version)
-        self.floors.applied(reply.marks_number)
+        self.read_versions.note(reply.version)
+        self.read_versions.applied(reply.marks_number)
 
     async def close(self, timeout_s: float = 2.0) -> None:
         """Wait for open outcomes, then end the session in the cluster. Faults raise no error."""

@@ -1,7 +1,7 @@
 """Find the shard that serves a path (docs/reference/rules.md: Shards).
 
 A directory can be placed on another shard. Shard 0 has its entry, and refuses every address that
-leads through it. The client then asks where the address goes on, and remembers the answer for a
+leads through it. The client then asks where the address continues, and remembers the answer for a
 second. So nothing is asked as long as no address leaves shard 0.
 """
 
@@ -128,7 +128,7 @@ class Shards:
         self._located: dict[tuple[At, Caller], Way] = {}
         """Where whole addresses led, as of the oldest answer used; without one, until a new way."""
         self._forgotten_ns = -inf
-        """What was asked before this time must be asked again."""
+        """Routes that were requested before this time are outdated."""
         self.counts: dict[tuple[int, StatFs | GetUsage], StatFsReply] = {}
         """The last known numbers of inodes and bytes in each shard."""
         self._placed: dict[int, Placed] = {}
@@ -232,7 +232,7 @@ class Shards:
             except NotFound:
                 pass
             except NokvError as error:
-                errors.append(self.told(number, error))
+                errors.append(self.with_full_paths(number, error))
             return None
 
         await self.placed()
@@ -318,7 +318,7 @@ class Shards:
             except NokvError as error:
                 if not core.shard:
                     raise
-                raise self.told(core.shard, error) from error.__cause__
+                raise self.with_full_paths(core.shard, error) from error.__cause__
         raise _lost()
 
     def knows_no_way(self, about: object) -> bool:
@@ -439,7 +439,7 @@ class Shards:
         self._ways[start] = Way(routed.shard, routed.at, asked_ns)
         return start
 
-    def told(self, shard: int, error: NokvError) -> NokvError:
+    def with_full_paths(self, shard: int, error: NokvError) -> NokvError:
         """Return an error of another shard with the paths that programs use."""
         moved = {}
         for start, way in self._ways.items():

@@ -1,4 +1,4 @@
-"""Lets a client go on with the next token of its file, and warns before its token ends.
+"""Switches a client to the renewed token in its file, and warns before a token expires.
 
 The new token becomes an heir of the first one, as which the client still acts. So its sessions,
 locks, uploads and tickets remain valid, and only its connections change.
@@ -43,7 +43,7 @@ WARN_PARTS: Final = 5
 async def greeted(
     router: Router, credential: Credential, timeout_s: float
 ) -> AsyncIterator[Router]:
-    """Yield new connections to shard 0. Only a hello tells the present end of a token."""
+    """Yield new connections to shard 0. Only a hello reports when a token expires."""
     made = router.beside(0)
     made.credential = credential
     try:

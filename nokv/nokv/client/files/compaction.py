@@ -2,7 +2,8 @@
 
 Each small write copies the record of its chunk, which contains the extents and the inline bytes. So
 the client keeps records small: after a write whose result shows a crowded chunk, it stores a part
-of the chunk again as one object, in the background (`tidy`). Other writes may run meanwhile.
+of the chunk again as one object, in the background (`compact_later`). Other writes may run
+meanwhile.
 
 A record can still become full, for example with many small ranges between holes, or under state
 format 1. Then the cluster refuses a write (ResultTooLarge). The client fills the holes: it reads
@@ -75,7 +76,7 @@ async def propose_part(core: Core, options: Options, upload: BodyUpload, op: Pub
     async def send() -> Result:
         result = await upload.publish(op)
         if isinstance(result.value, Published):
-            tidy(core, options, result.value, *_written(op, result.value))
+            compact_later(core, options, result.value, *_written(op, result.value))
         return result
 
     result = await send()
@@ -84,7 +85,7 @@ async def propose_part(core: Core, options: Options, upload: BodyUpload, op: Pub
     async with core.refused_writes:
         for _ in range(TRIES - 1):
             try:
-                if not await _fold_for(core, options, upload, op):
+                if not await _compact_for(core, options, upload, op):
                     break
             except PermissionDenied:  # the caller may write the file but not read it
                 break
@@ -122,7 +123,7 @@ def _written(op: Publish, done: Published) -> tuple[int, int]:
     return op.chunks[0].index * CHUNK_BYTES if op.chunks else op.size, op.size
 
 
-def tidy(core: Core, options: Options, done: Published, start: int, end: int) -> None:
+def compact_later(core: Core, options: Options, done: Published, start: int, end: int) -> None:
     """Compact the chunks of a successful write of bytes `start` to `end`, if one is crowded.
 
     This happens in the background. Each file is compacted by one task at a time. If it fails, a
@@ -205,15 +206,15 @@ async def store_again(
         return await upload.publish(op)
 
 
-async def _fold_for(core: Core, options: Options, upload: BodyUpload, op: Publish) -> bool:
-    """Compact the first crowded chunk that the write touches. Return as `fold` does."""
+async def _compact_for(core: Core, options: Options, upload: BodyUpload, op: Publish) -> bool:
+    """Compact the first crowded chunk that the write touches. Return as `compact_range` does."""
     attr = (await query(core, options, GetAttr(op.parent), AttrReply)).attr
     assert upload.body is not None
     end = op.size + (attr.size if op.publish_mode == PublishMode.APPEND else 0)
-    return await fold(core, options, attr, end - upload.body.length, end)
+    return await compact_range(core, options, attr, end - upload.body.length, end)
 
 
-async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -> bool:
+async def compact_range(core: Core, options: Options, attr: Attr, start: int, end: int) -> bool:
     """Compact the first crowded chunk of a file among those of bytes `start` to `end`.
 
     Return whether the refused write may succeed then: False if the cluster refused to compact. If
@@ -225,7 +226,7 @@ async def fold(core: Core, options: Options, attr: Attr, start: int, end: int) -
     view = await fetch_map(core, options, handle, first * CHUNK_BYTES, n_bytes)
     for index, chunk in sorted(view.chunks.items()):
         if _is_crowded(chunk):
-            return await _fold(core, options, handle, view.attr.generation, index, chunk)
+            return await _compact_chunk(core, options, handle, view.attr.generation, index, chunk)
     return True
 
 
@@ -237,7 +238,7 @@ def _is_crowded(chunk: StoredChunk) -> bool:
     return len(chunk.extents) > CROWDED_EXTENTS or _inline_bytes(chunk) > CROWDED_INLINE_BYTES
 
 
-async def _fold(
+async def _compact_chunk(
     core: Core, options: Options, handle: At, generation: int, index: int, chunk: StoredChunk
 ) -> bool:
     """Rewrite a chunk from its first small extent on. Return False if the cluster refused it."""

@@ -29,7 +29,7 @@ Progress = Callable[[int], None]
 """Called with the size of each piece that was written."""
 
 PAGE: Final = bytes(4096)
-"""What a file system can leave out as a hole."""
+"""The unit that a file system can leave out as a hole."""
 
 READER_POLL_S: Final = 0.05
 """How often a download looks for the reader of its FIFO. An open(2) that waits cannot be ended."""

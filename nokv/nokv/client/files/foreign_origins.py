@@ -28,7 +28,7 @@ class Origin(NamedTuple):
     version: str
     """Empty if the bucket keeps no versions."""
     bytes: int
-    """Those of the file that it holds."""
+    """The number of the file's bytes that this object holds."""
 
 
 async def origins_of(core: Core, options: Options, attr: Attr) -> tuple[Origin, ...]:

@@ -109,8 +109,8 @@ class AsyncLock:
     async def acquire(self) -> None:
         """Wait for the lock.
 
-        Each lock is an owner of its own, so no deadlock is detected. Take several locks in a fixed
-        order, or with a timeout.
+        Each lock object counts as a separate owner, so no deadlock is detected. Take several locks
+        in a fixed order, or with a timeout.
 
         Raises:
             InvalidArgument: this object holds the lock, or already waits for it.

@@ -1,7 +1,7 @@
 """Reading file contents: verified bytes of one generation.
 
 A read first gets the file's map, then the objects that the map names. Meanwhile the collector must
-not delete them. The session's floor (see `floors`), a lease or a pin prevents that; a client
+not delete them. The session's oldest read version, a lease or a pin prevents that; a client
 without a session only has the collector's grace period. If an object is missing, the read checks
 the file again. If the file was replaced, the read starts over; otherwise the object is really
 missing.
@@ -131,10 +131,10 @@ async def read_at(
     missing: tuple[NokvError, BodyView] | None = None
     for _ in range(TRIES):
         session = core.session_now if core.session_now and core.session_now.valid else None
-        hold = session.floors.begin(session.now_ns()) if session is not None else None
+        hold = session.read_versions.begin(session.now_ns()) if session is not None else None
         try:
             view = await fetch_map(core, options, at, offset, min(wanted, READ_BYTES_MAX + 1))
-            kept = session is None or hold is None or session.floors.move(hold, view.version)
+            kept = session is None or hold is None or session.read_versions.move(hold, view.version)
             if not kept:
                 options = options._replace(consistency=Consistency.LINEARIZABLE)
                 continue
@@ -151,7 +151,7 @@ async def read_at(
                 raise
         finally:
             if hold is not None and session is not None:
-                session.floors.end(hold)
+                session.read_versions.end(hold)
     message = "the file was repeatedly replaced while it was read"
     raise Stale(message, hint=Remedy.READ_PINNED)
 
@@ -222,15 +222,15 @@ class OpenBody:
     def take(self, view: BodyView) -> bool:
         """Take over the map or its first part. Return False if its objects are not retained."""
         session, attr = self._session, view.attr
-        if not session.floors.move(self._hold, view.version):
+        if not session.read_versions.move(self._hold, view.version):
             return False
         self.attr, self.version, self._chunks = attr, view.version, view.chunks
         self._whole = not attr.body or attr.size <= EAGER_CHUNKS * CHUNK_BYTES
         self.is_inline = self._whole and all(one.is_inline for one in self._chunks.values())
         if self.is_inline:
-            session.floors.end(self._hold)
+            session.read_versions.end(self._hold)
         else:
-            session.floors.want_lease(self._hold, attr.view, attr.inode, attr.body)
+            session.read_versions.want_lease(self._hold, attr.view, attr.inode, attr.body)
         return True
 
     @property
@@ -267,7 +267,7 @@ class OpenBody:
 
     def _let_go(self) -> None:
         if self._closed and not self._reads:
-            self._session.floors.end(self._hold)
+            self._session.read_versions.end(self._hold)
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[None]:
@@ -330,7 +330,9 @@ class OpenBody:
     def _lease(self) -> tuple[int, int, int]:
         """Return (session, body, version) of the lease that retains this body, or zeros."""
         lease = self._hold.lease
-        if self._options.at_version != PRESENT or not self._session.floors.leased(self._hold):
+        if self._options.at_version != PRESENT or not self._session.read_versions.leased(
+            self._hold
+        ):
             return 0, 0, 0
         assert lease is not None
         return self._session.id, lease.body, lease.version
@@ -443,12 +445,12 @@ async def open_body(core: Core, options: Options, at: At) -> OpenBody:
         NokvError: the errors of reading the map and of opening a session.
     """
     session = await core.session(options.deadline_s)
-    hold = session.floors.begin(session.now_ns())
+    hold = session.read_versions.begin(session.now_ns())
     body = OpenBody(core, options, session, hold)
     try:
         await body.begin(at)
     except BaseException:
-        session.floors.end(hold)
+        session.read_versions.end(hold)
         raise
     return body
 
@@ -462,8 +464,8 @@ def open_known(core: Core, options: Options, view: BodyView) -> OpenBody | None:
     session = core.session_now
     if session is None or not session.valid:
         return None
-    body = OpenBody(core, options, session, session.floors.begin(session.now_ns()))
-    is_taken = body.take(view._replace(version=max(view.version, session.floors.seen)))
+    body = OpenBody(core, options, session, session.read_versions.begin(session.now_ns()))
+    is_taken = body.take(view._replace(version=max(view.version, session.read_versions.seen)))
     assert is_taken, "the floor is above the newest known version"
     return body
 
@@ -481,7 +483,7 @@ async def look_up(
     session = core.session_now
     if not request.map_bytes or session is None or not session.valid:
         return await query(core, asking, request, AttrReply), None
-    hold = session.floors.begin(session.now_ns())
+    hold = session.read_versions.begin(session.now_ns())
     try:
         version, value = await query_version(core, asking, request)
         reply = expect(value, AttrReply)
@@ -491,7 +493,7 @@ async def look_up(
             if body.take(BodyView(version, reply.attr, chunks)):
                 return reply, body
     except BaseException:
-        session.floors.end(hold)
+        session.read_versions.end(hold)
         raise
-    session.floors.end(hold)
+    session.read_versions.end(hold)
     return reply, None

@@ -1,4 +1,4 @@
-"""What a publish uploads: single files, and packs of small ones that become one object."""
+"""The uploads of a publish: single files, and packs of small ones that become one object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Moves where a rename can't: to another shard, or of a directory to another view.
+"""Move by copying and removing: to another shard, or a directory to another view.
 
 Within a shard, `move_tree` does it in one change if the cluster is new enough. Any other move
 locks an empty file beside its target, the claim. The claim's version is the move's mark,
@@ -73,7 +73,7 @@ async def move(
     with suppress(CrossesShard, CrossesView):
         await fs.rename(source, target, replace=replace)
         return True
-    if into and await tidy_move(fs, source, into):
+    if into and await clean_up_move(fs, source, into):
         message = f"an interrupted move has already copied {source} to {into}"
         raise AlreadyExists(message, hint="compare the two, and remove one of them")
     await move_data(fs, source, target, replace=replace)
@@ -83,8 +83,8 @@ async def move(
 async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool) -> None:
     """Move a file, link or directory to where a rename cannot move it.
 
-    The copy gets its name when it is complete, and then the original goes. If anything fails, the
-    original remains.
+    The copy gets its name when it is complete, and then the original is removed. If anything fails,
+    the original remains.
 
     Raises:
         SourceChanged: the original was changed while it was copied.
@@ -142,7 +142,7 @@ async def clone_anywhere(fs: AsyncClient, source: str, target: str) -> None:
             await _copy_aside(fs, mark, source, target, attr, replace=False)
 
 
-async def tidy_move(fs: AsyncClient, source: str, target: str) -> bool:
+async def clean_up_move(fs: AsyncClient, source: str, target: str) -> bool:
     """Remove what a killed `move_data` left. Return whether there was one, and its target exists.
 
     Raises:

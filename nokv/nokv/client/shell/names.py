@@ -101,8 +101,8 @@ async def moves_into(fs: AsyncClient, sources: list[str], target: str) -> bool:
 
 async def move(
     fs: AsyncClient, source: str, target: str, *, into: str, replace: bool, exchange: bool
-) -> Literal["file", "directory", "copy", "tidied"]:
-    """Move a name, or tidy up after a killed move. Return what was renamed, or what was done.
+) -> Literal["file", "directory", "copy", "cleaned"]:
+    """Move a name, or clean up after a killed move. Return what was renamed, or what was done.
 
     `into`: the directory of `target`, if the caller named that instead.
     """
@@ -110,9 +110,13 @@ async def move(
         moved = await _named(fs, source)
     except NotFound:
         if any(
-            [await move_between_shards.tidy_move(fs, source, one) for one in (target, into) if one]
+            [
+                await move_between_shards.clean_up_move(fs, source, one)
+                for one in (target, into)
+                if one
+            ]
         ):
-            return "tidied"
+            return "cleaned"
         raise
     if (there := await look_up(fs, target, follow=False)) and is_same(moved, there):
         raise InvalidArgument(f"{source} and {target} are the same file")

@@ -45,7 +45,7 @@ def attribute_ops(
     if in_group and file_type(attr) == FileType.DIRECTORY:  # here the bit lends no rights
         mode |= attr.mode & stat.S_ISGID
     ops: list[InnerOp] = [RemoveXattr(place, ACCESS_LIST)]  # inherited from the new parent
-    if xattrs:  # setting them needs w, which the final mode or access list may lack
+    if xattrs:  # setting them needs w, which the final mode or ACL may lack
         ops.append(SetAttr(place, mode=0o700))
     ops += [SetXattr(place, name, xattrs[name]) for name in sorted(xattrs, key=ACCESS_LIST.__eq__)]
     return [*ops, SetAttr(place, mode=mode, uid=owner[0], gid=owner[1], **times)]

@@ -37,7 +37,7 @@ def concerns_all(error: BaseException | None) -> bool:
 
 
 class Outcome(NamedTuple):
-    """What happened to one file, link or directory of a tree."""
+    """The outcome for one file, link or directory of a tree."""
 
     source: str
     target: str

@@ -1,4 +1,4 @@
-"""What may replace what when a tree is copied, and where its sources go."""
+"""Decide which existing names a copy of a tree may overwrite, and where its sources go."""
 
 from __future__ import annotations
 

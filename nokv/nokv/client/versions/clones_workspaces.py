@@ -69,7 +69,7 @@ from nokv.types.views import (
 )
 from nokv.wire.codec import expect
 
-HAS_DEFAULT_LIST: Final = 2
+HAS_DEFAULT_ACL: Final = 2
 """A bit of `Attr.acls`."""
 
 
@@ -107,11 +107,11 @@ async def view_pages(core: Core, options: Options) -> AsyncIterator[tuple[ViewRe
 
 
 async def umask_in(core: Core, options: Options, directory: Components) -> int:
-    """Return the umask for a command that cannot carry one: 0 below a default access list."""
+    """Return the umask for a command that cannot carry one: 0 below a default ACL."""
     if core.config.umask:
         with suppress(NotFound, NotADirectory, PermissionDenied):  # the command reports it
             found = await ask(core, options, GetAttr(At(0, 1, directory)), AttrReply)
-            if found.attr.acls & HAS_DEFAULT_LIST:
+            if found.attr.acls & HAS_DEFAULT_ACL:
                 return 0
     return core.config.umask
 
@@ -181,9 +181,10 @@ class Workspaces(Part):
     async def own_bytes(self, view: int) -> int:
         """Return the bytes of the objects that a view does not take from its origin.
 
-        These are those written to it, also if only a snapshot keeps them. Once the cluster has
-        flattened the view, they include the inherited ones. The cost depends on their number. An
-        object used by several files counts several times. Small files have no objects.
+        It counts the objects that were written to the view, even if only a snapshot retains them.
+        Once the cluster has flattened the view, they include the inherited ones. The cost depends
+        on their number. An object used by several files counts several times. Small files have no
+        objects.
         """
         core = await self._core.shards.core(shard_of(view))
 

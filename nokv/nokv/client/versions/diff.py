@@ -400,16 +400,16 @@ class Comparison(Part):
                     _append(rows, DiffRow(DiffKind.ADDED, path, None, seen))
 
     async def _walk(
-        self, side: _Side, path: bytes, told: set[bytes]
+        self, side: _Side, path: bytes, reported: set[bytes]
     ) -> AsyncIterator[tuple[bytes, Seen]]:
-        """Yield everything below a directory, except the subtrees in `told`, which have rows."""
+        """Yield everything below a directory, except the subtrees in `reported`."""
         waiting = [(side, path)]
         while waiting:
             where, above = waiting.pop()
             with suppress(PermissionDenied):
                 async for name, attr in self._entries(where):
                     there = _below(above, name)
-                    if there in told or await self._is_left_out(where, attr):
+                    if there in reported or await self._is_left_out(where, attr):
                         continue
                     seen = _seen(attr)
                     yield there, seen

@@ -92,16 +92,16 @@ class Log(NamedTuple):
     kept: tuple[int, ...]
     """The ids of the entries whose own snapshot, or whose snapshot `before`, still exists."""
     dropped: int
-    """How many older records the log has lost to its limit."""
+    """The number of older records that were deleted because the log was full."""
     end: str
-    """A sentence on where the log ends."""
+    """A sentence for display that explains where the log ends."""
 
 
 class Lineage(NamedTuple):
     """Where the present contents of a file or directory come from."""
 
     path: str
-    """Without symbolic links."""
+    """The path, with symbolic links resolved."""
     attr: Attr
     """Its attributes, with generation, owner and mtime."""
     maker: LogEntry | None
@@ -113,7 +113,7 @@ class Lineage(NamedTuple):
     """The later clones, rollbacks, accepts and merges that brought a file here, newest first. For
     a directory: the entries of its log that its contents come from."""
     gaps: tuple[str, ...]
-    """Sentences on records that could have named a maker, but are lost or cannot be read."""
+    """Notes for display about deleted or unreadable records, which might have named the `maker`."""
 
 
 class _Place(NamedTuple):

@@ -192,7 +192,7 @@ class Runs(Part):
     async def _free(self, directory: At, shard: int) -> str:
         """Return the number after the highest one that a copy on this shard has as its name.
 
-        Each shard begins with another thousand, because a silent one cannot tell its names.
+        Each shard begins with another thousand, because an unreachable one cannot list its names.
         """
         numbers = [int(name) for name in await self._names(directory) if name.isdecimal()]
         return str(max(numbers, default=1000 * shard) + 1)
@@ -242,7 +242,7 @@ class Runs(Part):
             yield change
 
     async def is_changed(self, name: str) -> bool:
-        """Return whether a copy was changed, also if files were made anew with the same bytes."""
+        """Return whether a copy was changed, even if files were only rewritten with equal bytes."""
         run = await self.get(name)
         now = f"{run.snapshot}-{os.urandom(4).hex()}-new"
         made = await self._pin(_address(run), now, run.path)
@@ -284,7 +284,7 @@ class Runs(Part):
         keep_s: float = LEASE_S,
         force: bool = False,
     ) -> str:
-        """Give the original the contents of a copy, in one atomic change. This ends the copy.
+        """Give the original the contents of a copy, in one atomic change, and remove the copy.
 
         The original keeps its owner, mode, quota and snapshots.
 

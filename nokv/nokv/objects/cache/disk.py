@@ -1,4 +1,4 @@
-"""The disk cache as an event loop uses it. Whatever happens to the disk costs only speed.
+"""The disk cache as an event loop uses it. A failing disk only makes reads slower.
 
 Threads do all that may wait for the disk. A read that takes too long is a miss, and writes are
 dropped when too many wait.

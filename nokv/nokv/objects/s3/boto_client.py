@@ -144,7 +144,7 @@ def _connections(url: str, authorities: bytes, parallel: int) -> Untyped:
 
 
 def _open(place: Source, settings: AwsSettings, attempts: int, parallel: int) -> Untyped:
-    check_location(place.bucket, place.endpoint, is_foreign=True)
+    check_location(place.bucket, place.endpoint, is_external=True)
     if not place.anonymous:
         settings.keys()
     region = place.region or settings.region

@@ -16,7 +16,7 @@ from nokv.errors import InvalidArgument
 BUCKET_MARK: Final = "://{bucket}."
 
 _BUCKET: Final = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
-_FOREIGN_BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,254}")
+_EXTERNAL_BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,254}")
 """Google allows `_` and longer names, and old buckets of AWS have capitals too."""
 _WITHOUT_SUBDOMAINS: Final = re.compile(r"https?://(\[.*\]|[\d.]+|localhost)([:/].*)?")
 _AWS_DOMAINS: Final = {
@@ -30,9 +30,9 @@ _AWS_DOMAINS: Final = {
 """The domains other than amazonaws.com, by the region without its last two parts."""
 
 
-def check_location(bucket: str, endpoint: str, *, is_foreign: bool = False) -> None:
+def check_location(bucket: str, endpoint: str, *, is_external: bool = False) -> None:
     """Raise InvalidArgument unless a volume, or else an import or export, can use this bucket."""
-    if (_FOREIGN_BUCKET if is_foreign else _BUCKET).fullmatch(bucket) is None:
+    if (_EXTERNAL_BUCKET if is_external else _BUCKET).fullmatch(bucket) is None:
         raise InvalidArgument(
             f"{bucket[:80]!r} is not the name of an S3 bucket",
             hint="use 3 to 63 lower-case letters, digits, '-' and '.'",

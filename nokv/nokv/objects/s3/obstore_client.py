@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _Untyped: TypeAlias = Any
 Use: TypeAlias = Literal["objects", "single deletions", "raw listings", "buckets"]
-"""What a client of obstore is configured for."""
+"""The purpose for which a client of obstore is configured."""
 T = TypeVar("T")
 
 CONNECT_TIMEOUT_S = 5.0
@@ -41,7 +41,7 @@ class S3Client:
 
     Args:
         bucket: the bucket's name.
-        endpoint: URL of an S3-compatible server, as `addresses` describes it; "" for AWS.
+        endpoint: URL of an S3-compatible server, as `bucket_urls` describes it; "" for AWS.
         region: "" for that of the AWS settings. If the server names another one, that is used.
         profile: the AWS profile with the credentials; "" for the usual ones.
         anonymous: do not sign requests.
@@ -50,13 +50,13 @@ class S3Client:
         InvalidArgument: the bucket or endpoint is invalid.
     """
 
-    IS_FOREIGN: ClassVar[bool] = True
+    IS_EXTERNAL: ClassVar[bool] = True
     """Whether the bucket is that of an import or an export."""
 
     def __init__(
         self, bucket: str, endpoint: str, region: str, profile: str = "", *, anonymous: bool = False
     ) -> None:
-        check_location(bucket, endpoint, is_foreign=self.IS_FOREIGN)
+        check_location(bucket, endpoint, is_external=self.IS_EXTERNAL)
         self.bucket = bucket
         self.endpoint = endpoint.rstrip("/")
         self.region = region

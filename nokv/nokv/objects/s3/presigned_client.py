@@ -1,4 +1,4 @@
-"""Send requests to signed addresses, which obstore cannot do.
+"""Send requests to presigned URLes, which obstore cannot do.
 
 Import this module at its first use, because aiohttp takes a fifth of a second.
 """
@@ -90,7 +90,7 @@ class HttpClient:
     Create it in a thread, because it reads the system's certificates. Use it from one event loop.
 
     Args:
-        url: any address of the server.
+        url: any URL of the server.
         authorities: further certificates to trust, as PEM.
         reuse: whether a connection serves several requests.
     """
@@ -115,7 +115,7 @@ class HttpClient:
         """Send a request that may be repeated. Headers that differ only in case are both sent.
 
         Raises:
-            OSError: there is no answer. The message does not contain the address.
+            OSError: there is no answer. The message does not contain the URL.
         """
         self._session = self._session or aiohttp.ClientSession(
             connector=_Connector(ssl=self._tls or True, limit=0, force_close=not self._reuse),

@@ -89,14 +89,14 @@ class S3Store(S3Client):
     Args:
         bucket: the bucket's name.
         prefix: prefix of all keys; "" or components joined by "/".
-        endpoint: URL of an S3-compatible server, as `addresses` describes it; "" for AWS.
+        endpoint: URL of an S3-compatible server, as `bucket_urls` describes it; "" for AWS.
         region: "" for that of the AWS settings. If the server names another one, that is used.
 
     Raises:
         InvalidArgument: the bucket, prefix or endpoint is invalid.
     """
 
-    IS_FOREIGN = False
+    IS_EXTERNAL = False
 
     def __init__(
         self,

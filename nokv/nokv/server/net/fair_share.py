@@ -119,7 +119,7 @@ class Shares:
 
 
 class Share:
-    """What one token has used, and its work that waits. The limits of open requests bound that."""
+    """One token's used time and waiting work, which the limits of open requests bound."""
 
     def __init__(self, shares: Shares) -> None:
         self._all = shares

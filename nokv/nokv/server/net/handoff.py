@@ -1,4 +1,4 @@
-"""Passes connections on between the shard processes of a node.
+"""Hands connections over between the shard processes of a node.
 
 Shard 0's process listens on the node's ports, because a further shard should need no port of its
 own. The beginning of a connection names the shard: the server name of its TLS handshake, or else
@@ -132,7 +132,7 @@ def _send(folder: Path, port: Port, fd: int, first: bytes) -> None:
 
 
 def report(folder: Path, shard: int, reason: str, metrics: bytes = b"") -> None:
-    """Tell the process of shard 0, in `folder`, why a shard is not ready, or an empty string.
+    """Report to shard 0's process, in `folder`, why a shard is not ready, or an empty string.
 
     `metrics` are the shard's own, if there are new ones. Too many are left out.
     """
@@ -154,8 +154,8 @@ def _send_message(folder: Path, message: list[bytes], *fds: int) -> None:
         os.close(directory)
 
 
-class Doors:
-    """The way from shard 0's process to those of the node's other shards, and to its signer.
+class HandoffSender:
+    """Hands connections from shard 0's process to the node's other shards, and to its signer.
 
     `start_signer` is called when a client asks for a signer that does not run. It asks again.
     """
@@ -205,24 +205,24 @@ class Doors:
         return None
 
 
-class Door:
+class HandoffReceiver:
     """Receives the connections for one shard.
 
     Args:
         folder: the shard's directory.
         take: called with the port, the socket and what was read from it.
-        hear: called with the shard, the reason and the metrics of a `report`.
+        on_report: called with the shard, the reason and the metrics of a `report`.
     """
 
     def __init__(
         self,
         folder: Path,
         take: Callable[[Port, socket.socket, bytes], None],
-        hear: Callable[[int, str, str], None] | None = None,
+        on_report: Callable[[int, str, str], None] | None = None,
     ) -> None:
         self._folder = folder
         self._take = take
-        self._hear = hear
+        self._on_report = on_report
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
     def open(self) -> None:
@@ -250,9 +250,9 @@ class Door:
                 return
             if fds and data:
                 self._take(Port(data[0]), socket.socket(fileno=fds[0]), data[1:])
-            elif data[:1] == bytes([_REPORT]) and self._hear is not None:
+            elif data[:1] == bytes([_REPORT]) and self._on_report is not None:
                 reason, _, metrics = data[2:].decode(errors="replace").partition("\n")
-                self._hear(data[1], reason, metrics)
+                self._on_report(data[1], reason, metrics)
 
 
 def _address(directory: int) -> str:

@@ -22,7 +22,7 @@ V = TypeVar("V")
 
 
 class OwnNode:
-    """Connects to a shard at its first use, with the cluster's token. Methods raise NokvError."""
+    """Connects to a shard at its first use, with the admin secret. Methods raise NokvError."""
 
     def __init__(
         self, address: str, identity: NodeFile, tls: Callable[[], ssl.SSLContext | None], agent: str

@@ -367,7 +367,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, server: RpcServer, first: bytes = b"") -> None:
         self._server = server
         self._first = first
-        """What another process had read from it."""
+        """The bytes that another process has already read from it."""
         self._transport: asyncio.Transport | None = None
         self._parser = FrameParser()
         self._backlog: deque[bytes] = deque()
@@ -688,7 +688,7 @@ class Connection(asyncio.Protocol):
         self._send(request.id, reply)
 
     def _check_credentials(self, hello: Hello) -> None:
-        """Raise Forbidden unless a hello has enough. The handler checks the cluster's token."""
+        """Raise Forbidden unless a hello has enough. The handler checks the admin secret."""
         server, certified = self._server, self._identity
         if hello.role == Role.WORKER and server.tls is not None:
             if certified is None or certified.kind != "node":

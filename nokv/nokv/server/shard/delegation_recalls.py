@@ -38,7 +38,7 @@ HOLDERS_PER_TOKEN_MAX: Final = 128
 
 _ROOT: Final = User()
 
-TOLD_MAX: Final = 4096
+REPORTED_MAX: Final = 4096
 """Directories in one answer. A holder that has missed more drops all its memory."""
 
 ENDED_MAX: Final = 4096
@@ -113,7 +113,7 @@ class Recalls:
         delegations = self._machine.delegations
         return bool(delegations.blocked or delegations.blocked_by_writer)
 
-    def take_office(self) -> None:
+    def start_leading(self) -> None:
         """Start leading, without knowledge of the leases that earlier leaders gave."""
         self._blind_until_s = self._now_s() + GRANTED_S
 
@@ -220,7 +220,7 @@ class Recalls:
         covers, user = self._machine.covers, lease.user
         if user.token and places and not all(covers(user, view) for view, _ in places):
             return None  # it must not learn of such a one, but may have cached it while it could
-        return None if places is None or len(places) > TOLD_MAX else tuple(places)
+        return None if places is None or len(places) > REPORTED_MAX else tuple(places)
 
     def _answer(self, holder: int, lease: _Lease) -> None:
         call, lease.parked = lease.parked, None
@@ -230,7 +230,7 @@ class Recalls:
     # ------------------------------------------------------------ recalls
 
     def applied(self) -> None:
-        """Tell holders of new recalls, and propose the commands whose recalls have ended."""
+        """Notify holders of new recalls, and propose the commands whose recalls have ended."""
         if self._fenced:
             self._release_fenced()
         recalls = self._machine.delegations.recalls

@@ -78,7 +78,7 @@ class Hosting:
 
     # ------------------------------------------------------------ whether they are ready
 
-    def hear(self, shard: int, reason: str, metrics: str = "") -> None:
+    def on_report(self, shard: int, reason: str, metrics: str = "") -> None:
         """Take the report of a shard's process: see `nokv.server.net.handoff.report`."""
         self._reports[shard] = self._now_s(), reason
         if metrics:

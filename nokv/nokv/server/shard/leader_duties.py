@@ -56,14 +56,14 @@ LEASES_PERIOD_NS: Final = 1_000 * MS
 """How often leases of snapshots and the retention of the trash are checked."""
 
 EXPIRE_IN_FLIGHT_MAX: Final = 64
-_MARKS_BYTES: Final = COMMAND_BYTES_MAX // 4
+_PROGRESS_BYTES: Final = COMMAND_BYTES_MAX // 4
 """Size limit for the session progress in one command; the rest goes into the next one."""
 
 Propose = Callable[[bytes, Callable[[Outcome], None]], None]
 
 
 class LeaderDuties:
-    """The background work of one node; runs between `take_office` and `step_down`."""
+    """The background work of one node; runs between `start_leading` and `step_down`."""
 
     def __init__(
         self,
@@ -93,12 +93,12 @@ class LeaderDuties:
         """Returns whether the disks are too full for commands that grow the state, such as
         `Flatten`."""
         self.active = False
-        self._office = 0
-        """Number of the current term of office. Outcomes of proposals from older terms are ignored.
+        self._leadership = 0
+        """Number of the current leadership. Outcomes of proposals from older terms are ignored.
         """
         self._marks: dict[int, Marks] = {}
         """Newest progress of each session that was not proposed yet."""
-        self._marks_due_ns = 0
+        self._progress_due_ns = 0
         self._trim_due_ns = 0
         self._leases_due_ns = 0
         self._flatten_due_ns = 0
@@ -108,7 +108,7 @@ class LeaderDuties:
         """Duties with a proposal in flight; each may have one."""
         self._expiring = 0
         self._reserved = False
-        """Whether this term of office has looked for the reserved directory."""
+        """Whether this leader has looked for the reserved directory."""
         self._silence_end_ns: int | None = None
         """Cluster time at which a restored volume may start to serve."""
         self.expired_total = 0
@@ -128,17 +128,17 @@ class LeaderDuties:
         self.snapshots_expired_total = 0
         self.trash_expired_total = 0
 
-    def take_office(self) -> None:
+    def start_leading(self) -> None:
         """Start leading. Call it after this node has applied an entry of its own term."""
         now_ns = self._cluster_ns()
         self.active = True
-        self._office += 1
-        self._ages.take_office(now_ns)
+        self._leadership += 1
+        self._ages.start_leading(now_ns)
         self._marks.clear()
         self._busy.clear()
         self._expiring = 0
         self._reserved = False
-        self._marks_due_ns = now_ns
+        self._progress_due_ns = now_ns
         self._trim_due_ns = now_ns
         self._leases_due_ns = now_ns
         self._flatten_due_ns = now_ns
@@ -149,7 +149,7 @@ class LeaderDuties:
     def step_down(self) -> None:
         """Stop all background work at once."""
         self.active = False
-        self._office += 1
+        self._leadership += 1
         self._marks.clear()
 
     # ------------------------------------------------------------ ticks
@@ -168,9 +168,9 @@ class LeaderDuties:
         if 0 < self._machine.next_token_end() <= now_ns:
             # Any entry shows the time to all nodes, and this one harms nothing.
             self._propose("tokens", ExpireSnapshots(self._config.reap_limit), self._leases_ended)
-        if now_ns >= self._marks_due_ns:
-            self._marks_due_ns = now_ns + self._config.marks_interval_ms * MS
-            self._log_marks()
+        if now_ns >= self._progress_due_ns:
+            self._progress_due_ns = now_ns + self._config.marks_interval_ms * MS
+            self._log_progress()
         self._refill(now_ns)
         if self._machine.pending_work():
             self._reap()
@@ -216,7 +216,7 @@ class LeaderDuties:
                 self._reserve_names(common)
 
     def _reserve_names(self, state_format: int) -> None:
-        """Create the reserved directory if it is missing, once in each term of office."""
+        """Create the reserved directory if it is missing, once after each election."""
         if not self._machine.initialised() and "init" not in self._busy:  # there is no root yet
             return
         if state_format >= ReserveNames.SINCE and not self._reserved:
@@ -242,11 +242,11 @@ class LeaderDuties:
         for session in self._ages.take_overdue(now_ns, EXPIRE_IN_FLIGHT_MAX - self._expiring):
             self._expiring += 1
             log.info("session expires", extra={"fields": {"session": f"{session:016x}"}})
-            done = partial(self._expired, self._office, session)
+            done = partial(self._expired, self._leadership, session)
             self._propose_bytes(_internal(ExpireSession(session)), done)
 
-    def _expired(self, office: int, session: int, outcome: Outcome) -> None:
-        if office != self._office:
+    def _expired(self, leadership: int, session: int, outcome: Outcome) -> None:
+        if leadership != self._leadership:
             return
         self._expiring -= 1
         if isinstance(outcome, Committed):
@@ -256,7 +256,7 @@ class LeaderDuties:
 
     # ------------------------------------------------------------ marks
 
-    def take_marks(self, marks: Marks) -> None:
+    def take_progress(self, marks: Marks) -> None:
         """Queue a session's progress for replication, if it is new.
 
         Only applied progress counts; `RenewReply.marks_number` reports its number to the client.
@@ -276,11 +276,11 @@ class LeaderDuties:
             return
         self._marks[marks.session] = marks
 
-    def _log_marks(self) -> None:
+    def _log_progress(self) -> None:
         if not self._marks or "marks" in self._busy:
             return
         frames: list[Marks] = []
-        room = _MARKS_BYTES
+        room = _PROGRESS_BYTES
         for marks in self._marks.values():
             size_bytes = 64 + 40 * len(marks.leases)
             if frames and size_bytes > room:
@@ -389,15 +389,15 @@ class LeaderDuties:
 
     # ------------------------------------------------------------ checkpoints
 
-    def checkpoint(self, told: Callable[[int | None], None]) -> None:
+    def checkpoint(self, on_done: Callable[[int | None], None]) -> None:
         """Propose a checkpoint.
 
-        Calls `told` with its number once it is applied here, or None if it failed.
+        Calls `on_done` with its number once it is applied here, or None if it failed.
         """
         number = self._machine.version + 1
         self._propose_bytes(
             _internal(Checkpoint(number)),
-            lambda outcome: told(number if isinstance(outcome, Committed) else None),
+            lambda outcome: on_done(number if isinstance(outcome, Committed) else None),
         )
 
     # ------------------------------------------------------------ proposing
@@ -407,10 +407,10 @@ class LeaderDuties:
         if duty in self._busy:
             return
         self._busy.add(duty)
-        office = self._office
+        leadership = self._leadership
 
         def done(outcome: Outcome) -> None:
-            if office != self._office:
+            if leadership != self._leadership:
                 return
             self._busy.discard(duty)
             if not isinstance(outcome, Committed):

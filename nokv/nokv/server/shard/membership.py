@@ -44,10 +44,10 @@ ADDRESS_CHARACTERS_MAX: Final = 255
 
 
 def for_operators(what: str) -> Forbidden:
-    """Return the error for a request that needs the cluster's token."""
+    """Return the error for a request that needs the admin secret."""
     return Forbidden(
         f"{what} is for the cluster's operators",
-        hint="run it where a node's node.json is readable: it contains the cluster's token",
+        hint="run it where a node's node.json is readable: it contains the admin secret",
     )
 
 
@@ -308,11 +308,11 @@ class Membership:
             self._group.transfer(to, lambda _: None)  # the next measurement tries again
 
     def _try_to_hand_over(self) -> asyncio.Future[Outcome]:
-        told: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        decided: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
 
         def done(outcome: Outcome) -> None:
-            if not told.done():
-                told.set_result(outcome)
+            if not decided.done():
+                decided.set_result(outcome)
 
         self._group.transfer(None, done)
-        return told
+        return decided

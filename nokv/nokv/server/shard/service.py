@@ -225,7 +225,7 @@ class Service:
     def hello(self, hello: Hello) -> HelloReply:
         """Check that the client means this cluster.
 
-        Workers and operators must send the cluster's token.
+        Workers and operators must send the admin secret.
         """
         cluster = self._identity.cluster
         if hello.protocol != PROTOCOL:
@@ -241,7 +241,7 @@ class Service:
         if hello.role != Role.CLIENT:
             token = cluster.worker_token.encode()
             if not hmac.compare_digest(hello.token, token):
-                message = "the token is wrong: it is mistyped, or that of another cluster"
+                message = "the admin secret or token is wrong: mistyped, or of another cluster"
                 hint = (
                     "name the settings of a node of this cluster: --config /etc/nokv/node.toml,"
                     " or DIR/node-1/node.toml after nokv up --dir DIR; to reach the cluster of"
@@ -513,7 +513,7 @@ class Service:
                 call.answer(QueryReply(version, value))
 
     def _with_key(self, volume: VolumeReply) -> VolumeReply:
-        """Add the present KMS key. That of `nokv init` counts until the state has one."""
+        """Add the present KMS key. The key of `nokv init` applies until the state has one."""
         key = self._machine.kms_key()
         if key is None:
             key = self._identity.cluster.kms_key or None
@@ -549,7 +549,7 @@ class Service:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
         try:
-            marks = self._machine.allowed_marks(call.connection.caller or Caller(), marks)
+            marks = self._machine.allowed_progress(call.connection.caller or Caller(), marks)
         except NokvError as error:
             call.fail(error)
             return
@@ -564,7 +564,7 @@ class Service:
             call.fail(NotReady(f"session {session:016x} is being ended"))
         else:
             self.renewals_total += 1
-            self._duties.take_marks(marks)
+            self._duties.take_progress(marks)
             call.answer(RenewReply(ttl_ns, applied.number, self._machine.version))
 
     # ------------------------------------------------------------ digests

@@ -31,7 +31,7 @@ class SessionAges:
         """Number of live sessions."""
         return len(self._ttl_ns)
 
-    def take_office(self, now_ns: int) -> None:
+    def start_leading(self, now_ns: int) -> None:
         """Start leading: every session gets its full time to live."""
         self._heard_ns = dict.fromkeys(self._ttl_ns, now_ns)
         self._suspects.clear()

@@ -41,7 +41,7 @@ from nokv.server.datadir import (
     replication_identity,
     state_path,
 )
-from nokv.server.net.handoff import Door, Doors, Port, report
+from nokv.server.net.handoff import HandoffReceiver, HandoffSender, Port, report
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
@@ -149,7 +149,7 @@ class Shard:
         self.identity: Final = read_identity(self.home)
         # The supervisor does not start a further shard again after it refused to start.
         self._lock_fd = lock(self.home, LOCK_WAIT_S if shard else 0.0)
-        self._door: Door | None = None
+        self._handoff: HandoffReceiver | None = None
         self._loop = asyncio.get_running_loop()
         self._channel_end = channel_end
         self._clock: Final = clock or SystemClock()
@@ -210,7 +210,7 @@ class Shard:
         self.rpc: Final = self._make_rpc()
         self.service.not_ready = self.not_ready
         if not shard:
-            self._open_doors(data_dir, start_signer)
+            self._open_handoff_sender(data_dir, start_signer)
         self.hosting: Final = (
             None
             if shard
@@ -235,13 +235,15 @@ class Shard:
             return b""
         return hmac.digest(self.identity.cluster.worker_token.encode(), b"peers", "sha256")
 
-    def _open_doors(self, data_dir: Path, start_signer: Callable[[], None]) -> None:
+    def _open_handoff_sender(self, data_dir: Path, start_signer: Callable[[], None]) -> None:
         """Pass connections on to the node's other processes."""
         cluster = self.identity.cluster.cluster
-        doors = Doors(data_dir, cluster, tls=self.tls is not None, start_signer=start_signer)
-        doors.password_bytes = len(self.network.password)
-        self.network.pass_on = doors.pass_peer_on
-        self.rpc.pass_on = doors.pass_client_on
+        sender = HandoffSender(
+            data_dir, cluster, tls=self.tls is not None, start_signer=start_signer
+        )
+        sender.password_bytes = len(self.network.password)
+        self.network.pass_on = sender.pass_peer_on
+        self.rpc.pass_on = sender.pass_client_on
         self.rpc.refusal = partial(refusal, data_dir)
 
     def _make_rpc(self) -> RpcServer:
@@ -317,7 +319,7 @@ class Shard:
         await self.driver.start()
         address = self.config.rpc.listen
         if self.number:
-            self._open_door()
+            self._open_handoff_receiver()
         else:
             address = format_address(*await self.rpc.start(*parse_address(address)))
         if self._channel_end is not None:
@@ -330,10 +332,10 @@ class Shard:
 
     # ------------------------------------------------------------ other shards of this node
 
-    def _open_door(self) -> None:
-        hear = None if self.hosting is None else self.hosting.hear
-        self._door = Door(self.home, self._take, hear)
-        self._door.open()
+    def _open_handoff_receiver(self) -> None:
+        on_report = None if self.hosting is None else self.hosting.on_report
+        self._handoff = HandoffReceiver(self.home, self._take, on_report)
+        self._handoff.open()
 
     def _take(self, port: Port, sock: socket.socket, first: bytes) -> None:
         """Use a connection that shard 0's process passed on."""
@@ -395,8 +397,8 @@ class Shard:
         """Commit the state and close the data directory."""
         for timer in self._timers:
             timer.cancel()
-        if self._door is not None:
-            self._door.close()
+        if self._handoff is not None:
+            self._handoff.close()
         if self._channel_end is not None:
             self._loop.remove_reader(self._channel_end.fileno())
         self.port.hold_until = None
@@ -425,14 +427,14 @@ class Shard:
         self.service.recalls.step_down()
         self.service.lock_waits.fail_all(NotLeader("the leader is changing"))
         if role == Role.LEADER:
-            self._loop.call_soon(self._ask_for_office, term)
+            self._loop.call_soon(self._confirm_leadership, term)
 
-    def _ask_for_office(self, term: int) -> None:
+    def _confirm_leadership(self, term: int) -> None:
         def confirmed(outcome: ReadOutcome) -> None:
             if isinstance(outcome, int) and self.role == Role.LEADER and not self.duties.active:
                 log.debug("leader starts its duties", extra={"fields": {"term": term}})
-                self.duties.take_office()
-                self.service.recalls.take_office()
+                self.duties.start_leading()
+                self.service.recalls.start_leading()
 
         if self.role == Role.LEADER and not self.stopping:
             self.group.read_index(confirmed)
@@ -503,7 +505,7 @@ class Shard:
             return
         self._later(TICK_MS / 1000, self._tick)
         if self.role == Role.LEADER and not self.duties.active:
-            self._ask_for_office(self.group.status().term)
+            self._confirm_leadership(self.group.status().term)
         self.digests.tick()
         self.backups.tick()
         self.service.lock_waits.tick(self.port.machine.version, self.now_s())
@@ -527,8 +529,8 @@ class Shard:
         if self.hosting is None:
             self._report(b"" if self.metrics is None else self.metrics())
         elif self.port.machine.counters.newest_shard:
-            if self._door is None:
-                self._open_door()
+            if self._handoff is None:
+                self._open_handoff_receiver()
             self.hosting.keep()
         status = self.group.status()
         self._measure_space(status)
@@ -574,14 +576,14 @@ class Shard:
         )
         # A peer without an acknowledged entry has not reported its free space yet.
         voters = self.membership.voters()
-        told = [p.free_bytes for p in status.peers if p.match_index and p.node in voters]
+        of_voters = [p.free_bytes for p in status.peers if p.match_index and p.node in voters]
         # Log retained for followers counts as free, so drop it when space runs short.
         self.group.set_keeping_log(disk_bytes >= self.config.disk.reserve_bytes)
         # If only this follower is short of space, it stops storing; the quorum continues without
         # it.
         self.group.set_accepting(self._has_room())
         was_low = self.space.low
-        self.space.judge(self.free_bytes, told, len(voters))
+        self.space.judge(self.free_bytes, of_voters, len(voters))
         if self.space.low != was_low:
             fields = {"free_bytes": self.free_bytes, "low": self.space.low}
             log.warning("disk space is %s", "low" if self.space.low else "sufficient again",

@@ -26,7 +26,7 @@ from nokv.objects.stores.open import open_plain
 from nokv.server import logs
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import SIGNER_FOLDER, NodeFile, read_identity
-from nokv.server.net.handoff import Door, Port
+from nokv.server.net.handoff import HandoffReceiver, Port
 from nokv.server.net.own_node import OwnNode
 from nokv.server.net.rpc import RpcServer
 from nokv.server.net.token_auth import Tokens
@@ -67,10 +67,10 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
 
     folder = Path(config.data_dir, SIGNER_FOLDER)
     folder.mkdir(mode=0o700, exist_ok=True)  # noqa: ASYNC240 - quick
-    door = Door(folder, take)
-    door.open()
+    receiver = HandoffReceiver(folder, take)
+    receiver.open()
     await stop.wait()
-    door.close()
+    receiver.close()
     await server.stop(STOP_S)
     await node.close()
     await store.close()

@@ -1,4 +1,4 @@
-"""Answers the requests of tokens for objects: with a signed address, or with the bytes."""
+"""Answers the requests of tokens for objects: with a presigned URL, or with the bytes."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ from nokv.wire.secret import is_scoped
 
 log = logging.getLogger("nokv.signer")
 
-CARRIED_BYTES_MAX: Final = 256 * MIB
+PROXIED_BYTES_MAX: Final = 256 * MIB
 """Bytes that are being fetched for clients, or wait to be sent to them."""
-CARRIED_BYTES_PER_TOKEN_MAX: Final = 32 * MIB
+PROXIED_BYTES_PER_TOKEN_MAX: Final = 32 * MIB
 SWEEP_S: Final = 0.1
 """How often the work for requests that have ended is cancelled."""
 DRAIN_S: Final = 0.002
@@ -82,7 +82,7 @@ class SignerService:
             config.worker.grace_ms / 1000,
             time.monotonic,
         )
-        self._budget = ByteBudget(CARRIED_BYTES_MAX)
+        self._budget = ByteBudget(PROXIED_BYTES_MAX)
         self._budgets: WeakValueDictionary[int, ByteBudget] = WeakValueDictionary()
         self._working: dict[Call, asyncio.Task[None]] = {}
         self._sending: set[asyncio.Task[None]] = set()
@@ -155,10 +155,10 @@ class SignerService:
         key = found.session, found.upload, found.chunk, found.block, found.piece
         name = format_name(ObjectName(self._volume, body.shard, *key))
         is_covered, store = runs == [(offset, offset + length)], self._store
-        if is_covered and store.gets is not None and not body.is_carried:
+        if is_covered and store.gets is not None and not body.is_proxied:
             call.answer(ObjectReply(*store.gets.get(name, offset, length)))
             return
-        async with self._carrying(call, token, length if is_covered else length + 2 * SUM_BYTES):
+        async with self._proxying(call, token, length if is_covered else length + 2 * SUM_BYTES):
             if is_covered:
                 call.answer(ObjectReply(data=bytes(await store.get(name, found, offset, length))))
             else:
@@ -172,18 +172,18 @@ class SignerService:
             raise PermissionDenied("this token has no ticket for the bytes")
         if not 0 < length <= BLOCK_BYTES:
             raise InvalidArgument(f"a read has 1 to {BLOCK_BYTES} bytes")
-        own = None if body.is_carried else self._store.gets
+        own = None if body.is_proxied else self._store.gets
         if own and (address := await self._foreign.address(own, found, offset, length)):
             call.answer(ObjectReply(*address))
             return
-        async with self._carrying(call, token, length):
+        async with self._proxying(call, token, length):
             data = bytes(await self._foreign.sources.get(found, offset, length))
             call.answer(ObjectReply(data=data, sums=sums_of(data)))
 
     @asynccontextmanager
-    async def _carrying(self, call: Call, token: int, n_bytes: int) -> AsyncIterator[None]:
+    async def _proxying(self, call: Call, token: int, n_bytes: int) -> AsyncIterator[None]:
         """Reserve memory for an answer with bytes, until the client has read it."""
-        own = self._budgets.setdefault(token, ByteBudget(CARRIED_BYTES_PER_TOKEN_MAX))
+        own = self._budgets.setdefault(token, ByteBudget(PROXIED_BYTES_PER_TOKEN_MAX))
         async with own.hold(n_bytes), self._budget.hold(n_bytes):
             yield
             await self._drain(call)

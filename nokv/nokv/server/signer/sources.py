@@ -1,4 +1,4 @@
-"""The sources of imports as the signer uses them: it signs for them, or carries their bytes."""
+"""The sources of imports as the signer uses them: it signs for them, or proxies their bytes."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class SignerSources:
     async def address(
         self, own: Presigner, found: ForeignObject, offset: int, length: int
     ) -> Address | None:
-        """Return an address for a range, if the object is on the server of the volume.
+        """Return a presigned URL for a range, if the object is on the server of the volume.
 
-        `own` signs for the volume. Only that server is known to enforce the limits of addresses.
+        `own` signs for the volume. Only that server is known to enforce the limits of the URLs.
         """
         from nokv.objects.presign import Presigner
 

@@ -1,4 +1,4 @@
-"""The volume's store as the signer uses it: what it may sign there, and how it carries the rest."""
+"""The volume's store as the signer uses it: what it may sign there, and how it proxies the rest."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ log = logging.getLogger("nokv.signer")
 
 LIFE_S_MAX: Final = 300
 LIFE_S_MIN: Final = 10
-"""If addresses could not last this long, the node carries all bytes."""
+"""If presigned URLs could not last this long, the node proxies all bytes."""
 LIVES_IN_GRACE: Final = 3
-"""An address ends after a third of the grace. The rest is for clocks and for a PUT that began."""
+"""A URL expires after a third of the grace. The rest is for clocks and for a PUT that began."""
 
 CLAIM_S: Final = 10.0
 """How long the signer waits for the worker's mark in a new store."""
@@ -62,10 +62,10 @@ class SignerStore:
         self._life_s = int(min(LIFE_S_MAX, grace_s / LIVES_IN_GRACE))
         self._opening: asyncio.Task[None] | None = None
         self._verdict: str | None = None
-        """Why bytes are carried that an S3 store could move, or empty; None before a probe."""
+        """Why the node proxies although the store is S3, or empty; None before a probe."""
         self._due_s = 0.0
         self.gets: Presigner | None = None
-        """Signs GETs; None if the node carries them."""
+        """Signs GETs; None if the node proxies them."""
         self.puts: Presigner | None = None
         self.is_conditional = False
         """Whether the store stores only one of two objects that arrive with one name."""
@@ -123,17 +123,17 @@ class SignerStore:
         self._due_s = time.monotonic() + (DOUBT_S if verdict else TRUST_S)
 
     async def _try_s3(self, store: S3Store, patient: RetryingStore) -> str:
-        """Decide what to sign, and return why the rest is carried."""
+        """Decide what to sign, and return why the rest is proxied."""
         from nokv.objects.presign import Presigner, probe
 
         if self._life_s < LIFE_S_MIN:
-            return "this node carries all bytes of tokens, because worker.grace_ms is short"
+            return "this node proxies all bytes of tokens, because worker.grace_ms is short"
         presigner = await asyncio.to_thread(Presigner, store, self._life_s)
         flaws = await probe(patient, presigner)
         self.gets = None if flaws.get else presigner
         self.puts = None if flaws.put else presigner
         what = "all bytes" if flaws.get else "the uploads"
-        return flaws.put and f"this node carries {what} of tokens, because the store {flaws.put}"
+        return flaws.put and f"this node proxies {what} of tokens, because the store {flaws.put}"
 
     async def _has_links(self, patient: RetryingStore) -> bool:
         """Return whether the store is a directory in which `create` works."""
@@ -176,7 +176,7 @@ class SignerStore:
     async def create(self, name: str, data: bytes) -> None:
         """Store an object unless it exists.
 
-        It goes on if the caller is cancelled, and a second call waits for it. So even a store
+        It continues if the caller is cancelled, and a second call waits for it. So even a store
         without conditions gets only one PUT of a name at a time from this process.
         """
         await self._slots.acquire()

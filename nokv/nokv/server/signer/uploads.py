@@ -45,7 +45,7 @@ _Key = tuple[int, int]
 
 @dataclass(slots=True)
 class _Account:
-    """What one token was allowed to store, and has not published."""
+    """The uploads that one token was allowed, and has not published."""
 
     n_bytes: int = 0
     sessions: dict[_Key, dict[int, int]] = field(default_factory=dict)

@@ -46,7 +46,7 @@ class BackupKeeper:
         self._cluster: Final = cluster
         self._grace_ns: Final = grace_ns
 
-    async def tidy(self, *, adopted: bool, scheduled: bool) -> tuple[BackupRow, ...]:
+    async def maintain(self, *, adopted: bool, scheduled: bool) -> tuple[BackupRow, ...]:
         """Do one round of maintenance. Return the backups as they were before.
 
         A restored volume ignores backups of its original until it is adopted. If backups are

@@ -2,7 +2,7 @@
 
 A private copy (`nokv run`) expires with its snapshot, a week after its last use. A private
 workspace expires a week after its token and that token's heirs. If it has only empty directories,
-it expires as soon as no client can use it any more. One with citations remains for good.
+it expires as soon as no client can use it any more. One with citations never expires.
 The snapshots that the token has made there expire after that week, even if they are held.
 A listing expires with the directory that was imported from it.
 """
@@ -58,7 +58,7 @@ class PrivateCopies:
     """Finds and removes them.
 
     Args:
-        connect: returns a client with the cluster's token whose caller is root.
+        connect: returns a client with the admin secret whose caller is root.
     """
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[AsyncClient]]) -> None:

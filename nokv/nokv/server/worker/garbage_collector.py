@@ -79,7 +79,7 @@ class Orphan(NamedTuple):
     """The session as read before the listing: expired, or with a watermark above the upload."""
 
 
-class _Told(NamedTuple):
+class _Listed(NamedTuple):
     session: SessionReply
     above: int
     """If not 0, the session has more published uploads beyond this one, which must be requested."""
@@ -241,9 +241,9 @@ class Collector:
         before = self.orphans
         known = {} if anew else self._swept
         self._swept = {}
-        async for told in self._sessions():
-            number = told.session.session
-            self._swept[number] = await self._sweep_session(told, known.get(number, 0))
+        async for listed in self._sessions():
+            number = listed.session.session
+            self._swept[number] = await self._sweep_session(listed, known.get(number, 0))
         for forgotten in self._rises.keys() - self._swept.keys():
             del self._rises[forgotten]
         return self.orphans - before
@@ -254,13 +254,13 @@ class Collector:
         A new collector knows only when a live session last abandoned an upload. It reports none of
         that session's objects until the grace period since then is over.
         """
-        async for told in self._sessions():
-            spans = self._unpublished(told, 0, self._end_of(told))
-            async for infos in self._listed(told.session.session, spans):
+        async for listed in self._sessions():
+            spans = self._unpublished(listed, 0, self._end_of(listed))
+            async for infos in self._listed(listed.session.session, spans):
                 for info in infos:
-                    yield Orphan(info, told.session)
+                    yield Orphan(info, listed.session)
 
-    async def _sessions(self) -> AsyncIterator[_Told]:
+    async def _sessions(self) -> AsyncIterator[_Listed]:
         async for page in Pages(
             lambda after: self._node.read(ListSessions(after, SESSIONS_PAGE), SessionsReply),
             0,
@@ -268,9 +268,9 @@ class Collector:
         ):
             for session in page.sessions:
                 above = page.above if session is page.sessions[-1] else 0
-                yield _Told(session, above, page.cluster_ns)
+                yield _Listed(session, above, page.cluster_ns)
 
-    def _end_of(self, told: _Told) -> int:
+    def _end_of(self, listed: _Listed) -> int:
         """Return the upload number below which all unpublished uploads are old enough to delete.
 
         Nothing below it could be published for at least the grace period.
@@ -278,7 +278,7 @@ class Collector:
         session raises it continually, so earlier watermarks are remembered here. Watermarks never
         decrease.
         """
-        session, _, cluster_ns = told
+        session, _, cluster_ns = listed
         rises = self._rises.setdefault(session.session, deque())
         spacing_ns = self._grace_ns // RISES_IN_GRACE
         if not rises or (
@@ -292,7 +292,7 @@ class Collector:
             return session.watermark if session.alive else UPLOAD_MAX
         return rises[0].watermark if cluster_ns - rises[0].at_ns > self._grace_ns else 0
 
-    async def _sweep_session(self, told: _Told, swept: int) -> int:
+    async def _sweep_session(self, listed: _Listed, swept: int) -> int:
         """Sweep a session's abandoned uploads.
 
         Return the upload number below which no objects are left.
@@ -301,14 +301,14 @@ class Collector:
         once before the tombstone is removed. Only a listing without any result proves that nothing
         is left.
         """
-        session, _, cluster_ns = told
-        end = self._end_of(told)
+        session, _, cluster_ns = listed
+        end = self._end_of(listed)
         old = cluster_ns - session.died_cluster_ns >= TOMBSTONE_NS
         forget = end == UPLOAD_MAX and old
         if swept >= end and not forget:
             return swept
         found = 0
-        spans = self._unpublished(told, 0 if forget else swept, end)
+        spans = self._unpublished(listed, 0 if forget else swept, end)
         async for infos in self._listed(session.session, spans):
             found += len(infos)
             await self._delete_orphans(infos)
@@ -347,14 +347,14 @@ class Collector:
         return True
 
     async def _unpublished(
-        self, told: _Told, first: int, end: int
+        self, listed: _Listed, first: int, end: int
     ) -> AsyncGenerator[tuple[int, int], None]:
         """Yield the ranges [first, last] of unpublished uploads in [first, end).
 
         Requests the rest of a long list of published uploads when it is needed. A later reply is
         just as valid, because nothing below `end` can be published any more.
         """
-        session, above, _ = told
+        session, above, _ = listed
         ranges = session.consumed
         while True:
             through = min(end, above + 1) if above else end

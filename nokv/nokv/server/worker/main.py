@@ -1,6 +1,6 @@
 """The worker process: does all work of a node that uses the object store or scans the state.
 
-It connects to its own node like any client, with the cluster's token. Only the leader's worker does
+It connects to its own node like any client, with the admin secret. Only the leader's worker does
 the work. The worker of a deposed leader can do no harm, because it deletes only objects that
 nothing can need again (state/DESIGN.md).
 """
@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from nokv._guard import EXIT_REFUSED, refuse_optimised
-from nokv.backup.epochs import tell_epoch
+from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
 from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone
 from nokv.errors import (
@@ -92,7 +92,7 @@ log = logging.getLogger("nokv.worker")
 CALL_S: Final = 10.0
 """Deadline of one call to the node."""
 STALE_PERIOD_S: Final = 3600.0
-FOREIGN_S: Final = 10.0
+WRONG_VOLUME_S: Final = 10.0
 """Pause before a store that belongs to another volume is checked again."""
 ORDERS_S: Final = 0.5
 """How often the worker asks for requested collector runs."""
@@ -227,7 +227,7 @@ class Worker:
         self._lost: str | None = "" if shard else None
         """Why this cluster must stop, because its nodes have lost their data. Empty if they have
         not, None if that is not known yet."""
-        self._told_epoch = False
+        self._stored_epoch = False
         """Whether the bucket has the owner epoch of this cluster, if it was restored; never reset.
         """
         self._stale_due_s = 0.0
@@ -289,7 +289,7 @@ class Worker:
             except ForeignVolume as error:
                 self._unclaimed = str(error)
                 log.error("the object store is not ours, so nothing is collected: %s", error)
-                await asyncio.sleep(FOREIGN_S)
+                await asyncio.sleep(WRONG_VOLUME_S)
             except NokvError as error:
                 self._unclaimed = str(error)
                 if self._now_s() >= warn_due_s:
@@ -384,7 +384,7 @@ class Worker:
 
         A repeated error is logged once, and again when it is over.
         """
-        told = ""
+        last_logged = ""
         while True:
             try:
                 leads = await self.client.leads()
@@ -396,14 +396,14 @@ class Worker:
                 starting = not self._seen_node and self._now_s() < self._started_s + QUIET_S
                 remains = isinstance(error, ConfigError | NotSupported)
                 level = logging.WARNING if remains else logging.INFO
-                if starting or str(error) == told:
+                if starting or str(error) == last_logged:
                     level = logging.DEBUG
                 log.log(level, "%s: %s", name, error)
-                told = "" if starting else str(error)
+                last_logged = "" if starting else str(error)
             else:
-                if told:
+                if last_logged:
                     log.info("%s: no trouble any more", name)
-                told = ""
+                last_logged = ""
             await asyncio.sleep(interval_ms / 1000)
 
     async def _may_delete(self) -> bool:
@@ -421,7 +421,9 @@ class Worker:
             grace_ns=self.config.worker.grace_ms * _MS,
         )
         schedule = self.config.backup
-        rows = await keeper.tidy(adopted=await self._may_delete(), scheduled=schedule.every_ms > 0)
+        rows = await keeper.maintain(
+            adopted=await self._may_delete(), scheduled=schedule.every_ms > 0
+        )
         if schedule.every_ms:
             now_ms = self._wall_ns() // _MS
             slot = now_ms - now_ms % schedule.every_ms
@@ -438,7 +440,7 @@ class Worker:
         reach = reach_from(self.config.rpc.listen, cluster, self._tls())
         await ShardKeeper(self.client, self.store, cluster.volume.volume, reach).keep()
 
-    async def _tell_epoch(self) -> None:
+    async def _store_epoch(self) -> None:
         """Record a restored cluster's owner epoch in the bucket, for clusters restored later."""
         origin = await self.client.read(GetOrigin(), OriginReply)
         if not origin.ready:
@@ -446,12 +448,12 @@ class Worker:
         if origin.restored:
             epoch = (await self.client.read(GetVolume(), VolumeReply)).owner_epoch
             cluster = self.identity.cluster
-            await tell_epoch(self.store, cluster.volume.volume, cluster.cluster, epoch)
-        self._told_epoch = True
+            await store_epoch(self.store, cluster.volume.volume, cluster.cluster, epoch)
+        self._stored_epoch = True
 
     async def _collect(self) -> None:
-        if not self._told_epoch:
-            await self._tell_epoch()
+        if not self._stored_epoch:
+            await self._store_epoch()
         if not await self._may_delete():
             return
         async with self._collecting:
@@ -482,7 +484,7 @@ class Worker:
 
     async def _take_orders(self) -> None:
         """Report to the node and start the collector runs that operators request."""
-        told = problem = ""
+        last_logged = problem = ""
         running: asyncio.Task[None] | None = None
         while True:
             try:
@@ -495,7 +497,7 @@ class Worker:
                     ReportGc(self.collector.totals(), *self._run, self._lost or self._gone)
                 )
                 assert isinstance(reply, GcOrders), reply
-                told = ""
+                last_logged = ""
                 self._busy = reply.busy
                 order = (reply.office, reply.run)
                 if running is not None and running.done():
@@ -506,9 +508,9 @@ class Worker:
                 if tried and reply.leads and wanted and running is None:
                     running = asyncio.create_task(self._ordered(*order))
             except NokvError as error:
-                if str(error) != told:
+                if str(error) != last_logged:
                     log.debug("orders: %s", error)
-                told = str(error)
+                last_logged = str(error)
             await asyncio.sleep(ORDERS_S)
 
     async def _ordered(self, office: int, number: int) -> None:

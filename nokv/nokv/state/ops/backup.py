@@ -5,7 +5,7 @@ shows. The record remains until the backup is released. An `ended` backup still 
 later backup may build on it. The node's worker releases it when its objects are deleted and no
 restored cluster reports that it still needs the pinned data (docs/reference/rules.md: Backups).
 
-The state does not check who may do this: the node requires the cluster's token (`OPERATOR_OPS`).
+The state does not check who may do this: the node requires the admin secret (`OPERATOR_OPS`).
 """
 
 from __future__ import annotations

@@ -324,11 +324,11 @@ def unpin_view(ctx: Context, op: UnpinView) -> Done:
     views = [view for view, *made in own if made == [op.version, op.pin]]
     if ctx.caller.grant is not None and views:  # `op.view` may be above its scopes
         row = ctx.txn.get(Family.PIN, keys.pin(views[0], op.version, op.pin))
-    is_foreign = row is not None and decode_pin(row).session != ctx.session_id
-    if row is None or (is_foreign and ctx.caller.grant is not None):
+    is_of_other_session = row is not None and decode_pin(row).session != ctx.session_id
+    if row is None or (is_of_other_session and ctx.caller.grant is not None):
         message = f"no pin {op.pin} of view {op.view} at version {op.version}"
         raise NotFound(message)
-    if is_foreign:
+    if is_of_other_session:
         message = f"pin {op.pin} is another session's"
         raise NotPermitted(message)
     views = views or [op.view]

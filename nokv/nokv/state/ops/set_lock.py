@@ -26,7 +26,7 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode, decode_session
-from nokv.state.tree.lock_tables import closes_circle, is_waiting, load_table, save_table
+from nokv.state.tree.lock_tables import is_waiting, load_table, save_table, would_deadlock
 from nokv.state.tree.locks import (
     LockTable,
     Settled,
@@ -167,7 +167,7 @@ def _queued(ctx: Context, before: LockTable, request: Wait, kind: int) -> Settle
         # both want to write would wait for each other.
         owner = (request.session, request.owner)
         holds = without_range(holds, owner, request.start, request.end)
-    elif closes_circle(ctx.txn, before, request):
+    elif would_deadlock(ctx.txn, before, request):
         message = "its owner would wait for itself, over others"
         raise LockDeadlock(message)
     after = LockTable(holds, waits)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from nokv.errors import NoAttribute, NotFound
 from nokv.state.context import load_attr, load_usage, make_attr, need_inode
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told, told_at
+from nokv.state.store.printable import printable, printable_at
 from nokv.state.tree.permissions import R, X, need, permissions
 from nokv.state.tree.reserved import NAME
 from nokv.state.tree.token_cover import ANCESTOR, ROOT, Above, Cover, Place
@@ -53,7 +53,7 @@ class Ancestor:
         if isinstance(request, ReadDir | ScanDir):
             return self._page(request)
         if isinstance(request, GetXattr):
-            message = f"no attribute {told(request.name)}"
+            message = f"no attribute {printable(request.name)}"
             raise NoAttribute(message)
         entries, size_bytes = self._usage()
         replies: dict[type, ReadValue] = {
@@ -84,7 +84,9 @@ class Ancestor:
     def _look_up(self, request: Lookup) -> AttrReply:
         place = self._cover.ways[self._place].get(request.name)
         if place is None:
-            raise NotFound("{}: no such file or directory", told_at(request.parent, request.name))
+            raise NotFound(
+                "{}: no such file or directory", printable_at(request.parent, request.name)
+            )
         return AttrReply(self._attr(place))
 
     def _page(self, request: ReadDir | ScanDir) -> DirPage:

@@ -13,7 +13,7 @@ from nokv.state.context import READER, REGULAR, is_directory, is_regular, make_a
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Source, shard_of
-from nokv.state.store.printable import special_kind, told_at
+from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import body_of, decode_chunk, decode_session
 from nokv.state.tree import permissions
 from nokv.state.tree.resolve import resolve
@@ -105,7 +105,7 @@ def body_map(source: Source, caller: Caller, request: BodyMap) -> BodyMapReply:
         chunk = with_sums(source, decode_chunk(body_of(value)))
         if not request.foreign and chunk.has_foreign:
             message = "{} was imported from a bucket, and this client cannot read such files"
-            raise NotSupported(message, told_at(request.at), hint="upgrade the client")
+            raise NotSupported(message, printable_at(request.at), hint="upgrade the client")
         chunks.append(ChunkAt(index, chunk))
         cost += _cost(chunk)
     return BodyMapReply(attr, tuple(chunks), 0)
@@ -148,10 +148,10 @@ def _shown(source: Source, caller: Caller, request: BodyMap) -> tuple[Attr, Leas
             raise
         return Attr(view, ino, REGULAR, 0, 0, 0, 0, 0, 0, 0, 0, 0), lease, 0, 0
     if is_directory(found.inode):
-        raise IsADirectory("{} is a directory", told_at(request.at))
+        raise IsADirectory("{} is a directory", printable_at(request.at))
     if not is_regular(found.inode):
         message = "{} is {}, not a regular file"
-        raise InvalidArgument(message, told_at(request.at), special_kind(found.inode))
+        raise InvalidArgument(message, printable_at(request.at), special_kind(found.inode))
     permissions.need(found.inode, caller, permissions.R)
     lease = _lease(source, request, found.view, found.ino)
     if lease is None and request.body:

@@ -6,7 +6,14 @@ from collections.abc import Callable
 from functools import partial
 
 from nokv.errors import InvalidArgument
-from nokv.state.context import ended_at, load_inode, names_inside, need_inode, root_of, upwards
+from nokv.state.context import (
+    ended_at,
+    iter_ancestors,
+    load_inode,
+    names_inside,
+    need_inode,
+    root_of,
+)
 from nokv.state.store import keys
 from nokv.state.store.branches import page_at
 from nokv.state.store.families import Family
@@ -131,7 +138,7 @@ def _place(
     others = [one for one, _ in names_inside(source, view, ino)] if inode.nlink > 1 else []
     in_trash = False
     for directory in others or [inode.parent]:
-        above = set(upwards(source, view, directory))
+        above = set(iter_ancestors(source, view, directory))
         if tops[0] in above and (path := locate(view, directory)) is not None:
             path = path.rstrip(b"/") + b"/" + inode.name
             return b"" if path.startswith(UNKNOWN) else path, False

@@ -147,7 +147,7 @@ def _pending(
     shared = sum(_is_shared(source, obj) for obj in objects)
     reasons = list(islice(_reasons(drop, holders, grace_ns), REASONS_MAX))
     if is_history_alone(drop) and {one.why for one in reasons} == {Why.FLOOR, Why.GRACE}:
-        reasons.pop()  # it is deleted when the floors have risen, whatever its age
+        reasons.pop()  # it is deleted once all readers have moved on, whatever its age
     if shared:
         reasons.append(Reason(Why.SHARED, at=shared))
     chunk = -1
@@ -203,8 +203,8 @@ def _is_shared(source: Shard, obj: StoredObject) -> bool:
 def _reasons(drop: Drop, holders: _Holders, grace_ns: int) -> Iterator[Reason]:
     """Yield everything that keeps the row, by the rules of `collect.is_safe`."""
     guards = holders.guards
-    if drop.born <= guards.foreign:
-        yield Reason(Why.FOREIGN, at=guards.foreign)
+    if drop.born <= guards.restored_version:
+        yield Reason(Why.FOREIGN, at=guards.restored_version)
     if not drop.flat:
         pins = holders.pins.get(drop.view, [])
         first = bisect_left(pins, drop.born, key=lambda pin: pin[0])

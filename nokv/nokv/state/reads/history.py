@@ -16,12 +16,12 @@ from nokv.state.arguments import check_at
 from nokv.state.context import (
     is_directory,
     is_regular,
+    iter_ancestors,
     load_dentry,
     load_inode,
     names_inside,
     need_inode,
     root_of,
-    upwards,
 )
 from nokv.state.ops.gc.collect_objects import counters_of, live_sessions_of
 from nokv.state.store import keys
@@ -29,7 +29,7 @@ from nokv.state.store.backup_pins import is_inherited, pins_at
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Shard, Source
-from nokv.state.store.printable import special_kind, told_at
+from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import Inode, Pin, Snapshot, decode_events
 from nokv.state.store.txn import Txn
 from nokv.state.tree.permissions import R, X, may, need
@@ -62,10 +62,12 @@ def history(txn: Txn, caller: Caller, request: History) -> HistoryReply:
     found = resolve(shard, caller, 0, request.at)
     if is_directory(found.inode):
         message = "{} is a directory, and only files have generations"
-        raise IsADirectory(message, told_at(request.at), hint="compare its snapshots: nokv diff")
+        raise IsADirectory(
+            message, printable_at(request.at), hint="compare its snapshots: nokv diff"
+        )
     if not is_regular(found.inode):
         message = "{} is {}, not a regular file"
-        raise InvalidArgument(message, told_at(request.at), special_kind(found.inode))
+        raise InvalidArgument(message, printable_at(request.at), special_kind(found.inode))
     need(found.inode, caller, R)
     file = _File(shard, caller, found)
     rows = [] if request.after else [*file.live(), *file.leased()]
@@ -201,7 +203,9 @@ class _File:
         """Yield the owners of the pins at a version that include the file."""
         above: set[int] = set()
         for directory in self._directories(source, view, ino, inode):
-            above.update(takewhile(lambda one: one not in above, upwards(source, view, directory)))
+            above.update(
+                takewhile(lambda one: one not in above, iter_ancestors(source, view, directory))
+            )
         if root_of(source, view) not in above:
             return  # the file was in the trash
         for _, pin in pins_at(self._shard, view, version):
@@ -232,7 +236,7 @@ class _File:
             if directory
             and all(
                 may(need_inode(source, view, one), self._caller, X)
-                for one in upwards(source, view, directory)
+                for one in iter_ancestors(source, view, directory)
             )
         }
 

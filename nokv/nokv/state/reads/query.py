@@ -60,7 +60,7 @@ from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source, shard_of
-from nokv.state.store.printable import told, told_at
+from nokv.state.store.printable import printable, printable_at
 from nokv.state.store.records import (
     Dentry,
     body_of,
@@ -180,8 +180,10 @@ def _lookup(source: Source, caller: Caller, request: Lookup) -> AttrReply:
     moved = checked is not None and not _leads_to(source, caller, checked, parent)
     if value is None:
         if moved:
-            raise Stale("{} is no longer at the path where it was found", told_at(request.parent))
-        raise NotFound("{}: no such file or directory", told_at(request.parent, request.name))
+            raise Stale(
+                "{} is no longer at the path where it was found", printable_at(request.parent)
+            )
+        raise NotFound("{}: no such file or directory", printable_at(request.parent, request.name))
     attr = _named(source, view, decode_dentry(body_of(value)))
     hole_bytes = Holes(source).count(attr)
     if not request.map_bytes or attr.mode >> 12 != FileType.REGULAR:
@@ -317,7 +319,7 @@ def _get_xattr(source: Source, caller: Caller, request: GetXattr) -> BytesReply:
     if _shown(caller, request.name):
         value = source.get(Family.XATTR, keys.xattr(found.view, found.ino, request.name))
     if value is None:
-        message = f"no attribute {told(request.name)}"
+        message = f"no attribute {printable(request.name)}"
         raise NoAttribute(message)
     return BytesReply(decode_value(body_of(value)))
 

@@ -14,7 +14,7 @@ from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.ops.names.place_on_shard import shards_of
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Shard
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.resolve import resolve
 from nokv.state.tree.shard_border import Border
@@ -34,7 +34,7 @@ def route(source: Shard, caller: Caller, request: Route) -> Routed:
             if name.isdigit() and int(name) > counters_of(source).newest_tree:
                 message = f"directory {int(name)} is being made"
                 raise NotReady(message)
-            message = f"directory {told(name)} was removed"
+            message = f"directory {printable(name)} was removed"
             raise Stale(message)
     if _border(source, caller, at) is not None:
         # From a placed directory, `..` leads away: the address of its parent is elsewhere.

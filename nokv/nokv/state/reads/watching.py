@@ -34,7 +34,7 @@ Ancestors = Callable[[Place], Chain]
 
 
 class Look(NamedTuple):
-    """What a watch needs of the present state."""
+    """The part of the present state that a watch needs."""
 
     name_in: NameIn
     is_hidden: IsHidden
@@ -87,9 +87,9 @@ def continued(event: StoredEvent, root: Place) -> Place | None:
     return event.view if event.inode_view is None else event.inode_view, event.inode
 
 
-def tell(record: EventRecord, scope: Scope, after: int, look: Look) -> list[WatchEvent]:
+def reported_events(record: EventRecord, scope: Scope, after: int, look: Look) -> list[WatchEvent]:
     """Return the events of a record that a watch reports, with versions above `after`."""
-    told: list[WatchEvent] = []
+    reported: list[WatchEvent] = []
     kinds = scope.kinds
     # Events of a record often share their ancestors.
     found: dict[tuple[int, int], _Spot] = {}
@@ -109,10 +109,10 @@ def tell(record: EventRecord, scope: Scope, after: int, look: Look) -> list[Watc
             kind, wall_ns = EventKind.MOVE_IN.value, record.wall_ns
             one = WatchEvent(event.version, kind, view, (), b"", b"", view, inode, wall_ns=wall_ns)
         else:
-            one = _told(event, at, to, record.wall_ns, look.name_in)
+            one = _as_reported(event, at, to, record.wall_ns, look.name_in)
         if not kinds or one.kind in kinds:
-            told.append(one)
-    return told
+            reported.append(one)
+    return reported
 
 
 def _is_root(event: StoredEvent, scope: Scope) -> bool:
@@ -193,7 +193,9 @@ def path_below(chain: Chain, view: int, name_in: NameIn) -> bytes | None:
     return b"/".join(names)
 
 
-def _told(event: StoredEvent, at: _Spot, to: _Spot, wall_ns: int, name_in: NameIn) -> WatchEvent:
+def _as_reported(
+    event: StoredEvent, at: _Spot, to: _Spot, wall_ns: int, name_in: NameIn
+) -> WatchEvent:
     """Return the event as the watch reports it, without anything outside the watched directory."""
     kind: int = event.kind
     name = b"" if at.is_hidden else event.name

@@ -1,1 +1,1 @@
-"""What each command and read needs of a token."""
+"""The rights that an access token needs for each command and read."""

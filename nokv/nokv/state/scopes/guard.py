@@ -17,7 +17,7 @@ from nokv.errors import (
 )
 from nokv.state.context import enter, load_dentry, view_of
 from nokv.state.store.pinned import Shard
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Snapshot
 from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import resolve
@@ -53,7 +53,7 @@ class Guard:
             self._need_writable(self._find(parent)[0], parent, name)
         except Above as above:
             if name in self._cover.ways[above.place]:
-                raise AlreadyExists("{}: file exists", told_at(parent, name)) from None
+                raise AlreadyExists("{}: file exists", printable_at(parent, name)) from None
             raise outside(parent, name) from None
 
     def remove(self, parent: At, name: bytes) -> None:
@@ -109,7 +109,7 @@ class Guard:
     def _entry(self, ancestor: Place, parent: At, name: bytes) -> Place:
         place = self._cover.ways[ancestor].get(name)
         if place is None:
-            raise NotFound("{}: no such file or directory", told_at(parent, name))
+            raise NotFound("{}: no such file or directory", printable_at(parent, name))
         return place
 
     def _need_writable(self, view: int, at: At, name: bytes = b"") -> None:
@@ -166,10 +166,10 @@ class Guard:
 
 def _fixed(at: At, name: bytes) -> PermissionDenied:
     message = "{}: permission denied: a token cannot remove or rename its scopes"
-    return PermissionDenied(message, told_at(at, name), hint=_HINT)
+    return PermissionDenied(message, printable_at(at, name), hint=_HINT)
 
 
 def outside(at: At, name: bytes = b"") -> PermissionDenied:
     """Return the error for a change outside the write scopes."""
     message = "{}: permission denied: the token may not write there"
-    return PermissionDenied(message, told_at(at, name), hint=_HINT)
+    return PermissionDenied(message, printable_at(at, name), hint=_HINT)

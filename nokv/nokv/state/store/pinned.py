@@ -67,7 +67,7 @@ class Shard(Levels, Source, Protocol):
     """The current state of a shard, with access to single views and their pins."""
 
     walks: dict[object, object]
-    """What walks have found, until a command may have changed it."""
+    """Cached results of path walks, valid until a command may have changed them."""
 
     def pins(self, view: int) -> tuple[int, ...]:
         """Return the versions at which the view is pinned, ascending."""

@@ -30,17 +30,17 @@ _HIDDEN: Final = {
 }
 
 
-def told(name: bytes) -> str:
+def printable(name: bytes) -> str:
     """Return a name or path as printable text on one line."""
     text = name[-SHOWN_BYTES:].decode("utf-8", "backslashreplace").translate(_HIDDEN)
     return text if len(name) <= SHOWN_BYTES else f"...{text}"
 
 
-def told_at(at: At, name: bytes = b"") -> str:
+def printable_at(at: At, name: bytes = b"") -> str:
     """Return the printable path of a command's address. Below an inode it is a relative path."""
     parts = (*at.path, name) if name else at.path
     absolute = (at.view, at.inode) == (ROOT_VIEW, ROOT_INODE)
-    return told(b"/" * absolute + b"/".join(parts)) or f"inode {at.view}:{at.inode}"
+    return printable(b"/" * absolute + b"/".join(parts)) or f"inode {at.view}:{at.inode}"
 
 
 def special_kind(inode: Inode) -> str:

@@ -361,7 +361,7 @@ class Snapshot(Strict, frozen=True):
 
 
 class Cloned(Strict, frozen=True):
-    """What a clone was made from, and its base for merges. Key META (b"cloned/", view)."""
+    """A clone's source, and its base for merges. Key META (b"cloned/", view)."""
 
     SINCE: ClassVar[int] = 16
 
@@ -489,7 +489,7 @@ class Kept(Strict, frozen=True):
 
 
 class PackRecord(Strict, frozen=True):
-    """What the files of a pack share. Key META (b"pack/", object).
+    """The record that the files of a pack share. Key META (b"pack/", object).
 
     A chunk record names a pack like any other object, but without its checksums.
     """

@@ -3,7 +3,7 @@
 A list is stored as the kernel passes it (`linux/posix_acl_xattr.h`, version 2, little-endian). Its
 entries are ordered by tag and id. Entries that name no user or group have an id of all ones.
 
-An access list that adds nothing to the mode bits is not stored, so every stored one has a mask. The
+An ACL that adds nothing to the mode bits is not stored, so every stored one has a mask. The
 permissions of the owner, the mask and the others always equal the three classes of the mode bits.
 """
 
@@ -131,7 +131,7 @@ def mode_of(entries: tuple[Entry, ...]) -> tuple[int, bool]:
 
 
 def with_mode(value: bytes, mode: int) -> bytes:
-    """Return an access list after chmod(2), which sets the owner, the mask and the others."""
+    """Return an ACL after chmod(2), which sets the owner, the mask and the others."""
     bits = {Tag.USER_OBJ: mode >> 6 & _RWX, Tag.MASK: mode >> 3 & _RWX, Tag.OTHER: mode & _RWX}
     return encode(
         tuple(
@@ -142,10 +142,10 @@ def with_mode(value: bytes, mode: int) -> bytes:
 
 
 def inherited(parent: Inode, mode: int, umask: int) -> tuple[int, Acls | None]:
-    """Return the mode and the access lists of a new inode in a directory.
+    """Return the mode and the ACLs of a new inode in a directory.
 
-    If the directory has no default list, the umask applies. Otherwise its default list becomes the
-    access list, limited to the requested mode, and the umask has no effect (acl(5): object creation
+    If the directory has no default ACL, the umask applies. Otherwise its default ACL becomes the
+    access ACL, limited to the requested mode, and the umask has no effect (acl(5): object creation
     and default ACLs). Symbolic links get no list.
     """
     default = parent.acls.default if parent.acls is not None else b""
@@ -168,7 +168,7 @@ def inherited(parent: Inode, mode: int, umask: int) -> tuple[int, Acls | None]:
 
 
 def passed_on(parent: Inode) -> Acls | None:
-    """Return the lists of a staged root: only the default list that applies at its destination."""
+    """Return the ACLs of a staged root: only the default ACL that applies at its destination."""
     return None if parent.acls is None else lists(b"", parent.acls.default)
 
 
@@ -181,7 +181,7 @@ def lists(access: bytes, default: bytes) -> Acls | None:
 
 
 def allows(value: bytes, gid: int, caller: Caller, wanted: int) -> bool:
-    """Whether an access list grants a caller, who is not the owner, all of `wanted`.
+    """Whether an ACL grants a caller, who is not the owner, all of `wanted`.
 
     This is the access check algorithm of acl(5). The entry of a named user decides alone. Otherwise
     one entry of the caller's groups must grant everything. The mask limits both. The entry for

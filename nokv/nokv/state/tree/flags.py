@@ -15,7 +15,7 @@ from nokv.state.store import flag_index, keys
 from nokv.state.store.families import Family
 from nokv.state.store.flag_index import ANYWHERE
 from nokv.state.store.paths import path_of
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode, body_of, decode_dentry
 from nokv.state.store.txn import Txn
 from nokv.state.views.lifecycle import depth_of, is_below, nested_below
@@ -49,7 +49,7 @@ def need_no_flags_below(ctx: Context, view: int, top: int) -> None:
         hint = "take its subdirectories one by one, or clear flags elsewhere in the volume"
         if not is_indexed:
             hint = "try again shortly: the cluster indexes its flags after an upgrade"
-        raise ResultTooLarge(message, told(path_of(txn, view, top)), entries, hint=hint)
+        raise ResultTooLarge(message, printable(path_of(txn, view, top)), entries, hint=hint)
 
 
 def _ends_within(search: Search, limit: int) -> bool:
@@ -128,6 +128,6 @@ def _refusal(
     what = "{}" if name or is_itself else "a file in {}"
     return Immutable(
         f"{what} is immutable or append-only",
-        told(path.rstrip(b"/") + b"/" + name if name else path),
+        printable(path.rstrip(b"/") + b"/" + name if name else path),
         hint="root can clear the flags in a mount: chattr -ia",
     )

@@ -10,7 +10,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from nokv.state.bodies.deletion_queue import drop_body
-from nokv.state.context import Context, above, chain, is_directory, names_inside, root_of
+from nokv.state.context import Context, above, ancestors_of, is_directory, names_inside, root_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
@@ -44,7 +44,7 @@ def add_size(ctx: Context, view: int, ino: int, inode: Inode, delta: int) -> Non
         return
     ancestors: Counter[int] = Counter()
     for directory, count in names_inside(ctx.txn, view, ino):
-        for ancestor in chain(ctx.txn, view, directory):
+        for ancestor in ancestors_of(ctx.txn, view, directory):
             ancestors[ancestor] += count
     for ancestor, count in ancestors.items():
         ctx.add_usage_to(view, (ancestor,), 0, delta * count)

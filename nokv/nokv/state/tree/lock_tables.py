@@ -122,7 +122,7 @@ def is_waiting(source: Source, owner: Owner, ticket: int) -> bool:
     return source.get(_LOCK, keys.lock_wait(*owner, ticket)) is not None
 
 
-def closes_circle(source: Source, table: LockTable, request: Wait) -> bool:
+def would_deadlock(source: Source, table: LockTable, request: Wait) -> bool:
     """Whether a new request for a record lock would deadlock (EDEADLK).
 
     The search starts from the requests that wait for this owner, because usually there are none. As

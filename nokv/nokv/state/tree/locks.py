@@ -140,7 +140,7 @@ def blockers(table: LockTable, request: Wait) -> set[Owner]:
     """Return the owners that a new request would wait for, both holders and earlier requests."""
     found = {owner_of(hold) for hold in table.holds if conflict(hold, request)}
     found.update(
-        owner_of(wait) for wait in table.waits if _stands_before(table.holds, wait, request)
+        owner_of(wait) for wait in table.waits if _blocks_request(table.holds, wait, request)
     )
     return found
 
@@ -152,7 +152,7 @@ def waits_for(table: LockTable, wait: Wait, owner: Owner) -> bool:
     return any(
         earlier.ticket < wait.ticket
         and owner_of(earlier) == owner
-        and _stands_before(table.holds, earlier, wait)
+        and _blocks_request(table.holds, earlier, wait)
         for earlier in table.waits
     )
 
@@ -168,10 +168,10 @@ def _is_blocked(holds: Sequence[Hold], earlier: Sequence[Wait], request: Wait) -
         if (write or hold.write) and hold.start < end and start < hold.end:  # noqa: SIM102
             if hold.owner != request.owner or hold.session != request.session:
                 return True
-    return any(_stands_before(holds, wait, request) for wait in earlier)
+    return any(_blocks_request(holds, wait, request) for wait in earlier)
 
 
-def _stands_before(holds: Sequence[Hold], wait: Wait, request: Wait) -> bool:
+def _blocks_request(holds: Sequence[Hold], wait: Wait, request: Wait) -> bool:
     """Whether a request has to wait behind an earlier one that does not wait for its owner."""
     if not conflict(wait, request):
         return False

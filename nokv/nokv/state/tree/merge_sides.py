@@ -8,7 +8,7 @@ from nokv.errors import InvalidArgument, NotFound, PredicateFailed
 from nokv.state.context import is_alive, load_inode, load_usage, need_inode, view_of
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Shard
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Cloned, Snapshot
 from nokv.state.tree.logs import load_log, load_record, newest_record
 from nokv.state.tree.permissions import owns
@@ -40,7 +40,7 @@ def open_target(shard: Shard, caller: Caller, name: str, cluster_ns: int) -> Sna
 def need_target(shard: Shard, seen: Snapshot) -> None:
     """Raise PredicateFailed if no path leads to the inode of a target any more."""
     if not may_reach(shard, Caller(), seen.view, seen.inode):
-        raise PredicateFailed("{} was replaced or removed meanwhile", told(seen.path))
+        raise PredicateFailed("{} was replaced or removed meanwhile", printable(seen.path))
 
 
 def merge_to_undo(shard: Shard, seen: Snapshot, merge: int) -> LogRecord:
@@ -48,7 +48,7 @@ def merge_to_undo(shard: Shard, seen: Snapshot, merge: int) -> LogRecord:
     record, log = load_record(shard, merge), load_log(shard, seen.view, seen.inode)
     if record is None or log is None or (record.kind, record.log) != (RecordKind.MERGE, log.number):
         message = "the log of {} has no merge {}"
-        raise NotFound(message, told(seen.path), merge, hint="list its merges: nokv log")
+        raise NotFound(message, printable(seen.path), merge, hint="list its merges: nokv log")
     return record
 
 
@@ -68,17 +68,17 @@ def find_clone(shard: Shard, source: Snapshot, seen: Snapshot) -> tuple[int, Clo
     Raises InvalidArgument if neither is, and PredicateFailed if a snapshot is out of date.
     """
     if not is_alive(shard, source.view):
-        raise PredicateFailed("{} was replaced or removed meanwhile", told(source.path))
+        raise PredicateFailed("{} was replaced or removed meanwhile", printable(source.path))
     for clone, origin in ((source, seen), (seen, source)):
         cloned = cloned_of(shard, clone)
         if cloned is None or clone.view == origin.view or not _is_origin(shard, cloned, origin):
             continue
         if cloned.moved > min(source.snapshot, seen.snapshot):
-            raise PredicateFailed("{} was merged meanwhile", told(clone.path))
+            raise PredicateFailed("{} was merged meanwhile", printable(clone.path))
         return clone.view, cloned
     hint = "a clone can be merged into the directory that it was made from, and that one into it"
     message = "neither of {} and {} is a clone of the other"
-    raise InvalidArgument(message, told(source.path), told(seen.path), hint=hint)
+    raise InvalidArgument(message, printable(source.path), printable(seen.path), hint=hint)
 
 
 def cloned_of(shard: Shard, snapshot: Snapshot) -> Cloned | None:
@@ -138,7 +138,7 @@ def base_of(
             return regions
         message = "{} cannot be merged: it was flattened, so the state that was cloned is gone"
     hint = "copy its changes by hand, see nokv diff; next time use nokv clone --keep-base"
-    raise NotFound(message, told(clone.path), hint=hint)
+    raise NotFound(message, printable(clone.path), hint=hint)
 
 
 def regions_of(shard: Shard, snapshot: Snapshot) -> list[Region]:

@@ -1,4 +1,4 @@
-"""Keep a token from removing or reverting, as a whole, what it could not change name by name.
+"""Keep a token from removing or reverting a tree with other users' files that it may not change.
 
 For other callers it is enough to own the top directory (docs/reference/rules.md: Tokens).
 """
@@ -15,7 +15,7 @@ from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode, Snapshot, body_of, decode_dentry
 from nokv.state.tree.inodes import xattrs_of
 from nokv.state.tree.permissions import STICKY, W, X, as_owner, may, need_owner
@@ -57,12 +57,16 @@ def _finish(ctx: Context, top: Place, search: Search) -> None:
     if any(True for _ in islice(search, FOREIGN_SEARCH_MAX, None)):
         message = "{} has over {} entries or changes, too many to check for a token"
         hint = "take its subdirectories one by one, or ask an operator"
-        raise ResultTooLarge(message, told(path_of(ctx.txn, *top)), FOREIGN_SEARCH_MAX, hint=hint)
+        raise ResultTooLarge(
+            message, printable(path_of(ctx.txn, *top)), FOREIGN_SEARCH_MAX, hint=hint
+        )
 
 
 def _refusal(ctx: Context, top: Place, inode: Inode) -> NotPermitted:
     message = "{} has files of uid {} that this token may not remove or change"
-    return NotPermitted(message, told(path_of(ctx.txn, *top)), inode.uid, hint="ask an operator")
+    return NotPermitted(
+        message, printable(path_of(ctx.txn, *top)), inode.uid, hint="ask an operator"
+    )
 
 
 def _is_guarded(ctx: Context, directory: Inode) -> bool:

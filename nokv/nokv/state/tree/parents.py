@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nokv.errors import NameTooLong
-from nokv.state.context import chain, is_directory, names_inside
+from nokv.state.context import ancestors_of, is_directory, names_inside
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import Inode
 
@@ -29,12 +29,12 @@ def home(source: Source, view: int, ino: int, inode: Inode, root: int) -> tuple[
     if not inode.parent:
         return ino, ino
     if inode.nlink <= 1 or is_directory(inode):
-        return inode.parent, chain(source, view, inode.parent)[-1]
+        return inode.parent, ancestors_of(source, view, inode.parent)[-1]
     first: tuple[int, int] | None = None
     too_deep: NameTooLong | None = None
     for directory in _directories(source, view, ino, inode):
         try:
-            top = chain(source, view, directory)[-1]
+            top = ancestors_of(source, view, directory)[-1]
         except NameTooLong as error:
             too_deep = error
             continue

@@ -1,4 +1,4 @@
-"""Check permissions: POSIX mode bits and access lists, the sticky bit, inode flags.
+"""Check permissions: POSIX mode bits and ACLs, the sticky bit, inode flags.
 
 These are pure functions of the records and the caller. uid 0 passes every check except those of
 inode flags.
@@ -46,7 +46,7 @@ def owns(inode: Inode, caller: Caller) -> bool:
 
 
 def may(inode: Inode, caller: Caller, mask: int) -> bool:
-    """Whether the caller has all permissions in `mask` (R | W | X), by mode bits or access list."""
+    """Whether the caller has all permissions in `mask` (R | W | X), by mode bits or ACL."""
     uid = caller.uid
     if uid == 0:
         return True
@@ -95,7 +95,7 @@ def need_root(caller: Caller, what: str) -> None:
 
 
 def to_change(caller: Caller, state_format: int) -> int:
-    """Return the permissions to change a directory, which one entry of an access list must give."""
+    """Return the permissions to change a directory, which one entry of an ACL must give."""
     return W if caller.grant is None and state_format < LINUX_RIGHTS_FORMAT else W | X
 
 
@@ -120,11 +120,11 @@ def may_delete(parent: Inode, entry: Inode, caller: Caller, state_format: int) -
     if parent.mode & STICKY and not (owns(parent, caller) or owns(entry, caller)):
         message = "uid {} owns neither the entry nor the directory, which is sticky"
         raise NotPermitted(message, caller.uid)
-    need_not_frozen(parent, "the directory")
-    need_not_frozen(entry, "the entry")
+    need_mutable(parent, "the directory")
+    need_mutable(entry, "the entry")
 
 
-def need_not_frozen(inode: Inode, what: str) -> None:
+def need_mutable(inode: Inode, what: str) -> None:
     """Raise Immutable if the inode is immutable or append-only."""
     if inode.flags & _FROZEN:
         message = f"{what} is immutable or append-only"

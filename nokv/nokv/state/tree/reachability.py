@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nokv.errors import NameTooLong
-from nokv.state.context import above, chain, ended_at, load_inode, need_inode, root_of
+from nokv.state.context import above, ancestors_of, ended_at, load_inode, need_inode, root_of
 from nokv.state.store.pinned import Source
 from nokv.state.tree.permissions import X, may
 from nokv.state.tree.token_cover import cover_of
@@ -27,7 +27,7 @@ def may_reach(source: Source, caller: Caller, view: int, directory: int) -> bool
         if load_inode(source, view, directory) is None:
             return False
         try:
-            up = chain(source, view, directory)
+            up = ancestors_of(source, view, directory)
         except NameTooLong:
             return False
         if up[-1] != root_of(source, view):
@@ -45,7 +45,7 @@ def is_below(source: Source, root: tuple[int, int], view: int, directory: int) -
     """Whether a directory that `may_reach` found is `root` or lies below it."""
     place: tuple[int, int] | None = (view, directory)
     while place is not None:
-        if place[0] == root[0] and root[1] in chain(source, *place):
+        if place[0] == root[0] and root[1] in ancestors_of(source, *place):
             return True
         holder = above(source, place[0])
         place = None if holder is None else holder[:2]

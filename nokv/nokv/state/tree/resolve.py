@@ -44,7 +44,7 @@ from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Source, Top, shard_of
-from nokv.state.store.printable import told, told_at
+from nokv.state.store.printable import printable, printable_at
 from nokv.state.store.records import (
     Inode,
     body_of,
@@ -130,7 +130,7 @@ def _need_here(source: Source, at: At, view: int, todo: list[bytes]) -> None:
     """
     shard = view_of(source, view).shard
     if shard and source.at_version != PRESENT:
-        path = told(path_of(shard_of(source), view, ROOT_INODE))
+        path = printable(path_of(shard_of(source), view, ROOT_INODE))
         message = "{} is on shard {}, and only snapshots of itself show its contents"
         raise CrossesShard(message, path, shard, hint=Remedy.PIN_PLACED)
     if shard:
@@ -141,7 +141,7 @@ def resolve_parent(source: Source, caller: Caller, session_id: int, at: At) -> F
     """Return the directory at an address. Also raises NotADirectory for any other inode."""
     found = resolve(source, caller, session_id, at)
     if not is_directory(found.inode):
-        raise NotADirectory("{} is not a directory", told_at(at))
+        raise NotADirectory("{} is not a directory", printable_at(at))
     return found
 
 
@@ -164,7 +164,7 @@ def _trashed(source: Source, caller: Caller, at: At) -> At:
             is_own = caller.uid == remover and cover.reaches(caller, at.view)
         if is_own:
             return At(view, ino, at.path[1:], at.follow, 0)
-    message = f"the trash of view {at.view} has no entry '{told(name)}' of uid {caller.uid}"
+    message = f"the trash of view {at.view} has no entry '{printable(name)}' of uid {caller.uid}"
     raise Stale(message, hint="list the trash: nokv trash list")
 
 
@@ -230,7 +230,7 @@ def _walk(
                 hops += 1
                 if hops > SYMLINK_HOPS_MAX:
                     message = "{}: more than {} symbolic links"
-                    raise TooManyLinks(message, told_at(at), SYMLINK_HOPS_MAX)
+                    raise TooManyLinks(message, printable_at(at), SYMLINK_HOPS_MAX)
                 names = _components(inode.target)
                 absolute = inode.target.startswith(b"/")
                 view, ino = _base(source, at, names, top, todo) if absolute else directory
@@ -269,9 +269,9 @@ def _unsearchable(at: At, inode: Inode, caller: Caller, name: bytes) -> NokvErro
     """Return the error for a name that cannot be looked up in an inode."""
     if inode.mode & S_IFMT != DIRECTORY:
         message = "{}: the path component before '{}' is not a directory"
-        return NotADirectory(message, told_at(at), told(name))
+        return NotADirectory(message, printable_at(at), printable(name))
     message = "{}: permission denied: uid {} may not search the directory of '{}'"
-    return PermissionDenied(message, told_at(at), caller.uid, told(name))
+    return PermissionDenied(message, printable_at(at), caller.uid, printable(name))
 
 
 def _check_up(
@@ -371,12 +371,14 @@ def _base(
 
 
 def _outside_root(at: At) -> OutsideRoot:
-    top = told_at(replace(at, path=at.path[: at.top]))
-    return OutsideRoot("{} leads out of {}", told_at(at), top)
+    top = printable_at(replace(at, path=at.path[: at.top]))
+    return OutsideRoot("{} leads out of {}", printable_at(at), top)
 
 
 def _outside(at: At) -> VersionNotPinned:
-    return VersionNotPinned("{} leads out of the snapshot", told_at(at), hint="read the live tree")
+    return VersionNotPinned(
+        "{} leads out of the snapshot", printable_at(at), hint="read the live tree"
+    )
 
 
 def _step(
@@ -388,7 +390,7 @@ def _step(
     value = source.get(_DENTRY, keys.pack2(view, directory) + name)
     here = not source.number or source.at_version != PRESENT
     if value is None and not here and (view, directory) == (ROOT_VIEW, ROOT_INODE):
-        message = f"directory {told(name)} of shard 0 was removed, or is not made yet"
+        message = f"directory {printable(name)} of shard 0 was removed, or is not made yet"
         raise CrossesShard(message)
     if value is None:
         raise _missing(at, name)
@@ -400,9 +402,9 @@ def _step(
 
 def _missing(at: At, name: bytes) -> NotFound:
     if at.path[-1:] == (name,):
-        return NotFound("{}: no such file or directory", told_at(at))
+        return NotFound("{}: no such file or directory", printable_at(at))
     message = "{}: no such file or directory ('{}' does not exist)"
-    return NotFound(message, told_at(at), told(name))
+    return NotFound(message, printable_at(at), printable(name))
 
 
 def _components(target: bytes) -> list[bytes]:
@@ -467,7 +469,7 @@ def _descend(
         if place not in cover.ways or cover.has(place[0]):
             raise _not_pinned(source, place[0])
         if not todo:
-            raise Above(place, told_at(at))
+            raise Above(place, printable_at(at))
         if at.top >= 0 and len(todo) == len(at.path) - at.top and top is None:
             top = place
         name = todo.pop()

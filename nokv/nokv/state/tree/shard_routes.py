@@ -1,4 +1,4 @@
-"""The ways to directories on other shards (docs/reference/rules.md: Shards).
+"""The paths that lead to directories on other shards (docs/reference/rules.md: Shards).
 
 Clients remember such a way for a moment. A command that changes it, or who may go there, is
 therefore answered later (`WayChanged`).

@@ -76,7 +76,7 @@ def _top_in(source: PinnedSource, caller: Caller, snapshot: Snapshot, view: int)
 def _knows_origin(shard: Shard, caller: Caller, cover: Cover, clone: int) -> bool:
     """Whether a token may read what a clone in its scopes began with.
 
-    Somebody else may have removed secrets from the clone before giving it to the token.
+    Another user may have removed secrets from the clone before giving it to the token.
     """
     if not cover.reaches(caller, clone):
         return False

@@ -9,7 +9,14 @@ from __future__ import annotations
 from collections.abc import Container
 
 from nokv.errors import PermissionDenied
-from nokv.state.context import is_directory, load_inode, names_inside, need_inode, upwards, view_of
+from nokv.state.context import (
+    is_directory,
+    iter_ancestors,
+    load_inode,
+    names_inside,
+    need_inode,
+    view_of,
+)
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard, Source, shard_of
@@ -29,7 +36,7 @@ WALKS_MAX = 1024
 ROOT = ROOT_VIEW, ROOT_INODE
 
 ANCESTOR = Inode(0o040555, 0, 0, 2, 0, 0, 0, 0, 0)
-"""What a token sees of a directory above its scopes."""
+"""A token's view of a directory above its scopes."""
 
 
 class Above(PermissionDenied):
@@ -172,7 +179,7 @@ def is_open_below(source: Source, caller: Caller, view: int, directory: int, top
     The caller's own directories count as open, so that chmod does not close its open files.
     """
     owner, inode = as_owner(caller), None
-    for ino in upwards(source, view, directory):
+    for ino in iter_ancestors(source, view, directory):
         inode = load_inode(source, view, ino)
         if inode is None or not may(inode, owner, X):
             return False

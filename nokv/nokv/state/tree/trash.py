@@ -31,7 +31,7 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import (
     Dentry,
     Inode,
@@ -193,7 +193,7 @@ def discard(
     less = weight(ctx.txn, enter(parent.view, dentry), inode, is_graft=dentry.view is not None)
     below = less.grafts - int(dentry.view is not None)
     if below > NESTED_VIEWS_MAX:
-        path = told_at(at, name)
+        path = printable_at(at, name)
         message = "{} views below {}; the limit is {}"
         hint = "move its subdirectories to the trash one by one"
         raise ResultTooLarge(message, below, path, NESTED_VIEWS_MAX, hint=hint)
@@ -245,7 +245,7 @@ def take_entry(ctx: Context, entry: Entry) -> int:
 
 
 def remove_entry(ctx: Context, entry: Entry) -> None:
-    """Delete an entry for good. The caller then calls `settle`."""
+    """Delete an entry permanently. The caller then calls `settle`."""
     hidden = take_entry(ctx, entry)
     if is_directory(entry.inode):
         detach(ctx, entry.view, *entry.node, entry.inode)

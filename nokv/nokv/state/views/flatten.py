@@ -29,9 +29,9 @@ from nokv.state.context import (
     JOB_ORPHAN,
     Context,
     is_directory,
+    iter_ancestors,
     local,
     names_inside,
-    upwards,
     view_of,
 )
 from nokv.state.store import keys
@@ -245,7 +245,10 @@ class _Step:
         pins = txn.own_scan(Family.PIN, prefix, keys.after_prefix(prefix))
         clones = filter(None, (decode_pin(value).clone for _, value in pins))
         tops = sorted({view_of(txn, clone).root for clone in clones})
-        return [root, *(top for top in tops if list(upwards(then, self.number, top))[-1] != root)]
+        return [
+            root,
+            *(top for top in tops if list(iter_ancestors(then, self.number, top))[-1] != root),
+        ]
 
     # ------------------------------------------------------------------ walking
 
@@ -287,7 +290,7 @@ class _Step:
 
     def _top(self, directory: int) -> int:
         """Return the root of a directory's tree. A long walk up counts towards the limit."""
-        up = list(upwards(self.ctx.txn, self.number, directory))
+        up = list(iter_ancestors(self.ctx.txn, self.number, directory))
         self.count += len(up) // DEPTH_MAX
         return up[-1]
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 
 from nokv.state.bodies.extents import Hold, holds_of, name_of, raised, size_of
 from nokv.state.bodies.sharing import native
-from nokv.state.context import Context, is_directory, local, names_inside, upwards
+from nokv.state.context import Context, is_directory, iter_ancestors, local, names_inside
 from nokv.state.store import flag_index, keys
 from nokv.state.store.branches import inherited, own_at
 from nokv.state.store.families import Family
@@ -173,7 +173,7 @@ class Copier:
         txn, view = self.ctx.txn, self.number
         if self.version or not self._is_newer or not txn.pins(view):
             return False
-        tops = (list(upwards(txn, view, one))[-1] for one in sorted(directories))
+        tops = (list(iter_ancestors(txn, view, one))[-1] for one in sorted(directories))
         return any(self._has(_INODE, keys.inode(view, top)) for top in tops)
 
     # ------------------------------------------------------------------ chunks

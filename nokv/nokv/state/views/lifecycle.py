@@ -19,7 +19,7 @@ from nokv.state.context import (
     JOB_UNPIN,
     JOB_VIEW,
     Context,
-    chains_above,
+    ancestors_above,
     is_directory,
     load_inode,
     need_inode,
@@ -31,7 +31,7 @@ from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Dentry, Inode, Nested, Pin, Snapshot, View, Writer
 from nokv.state.views.merge_bases import end_cloned
 from nokv.state.views.pins import add_pin
@@ -126,7 +126,7 @@ def need_room(ctx: Context, view: int, directory: int, more: int) -> None:
     entry that contains it. A plain directory may contain any number, because its entries can be
     removed one by one.
     """
-    for number, up in chains_above(ctx.txn, view, directory) if more > 0 else ():
+    for number, up in ancestors_above(ctx.txn, view, directory) if more > 0 else ():
         if up[-1] == root_of(ctx.txn, number, in_trash=True):
             if number:
                 _need_room_in(ctx, number, up[-1], more)
@@ -138,7 +138,7 @@ def need_room_in_itself(
     ctx: Context, source: tuple[int, int], view: int, directory: int, more: int
 ) -> None:
     """Raise ResultTooLarge if copies into itself would give a directory too many views."""
-    places = chains_above(ctx.txn, view, directory)
+    places = ancestors_above(ctx.txn, view, directory)
     if any(number == source[0] and source[1] in up for number, up in places):
         _need_room_in(ctx, *source, more)
 
@@ -147,7 +147,7 @@ def _need_room_in(ctx: Context, view: int, ino: int, more: int) -> None:
     count = ctx.usage(view, ino).grafts + more
     if count > NESTED_VIEWS_MAX:
         is_newer = ctx.counters.format > FIRST_STATE_FORMAT
-        where = told(path_of(ctx.txn, view, ino)) if is_newer else f"{view}:{ino}"
+        where = printable(path_of(ctx.txn, view, ino)) if is_newer else f"{view}:{ino}"
         message = "{} views below directory {}; the limit is {}"
         hint = "make it elsewhere, or remove some of them"
         raise ResultTooLarge(message, count, where, NESTED_VIEWS_MAX, hint=hint)
@@ -444,7 +444,7 @@ def need_here(ctx: Context, number: int) -> None:
         path = path_of(ctx.txn, number, record.root)
         message = "{} is on shard {}"
         hint = "move it out of the way; when it is empty, nokv rmdir --shard removes it"
-        raise CrossesShard(message, told(path), record.shard, hint=hint)
+        raise CrossesShard(message, printable(path), record.shard, hint=hint)
 
 
 def need_all_here(ctx: Context, view: int, ino: int) -> None:

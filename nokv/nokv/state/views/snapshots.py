@@ -19,7 +19,7 @@ from nokv.state.context import JOB_UNPIN, Context
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import (
     Nested,
     Pin,
@@ -77,7 +77,7 @@ def check_lease(ttl_ns: int, *, may_hold: bool) -> None:
 def check_path(path: bytes) -> None:
     """Raise InvalidArgument unless the path is absolute and within the limit."""
     if not path.startswith(b"/") or len(path) > PATH_BYTES_MAX:
-        message = f"'{told(path)}' is no absolute path of at most {PATH_BYTES_MAX} bytes"
+        message = f"'{printable(path)}' is no absolute path of at most {PATH_BYTES_MAX} bytes"
         raise InvalidArgument(message)
 
 
@@ -119,7 +119,7 @@ def snapshots_of(source: Source, after: str = "") -> Iterator[tuple[str, Snapsho
         yield key[len(keys.SNAPSHOT_PREFIX) :].decode(), decode_snapshot(value)
 
 
-def need_say(snapshot: Snapshot, caller: Caller) -> None:
+def need_snapshot_rights(snapshot: Snapshot, caller: Caller) -> None:
     """Raise NotPermitted unless the caller made the snapshot, owns its directory or is root."""
     if caller.uid not in (0, snapshot.owner, snapshot.maker):
         message = (

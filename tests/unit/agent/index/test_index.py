@@ -484,7 +484,7 @@ def test_fields_are_added_and_removed(fs: Client, address: str) -> None:
 def test_fields_of_replaced_files_are_deleted(
     fs: Client, cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tables, "TIDY_SETS", 5)
+    monkeypatch.setattr(tables, "PRUNE_SETS", 5)
     monkeypatch.setattr(field_sets, "UNUSED_MAX", 3)
     fs.publish("/d", {"a.json": b"{}", "b.json": b'{"m": 1}'})
     for number in range(20):

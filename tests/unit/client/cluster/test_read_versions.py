@@ -1,4 +1,4 @@
-"""Floors, leases and upload numbers, without a network."""
+"""ReadVersions, leases and upload numbers, without a network."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from tests.unit.server.local import S
 from tests.unit.server.shard.test_leader import Leader
 
-from nokv.client.cluster.read_versions import Floors, Hold
+from nokv.client.cluster.read_versions import Hold, ReadVersions
 from nokv.client.cluster.upload_numbers import UploadNumbers
 from nokv.types.commands import SessionMarks
 from nokv.types.limits import LEASES_MAX
@@ -22,13 +22,13 @@ AGE_S = 3
 
 
 def test_floor_is_the_newest_version_without_readers() -> None:
-    floors = Floors(5, AGE_NS)
+    floors = ReadVersions(5, AGE_NS)
     floors.note(9)
     assert floors.marks(1, 0) == (9, ())
 
 
 def test_a_read_in_flight_holds_the_version_it_began_at() -> None:
-    floors = Floors(5, AGE_NS)
+    floors = ReadVersions(5, AGE_NS)
     with floors.reading(0) as hold:
         floors.note(9)
         assert floors.marks(1, 0) == (5, ())
@@ -38,7 +38,7 @@ def test_a_read_in_flight_holds_the_version_it_began_at() -> None:
 
 
 def test_an_answer_older_than_the_floor_is_discarded() -> None:
-    floors = Floors(5, AGE_NS)
+    floors = ReadVersions(5, AGE_NS)
     floors.note(9)
     floors.marks(1, 0)
     with floors.reading(0) as hold:
@@ -47,7 +47,7 @@ def test_an_answer_older_than_the_floor_is_discarded() -> None:
 
 
 def test_leases_over_the_limit_wait_and_hold_the_floor() -> None:
-    floors = Floors(5, AGE_NS)
+    floors = ReadVersions(5, AGE_NS)
     holds = [floors.begin(number) for number in range(LEASES_MAX + 2)]
     for number, hold in enumerate(holds):
         floors.want_lease(hold, 0, 7, number)
@@ -62,7 +62,7 @@ def test_leases_over_the_limit_wait_and_hold_the_floor() -> None:
 
 
 def test_a_lease_frees_the_floor_only_once_it_is_applied() -> None:
-    floors = Floors(5, AGE_NS)
+    floors = ReadVersions(5, AGE_NS)
     hold = floors.begin(0)
     floors.want_lease(hold, 0, 7, 70)
     floors.note(9)
@@ -85,10 +85,10 @@ class Wire:
 
     def __init__(self) -> None:
         self.leader = Leader()
-        self.leader.duties.take_office()
+        self.leader.duties.start_leading()
         self.shard = self.leader.shard
         self.session = self.leader.open_session(3600 * S)
-        self.floors = Floors(self.shard.machine.version, AGE_S * S)
+        self.read_versions = ReadVersions(self.shard.machine.version, AGE_S * S)
         self.frame = 0
 
     @property
@@ -104,27 +104,27 @@ class Wire:
 
     def open(self, version: int = 0, body: int = 70) -> Hold:
         """Open a file at the newest version, or at an older one, as a node shows it that lags."""
-        hold = self.floors.begin(self.shard.now_ns)
-        assert self.floors.move(hold, version or self.shard.machine.version)
-        self.floors.want_lease(hold, 0, 7, body)
+        hold = self.read_versions.begin(self.shard.now_ns)
+        assert self.read_versions.move(hold, version or self.shard.machine.version)
+        self.read_versions.want_lease(hold, 0, 7, body)
         return hold
 
     def make_frame(self) -> Marks:
         """Return the next frame."""
         self.frame += 1
-        floor, leases = self.floors.marks(self.frame, self.shard.now_ns)
+        floor, leases = self.read_versions.marks(self.frame, self.shard.now_ns)
         return Marks(self.session, self.frame, floor, self.logged.watermark, leases)
 
     def deliver(self, frame: Marks) -> tuple[int, int]:
         """Hand a frame to the leader; return the number and the version that it answers."""
         applied = self.logged.number
-        self.leader.duties.take_marks(frame)
+        self.leader.duties.take_progress(frame)
         return applied, self.shard.machine.version
 
     def answer(self, number: int, version: int) -> None:
         """Hand the client an answer."""
-        self.floors.note(version)
-        self.floors.applied(number)
+        self.read_versions.note(version)
+        self.read_versions.applied(number)
 
     def wait(self, seconds: int) -> None:
         """Let time pass, and the leader log what it has."""
@@ -141,8 +141,8 @@ class Wire:
     def check(self) -> None:
         """What the client relies on is so in the cluster, and the cluster keeps what it reads."""
         logged = self.logged
-        for hold in self.floors._holds:
-            if self.floors.leased(hold):
+        for hold in self.read_versions._holds:
+            if self.read_versions.leased(hold):
                 assert hold.lease in logged.leases
             else:
                 assert hold.version >= logged.floor
@@ -153,7 +153,7 @@ class Wire:
         version = self.shard.machine.version
         self.renew(8)
         self.check()
-        assert all(self.floors.leased(hold) for hold in holds)
+        assert all(self.read_versions.leased(hold) for hold in holds)
         assert self.logged.floor >= version
 
 
@@ -172,7 +172,7 @@ def test_two_handles_at_one_version_whose_leases_fall_due_one_after_the_other() 
     second = wire.open()
     assert first.lease == second.lease
     wire.renew(1, AGE_S - 1)
-    assert wire.floors.leased(first) == wire.floors.leased(second)
+    assert wire.read_versions.leased(first) == wire.read_versions.leased(second)
     wire.check_freed(first, second)
 
 
@@ -182,9 +182,9 @@ def test_a_handle_takes_over_the_lease_of_one_that_is_closed() -> None:
     wire.wait(AGE_S)
     second = wire.open()
     wire.renew(2)
-    wire.floors.end(first)
+    wire.read_versions.end(first)
     wire.check_freed(second)
-    wire.floors.end(second)
+    wire.read_versions.end(second)
     wire.check_freed()
     assert not wire.logged.leases
 
@@ -194,16 +194,16 @@ def test_a_lease_is_asked_for_again_only_once_its_end_is_applied() -> None:
     first = wire.open()
     version = first.version
     wire.renew(3, AGE_S)
-    wire.floors.end(first)
+    wire.read_versions.end(first)
     lost = wire.make_frame()
     assert not lost.leases
     second = wire.open(version)
     assert second.lease == first.lease
-    assert not wire.floors.leased(second)  # the frame without it may yet arrive
+    assert not wire.read_versions.leased(second)  # the frame without it may yet arrive
     wire.wait(AGE_S)
     assert not wire.make_frame().leases
     wire.deliver(lost)
-    wire.floors.end(other)
+    wire.read_versions.end(other)
     wire.check_freed(second)
 
 
@@ -214,12 +214,12 @@ def test_a_lease_whose_handle_is_closed_before_it_is_known_to_be_applied() -> No
     wire.wait(AGE_S)
     wire.deliver(wire.make_frame())  # the answer is lost
     wire.wait(1)
-    wire.floors.end(first)
+    wire.read_versions.end(first)
     wire.make_frame()  # is lost
     second = wire.open(version)
     wire.renew(4, AGE_S)
     wire.check()
-    wire.floors.end(other)
+    wire.read_versions.end(other)
     wire.check_freed(second)
 
 
@@ -229,7 +229,7 @@ class FloorMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.wire = Wire()
-        self.announced = self.wire.floors.floor
+        self.announced = self.wire.read_versions.floor
         self.holds: list[Hold] = []
         self.reading: list[Hold] = []
         self.frames: list[Marks] = []
@@ -241,7 +241,7 @@ class FloorMachine(RuleBasedStateMachine):
 
     @rule()
     def begin(self) -> None:
-        self.reading.append(self.wire.floors.begin(self.wire.shard.now_ns))
+        self.reading.append(self.wire.read_versions.begin(self.wire.shard.now_ns))
 
     @precondition(lambda self: self.reading)
     @rule(data=st.data())
@@ -249,18 +249,18 @@ class FloorMachine(RuleBasedStateMachine):
         hold = self.reading.pop(0)
         versions = {hold.version for hold in self.holds} | {self.wire.shard.machine.version}
         version = data.draw(st.sampled_from(sorted(versions)))
-        if self.wire.floors.move(hold, version):
-            self.wire.floors.want_lease(hold, 0, 7, data.draw(st.sampled_from((70, 71))))
+        if self.wire.read_versions.move(hold, version):
+            self.wire.read_versions.want_lease(hold, 0, 7, data.draw(st.sampled_from((70, 71))))
             self.holds.append(hold)
         else:
-            self.wire.floors.end(hold)
+            self.wire.read_versions.end(hold)
 
     @precondition(lambda self: self.holds)
     @rule(data=st.data())
     def end(self, data: st.DataObject) -> None:
         hold = data.draw(st.sampled_from(self.holds))
         self.holds.remove(hold)
-        self.wire.floors.end(hold)
+        self.wire.read_versions.end(hold)
 
     @rule()
     def make_frame(self) -> None:
@@ -304,7 +304,7 @@ class FloorMachine(RuleBasedStateMachine):
         if lost and self.wire.shard.held is not None:
             self.wire.shard.refuse()
         self.wire.leader.duties.step_down()
-        self.wire.leader.duties.take_office()
+        self.wire.leader.duties.start_leading()
 
     @invariant()
     def every_reader_is_held(self) -> None:
@@ -314,7 +314,7 @@ class FloorMachine(RuleBasedStateMachine):
         if self.wire.shard.held is not None:
             self.wire.shard.release()
         for hold in self.reading:
-            self.wire.floors.end(hold)
+            self.wire.read_versions.end(hold)
         self.wire.check_freed(*self.holds)
 
 

@@ -98,7 +98,7 @@ def one_eager_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
 async def leasing_at_once(fs: AsyncClient) -> Session:
     """Return the client's session, whose open files ask for leases in its next marks."""
     session = await fs._core.session(20.0)
-    session.floors._lease_after_ns = 0  # type: ignore[misc]
+    session.read_versions._lease_after_ns = 0  # type: ignore[misc]
     return session
 
 
@@ -133,9 +133,9 @@ def test_a_file_that_stays_open_gets_a_lease_and_frees_the_floor() -> None:
         file = await fs.open("/f")
         lazy = await fs.open("/f")
         await session.renew(5)
-        assert session.floors.waiting_for_lease
+        assert session.read_versions.waiting_for_lease
         await session.renew(5)
-        assert not session.floors.waiting_for_lease
+        assert not session.read_versions.waiting_for_lease
         await fs.write_bytes("/f", b"new")
         await fs.stat("/f")
         await session.renew(5)
@@ -225,7 +225,7 @@ def test_an_answer_older_than_the_floor_is_asked_for_again() -> None:
         await fs.write_bytes("/f", b"body")
         session = await fs._core.session(20.0)
         await session.renew(5)
-        stale = session.floors.floor - 1
+        stale = session.read_versions.floor - 1
         seen = 0
         machine_read = cluster.machine.read
 

@@ -425,7 +425,7 @@ def test_a_revert_does_not_lose_a_publish_in_between(monkeypatch: pytest.MonkeyP
         await fs.write_bytes("/run/a/f", b"seen")
         history = fs.history
 
-        async def raced(path: str) -> list[module.Generation]:
+        async def raced(path: str) -> list[file_history.Generation]:
             found = await history(path)
             await fs.write_bytes(path, b"not seen")
             return found

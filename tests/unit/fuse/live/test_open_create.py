@@ -355,7 +355,7 @@ def test_a_lookup_that_no_open_follows_holds_nothing_for_long(
         await asyncio.sleep(0)
         session = fs.requests.core.session_now
         assert session is not None
-        assert session.floors.marks(1, 0)[0] == cluster.machine.version
+        assert session.read_versions.marks(1, 0)[0] == cluster.machine.version
 
     run(test)
 

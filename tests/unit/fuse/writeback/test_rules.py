@@ -180,7 +180,7 @@ async def test_a_file_over_several_chunks(s: Scene) -> None:
 
 @scene()
 async def test_a_crowded_chunk_is_compacted(s: Scene) -> None:
-    s.patch.setattr(upload, "tidy", lambda *_: None)
+    s.patch.setattr(upload, "compact_later", lambda *_: None)
     handle, expected = await s.p.open("old"), bytearray(DATA)
     for offset in range(0, 2 * EXTENTS_PER_CHUNK_MAX, 2):
         await s.p.write(handle, offset, b"x")

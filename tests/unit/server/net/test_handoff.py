@@ -18,7 +18,14 @@ from nokv.admin import certs
 from nokv.errors import Unavailable
 from nokv.local.ports import free_ports, release_ports
 from nokv.server.config import RpcConfig, TlsConfig
-from nokv.server.net.handoff import PATIENCE_S, Door, Doors, Port, ServerNames, pass_on
+from nokv.server.net.handoff import (
+    PATIENCE_S,
+    HandoffReceiver,
+    HandoffSender,
+    Port,
+    ServerNames,
+    pass_on,
+)
 from nokv.server.net.rpc import Call, RpcServer
 from nokv.server.tls import NodeTls, load_tls
 from nokv.wire.connection import RpcConnection
@@ -90,9 +97,9 @@ class Node:
         self.first, self.second = (
             RpcServer(config, Shard(number), tls, shard=number) for number in (0, 1)
         )
-        self.first.pass_on = Doors(data, CLUSTER, tls=tls is not None).pass_client_on
+        self.first.pass_on = HandoffSender(data, CLUSTER, tls=tls is not None).pass_client_on
         self.tasks: list[asyncio.Task[None]] = []
-        self.door = Door(data / "shard-1", self.take)
+        self.door = HandoffReceiver(data / "shard-1", self.take)
         self.address = ""
 
     def take(self, port: Port, sock: socket.socket, first: bytes) -> None:
@@ -262,7 +269,7 @@ def test_connections_wait_for_a_busy_process(tmp_path: Path) -> None:
 
     async def main() -> None:
         assert not pass_on(tmp_path, Port.PEER, 0, b""), "no process has begun yet"
-        door = Door(tmp_path, take)
+        door = HandoffReceiver(tmp_path, take)
         door.open()
         pairs = [socket.socketpair() for _ in range(count)]
         for number, (ours, theirs) in enumerate(pairs):
@@ -328,14 +335,14 @@ def test_peers_reach_their_shard(folder: Path, tmp_path: Path, secret: bool, uv:
     async def main() -> None:
         (tmp_path / "shard-1").mkdir()
         first, second = network(here, addresses[here], 0), network(here, "", 1)
-        first.pass_on = Doors(tmp_path, CLUSTER, tls=secret).pass_peer_on
+        first.pass_on = HandoffSender(tmp_path, CLUSTER, tls=secret).pass_peer_on
         tasks = []
 
         def take(port: Port, sock: socket.socket, data: bytes) -> None:
             assert port == Port.PEER
             tasks.append(asyncio.get_running_loop().create_task(second.adopt(sock, data)))
 
-        door = Door(tmp_path / "shard-1", take)
+        door = HandoffReceiver(tmp_path / "shard-1", take)
         ends = {0: End(here), 1: Member(here), 2: Member(there)}
         await first.start(ends[0])
         other = network(there, addresses[there], 1)

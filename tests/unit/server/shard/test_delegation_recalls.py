@@ -71,7 +71,7 @@ class World:
         self._numbers = count(1)
         self._is_ending = False
         self.recalls = Recalls(self.shard.machine, self._end, lambda: self.now_s)
-        self.recalls.take_office()
+        self.recalls.start_leading()
         self._tick()
 
     def later(self, delay_s: float, event: Callable[[], object]) -> None:
@@ -92,7 +92,7 @@ class World:
         old, self.recalls = self.recalls, Recalls(self.shard.machine, self._end, lambda: self.now_s)
         if restarts:
             self.shard.machine.reload()
-        self.recalls.take_office()
+        self.recalls.start_leading()
         old.step_down()
 
     def propose(self, op: Op, then: Callable[[Result], object]) -> None:
@@ -340,7 +340,7 @@ def test_readers_cannot_starve_a_writer() -> None:
 def test_the_leader_is_bounded() -> None:
     world, at = settled()
     cursor = world.shard.machine.version
-    with mock.patch.multiple(leader, HOLDERS_MAX=1, TOLD_MAX=0):
+    with mock.patch.multiple(leader, HOLDERS_MAX=1, REPORTED_MAX=0):
         assert world.poll(1, cursor + 1).got == RecallsReply(cursor, None)
         assert isinstance(world.poll(1, holder=2).got, Overloaded)
         world.change(at)
@@ -373,7 +373,7 @@ RULES = {
     "wait for the acknowledgement": Rule(FINISHED, "lease.cursor < version", "0", simulations),
     "wait for one lease at most": Rule(FINISHED, " or now_s >= until_s", "", DEAF),
     "acknowledgement ends the wait": Rule(FINISHED, "lease.cursor < version", "1", QUICK),
-    "new leader waits": Rule(Recalls.take_office, " + GRANTED_S", "", simulations),
+    "new leader waits": Rule(Recalls.start_leading, " + GRANTED_S", "", simulations),
     "slow clocks": Rule(Recalls.poll, "GRANTED_S", "LEASE_S", test_a_lease_outlasts_a_slow_clock),
     "order of polls": Rule(Recalls.poll, "poll.number < old.number", "False", LEFT),
     "last poll": Rule(Recalls.poll, "if poll.is_last", "if False", LEFT),

@@ -83,7 +83,7 @@ class Node:
             **{name: mock.Mock() for name in others},
         )
         self.service.leader_node = lambda: 1
-        self.service.recalls.take_office()
+        self.service.recalls.start_leading()
         self.now_s += 10
 
     def _end(self, op: EndRecalls) -> None:

@@ -154,14 +154,14 @@ def test_a_starting_node_waits_for_all_its_shards_once(tmp_path: Path) -> None:
     assert list(hosting.problems()) == [1]
     again = Node(tmp_path, 1).hosting
     assert "shard 1" in again.starting()
-    again.hear(1, "no leader")
+    again.on_report(1, "no leader")
     assert again.starting() == "shard 1: no leader"
-    again.hear(1, "")
+    again.on_report(1, "")
     assert again.starting() == ""
-    again.hear(1, "no leader")
+    again.on_report(1, "no leader")
     assert again.starting() == ""
     assert again.problems() == {1: "no leader"}
-    again.hear(1, "")
+    again.on_report(1, "")
     assert again.problems() == {}
 
 
@@ -170,7 +170,7 @@ def test_a_silent_process_is_named(tmp_path: Path, after_s: float) -> None:
     node = Node(tmp_path, 1)
     node.state.do(AddShard(1, MEMBERS), node.session)
     node.keep()
-    node.hosting.hear(1, "")
+    node.hosting.on_report(1, "")
     assert node.hosting.problems() == {}
     node.now_s += after_s
     assert node.hosting.problems() == {1: "its process does not answer"}

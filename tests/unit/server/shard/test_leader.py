@@ -86,14 +86,14 @@ class Leader:
 @pytest.fixture
 def leader() -> Leader:
     leader = Leader()
-    leader.duties.take_office()
+    leader.duties.start_leading()
     return leader
 
 
 def test_the_first_leader_makes_the_volume_once() -> None:
     leader = Leader(initialise=False)
     leader.shard.held = []
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.tick()
     leader.tick()
     assert len(leader.shard.held) == 1
@@ -106,7 +106,7 @@ def test_the_first_leader_makes_the_volume_once() -> None:
 def test_a_refused_volume_is_proposed_again() -> None:
     leader = Leader(initialise=False)
     leader.shard.held = []
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.shard.refuse()
     leader.tick()
     leader.shard.release()
@@ -146,7 +146,7 @@ def test_a_deposed_leader_ends_nobody(leader: Leader) -> None:
     leader.duties.step_down()
     leader.tick(100)
     assert leader.ops(ExpireSession) == []
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.tick(9)
     leader.tick()
     assert leader.ops(ExpireSession) == []
@@ -159,7 +159,7 @@ def test_outcomes_of_an_older_term_of_office_change_nothing(leader: Leader) -> N
     leader.tick()
     old = leader.shard.held
     leader.duties.step_down()
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.shard.held = old
     leader.shard.refuse()
     assert leader.duties._expiring == 0
@@ -170,10 +170,10 @@ def test_changed_marks_go_in_one_command_a_second(leader: Leader) -> None:
     leader.tick(2)
     before = len(leader.ops(SessionMarks))
     leader.shard.lease(first, 5)
-    leader.duties.take_marks(Marks(first, 1, 0, 2))
-    leader.duties.take_marks(Marks(second, 1, 5, 0))
-    leader.duties.take_marks(Marks(first, 2, 0, 3))
-    leader.duties.take_marks(Marks(first, 1, 0, 1))
+    leader.duties.take_progress(Marks(first, 1, 0, 2))
+    leader.duties.take_progress(Marks(second, 1, 5, 0))
+    leader.duties.take_progress(Marks(first, 2, 0, 3))
+    leader.duties.take_progress(Marks(first, 1, 0, 1))
     for _ in range(10):
         leader.tick()
     (op,) = leader.ops(SessionMarks)[before:]
@@ -188,9 +188,9 @@ def test_marks_that_are_old_say_nothing_or_belong_to_nobody_are_not_logged(leade
     session = leader.open_session(100 * S)
     applied = leader.shard.machine.marks_of(session)
     assert applied is not None
-    leader.duties.take_marks(Marks(session, 5, applied.floor, applied.watermark))
-    leader.duties.take_marks(Marks(999, 5, 1, 1))
-    leader.duties.take_marks(Marks(session, 0, 3, 1))
+    leader.duties.take_progress(Marks(session, 5, applied.floor, applied.watermark))
+    leader.duties.take_progress(Marks(999, 5, 1, 1))
+    leader.duties.take_progress(Marks(session, 0, 3, 1))
     leader.tick(2)
     assert leader.ops(SessionMarks) == []
 
@@ -198,11 +198,11 @@ def test_marks_that_are_old_say_nothing_or_belong_to_nobody_are_not_logged(leade
 def test_marks_over_the_size_of_a_command_go_in_several(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.server.shard.leader_duties._MARKS_BYTES", 130)
+    monkeypatch.setattr("nokv.server.shard.leader_duties._PROGRESS_BYTES", 130)
     for n in range(5):
         session = leader.open_session(100 * S)
         leader.shard.lease(session, 5)
-        leader.duties.take_marks(Marks(session, 1, 0, 2 + n % 2))
+        leader.duties.take_progress(Marks(session, 1, 0, 2 + n % 2))
     for _ in range(40):
         leader.tick()
     assert [len(op.frames) for op in leader.ops(SessionMarks)] == [2, 2, 1]  # type: ignore[attr-defined]
@@ -325,7 +325,7 @@ def test_a_new_volume_has_the_reserved_directory_at_once() -> None:
     leader = Leader(initialise=False)
     leader.shard.held = []
     leader.common_format = STATE_FORMAT
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.tick()
     assert len(leader.shard.held) == 3, "the volume, its format and the directory"
     leader.shard.release()

@@ -18,7 +18,7 @@ def test_a_view_to_be_flattened_is_found_in_several_ticks(monkeypatch: pytest.Mo
     for number in range(60):
         leader.shard.do(WorkspaceCreate(At(), b"w%d" % number, 0o755), session)
     clones_of_clones(leader)
-    leader.duties.take_office()
+    leader.duties.start_leading()
     ticks = 0
     while not leader.ops(Flatten):
         leader.tick()

@@ -61,7 +61,7 @@ def test_the_leaders_own_commands_wait_while_the_disks_are_full() -> None:
     leader = Leader()
     full = False
     leader.duties._disks_full = lambda: full
-    leader.duties.take_office()
+    leader.duties.start_leading()
     leader.shard.do(Mkdir(At(), b"d", 0o755), leader.open_session())
     full = True
     before = len(leader.shard.applied)

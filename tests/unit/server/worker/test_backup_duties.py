@@ -42,9 +42,9 @@ class World:
         self.shard.now_ns += seconds * S
         self.shard.do(Reap(1))
 
-    def tidy(self, *, scheduled: bool = False) -> list[str]:
+    def maintain(self, *, scheduled: bool = False) -> list[str]:
         """Do one round; return the backups that were not ended."""
-        asyncio.run(self.keeper.tidy(adopted=True, scheduled=scheduled))
+        asyncio.run(self.keeper.maintain(adopted=True, scheduled=scheduled))
         reply = asyncio.run(self.shard.read(ListBackups(), BackupsReply))
         return [row.name for row in reply.rows if not row.ended_cluster_ns]
 
@@ -58,9 +58,9 @@ def test_a_retention_that_is_over_ends_a_backup(world: World) -> None:
     world.make("by-hand")
     world.make("scheduled", slot=5)
     world.tick(KEEP_S - 1)
-    assert world.tidy() == ["by-hand", "scheduled"]
+    assert world.maintain() == ["by-hand", "scheduled"]
     world.tick(2)
-    assert world.tidy() == []
+    assert world.maintain() == []
 
 
 def test_the_last_one_of_a_schedule_stays_while_there_is_a_schedule(world: World) -> None:
@@ -70,8 +70,8 @@ def test_the_last_one_of_a_schedule_stays_while_there_is_a_schedule(world: World
     world.make("of-the-original", slot=9, cluster="c0")
     world.tick(KEEP_S + 1)
     world.make("at-work", slot=7, finish=False)
-    assert world.tidy(scheduled=True) == ["last", "at-work"]
-    assert world.tidy() == ["at-work"], "there is no schedule any more"
+    assert world.maintain(scheduled=True) == ["last", "at-work"]
+    assert world.maintain() == ["at-work"], "there is no schedule any more"
 
 
 def test_a_mark_of_a_cluster_that_was_stated_to_be_gone_keeps_nothing(world: World) -> None:
@@ -80,11 +80,11 @@ def test_a_mark_of_a_cluster_that_was_stated_to_be_gone_keeps_nothing(world: Wor
     for name in (MANIFEST, "part-00000000", "restored-c7.json"):
         asyncio.run(world.store.put(where + name, b"{}"))
     world.tick(KEEP_S + 1)
-    assert world.tidy() == ["b"], "c7 may need it"
+    assert world.maintain() == ["b"], "c7 may need it"
     asyncio.run(state_gone(world.store, VOLUME, ["c7"], by=OWN))
-    assert world.tidy() == []
+    assert world.maintain() == []
     world.tick(11)
-    world.tidy()
+    world.maintain()
     assert asyncio.run(world.shard.read(ListBackups(), BackupsReply)).rows == ()
     assert not [name for name in world.store.names if name.startswith(where)]
 
@@ -108,7 +108,7 @@ def test_a_backup_that_the_state_does_not_know_is_kept(
     store_backup(world, "of-a-drill", 10**6, "c2")
     before = set(world.store.names)
     check(world)
-    world.tidy()
+    world.maintain()
     assert set(world.store.names) == before
     (warning,) = [one for one in caplog.records if one.levelname == "WARNING"]
     assert warning.args == (place_of(VOLUME, "unknown", OWN, 1),)

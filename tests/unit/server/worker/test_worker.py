@@ -212,7 +212,7 @@ def test_a_restored_cluster_leaves_its_epoch_in_the_bucket_once_it_serves(tmp_pa
         assert len({*store.inner.names} - before) == 1  # type: ignore[attr-defined]
 
     asyncio.run(main())
-    assert worker._told_epoch
+    assert worker._stored_epoch
 
 
 def test_a_node_that_starts_is_no_news(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

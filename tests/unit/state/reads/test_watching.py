@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.state.shard import ROOT, Shard
 
-from nokv.state.reads.watching import Look, Scope, cut, inodes_of, path_below, tell
+from nokv.state.reads.watching import Look, Scope, cut, inodes_of, path_below, reported_events
 from nokv.state.store.records import EventRecord, StoredEvent, decode_events
 from nokv.types import commands as c
 from nokv.types.events import EventKind as K
@@ -48,7 +48,7 @@ def event(
 
 def told(one: StoredEvent, *, recursive: bool = True, roots: object = None) -> list[WatchEvent]:
     scope = Scope(frozenset(roots or {(0, R)}), recursive)  # type: ignore[call-overload]
-    return tell(
+    return reported_events(
         EventRecord(5, CHAINS, (one,)), scope, 0, Look(names, everything_open, lambda _: ())
     )
 
@@ -61,7 +61,9 @@ def test_what_happens_in_a_closed_directory_is_outside() -> None:
         return caller == user and view == 0 and SUB in chain
 
     def seen(one: StoredEvent, scope: Scope = scope) -> list[tuple[int, bytes, bytes]]:
-        found = tell(EventRecord(5, CHAINS, (one,)), scope, 0, Look(nameless, closed, lambda _: ()))
+        found = reported_events(
+            EventRecord(5, CHAINS, (one,)), scope, 0, Look(nameless, closed, lambda _: ())
+        )
         return [(event.kind, event.name, event.to_name) for event in found]
 
     assert seen(event(K.CREATE, IN_R)) == [(K.CREATE, b"x", b"")]
@@ -141,7 +143,9 @@ def test_kinds_are_those_that_are_told() -> None:
         scope = Scope(frozenset({(0, R)}), kinds=frozenset(int(kind) for kind in kinds))
         assert [
             one.kind
-            for one in tell(record, scope, 0, Look(nameless, everything_open, lambda _: ()))
+            for one in reported_events(
+                record, scope, 0, Look(nameless, everything_open, lambda _: ())
+            )
         ] == expected
 
 
@@ -152,7 +156,9 @@ def test_what_was_told_is_skipped() -> None:
     for after in range(7):
         found = [
             one.version
-            for one in tell(record, scope, after, Look(nameless, everything_open, lambda _: ()))
+            for one in reported_events(
+                record, scope, after, Look(nameless, everything_open, lambda _: ())
+            )
         ]
         assert found == [v for v in (3, 4, 5) if v > after]
 
@@ -395,7 +401,7 @@ def test_a_replay_from_any_cursor_tells_what_the_whole_tree_says(batches: list[l
                 seen_of(one)
                 for record in records
                 if record.events[-1].version > cursor
-                for one in tell(
+                for one in reported_events(
                     record, scope, cursor, Look(nameless, everything_open, lambda _: ())
                 )
             ]

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.state.shard import Shard
 
 from nokv.errors import AlreadyExists, NokvError, NotADirectory, NotEmpty, NotFound
-from nokv.state.store.printable import SHOWN_BYTES, told, told_at
+from nokv.state.store.printable import SHOWN_BYTES, printable, printable_at
 from nokv.types.commands import (
     Atomic,
     Create,
@@ -34,19 +34,19 @@ from nokv.types.values import At
     ],
 )
 def test_names_are_text_on_one_line(name: bytes, text: str) -> None:
-    assert told(name) == text
+    assert printable(name) == text
 
 
 def test_of_a_long_path_the_end_is_told() -> None:
-    assert told(b"x" * 5000 + b"/end") == "..." + "x" * (SHOWN_BYTES - 4) + "/end"
+    assert printable(b"x" * 5000 + b"/end") == "..." + "x" * (SHOWN_BYTES - 4) + "/end"
 
 
 def test_paths() -> None:
-    assert told_at(At(0, 1, (b"a", b"b"))) == "/a/b"
-    assert told_at(At(0, 1, (b"a",)), b"b") == "/a/b"
-    assert told_at(At(0, 1)) == "/"
-    assert told_at(At(3, 9, (b"a",)), b"b") == "a/b"
-    assert told_at(At(3, 9)) == "inode 3:9"
+    assert printable_at(At(0, 1, (b"a", b"b"))) == "/a/b"
+    assert printable_at(At(0, 1, (b"a",)), b"b") == "/a/b"
+    assert printable_at(At(0, 1)) == "/"
+    assert printable_at(At(3, 9, (b"a",)), b"b") == "a/b"
+    assert printable_at(At(3, 9)) == "inode 3:9"
 
 
 def test_errors_name_the_path() -> None:

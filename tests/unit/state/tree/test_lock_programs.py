@@ -224,10 +224,10 @@ def test_programs_reach_what_they_are_for() -> None:
 @pytest.mark.parametrize(
     ("where", "name", "instead"),
     [
-        (locks, "_stands_before", lambda *_: False),
+        (locks, "_blocks_request", lambda *_: False),
         (locks, "_outside", lambda hold, start, end: [] if start < end else [hold]),
         (set_lock, "settle", lambda table: Settled(table, ())),
-        (set_lock, "closes_circle", lambda *_: False),
+        (set_lock, "would_deadlock", lambda *_: False),
         (inodes, "end_inode_locks", lambda *_: None),
         (ops_session, "end_session_locks", lambda *_: None),
     ],

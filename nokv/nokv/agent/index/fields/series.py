@@ -22,7 +22,7 @@ from nokv.agent.index.fields.values import (
 )
 
 MEASURES: Final = ("min", "max", "last")
-"""What is known of each column with numbers."""
+"""The summary of each column with numbers."""
 
 COLUMNS_MAX: Final = FIELDS_MAX // len(MEASURES)
 
@@ -46,7 +46,7 @@ Number = int | float | None
 
 
 class State(msgspec.Struct, array_like=True):
-    """What is known of the complete rows up to an offset."""
+    """The summary of the complete rows up to an offset."""
 
     end: int = 0
     """Bytes read: the end of the last complete row."""

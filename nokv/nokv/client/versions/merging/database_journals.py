@@ -11,7 +11,7 @@ import stat
 from typing import Final
 
 from nokv.client.versions.merging.contents import Contents
-from nokv.client.versions.merging.identity import Slot, Thing, Things
+from nokv.client.versions.merging.identity import MergeFile, MergeFiles, Slot
 from nokv.client.versions.merging.resolution import Conflicts
 from nokv.client.versions.merging.results import DATABASE_AND_JOURNAL
 from nokv.client.versions.merging.states import Item
@@ -28,57 +28,57 @@ _PAGE_BYTES: Final = 512
 class Databases:
     """Checks the databases in a merged tree without conflicts."""
 
-    def __init__(self, things: Things, contents: Contents, conflicts: Conflicts) -> None:
-        self._things, self._contents, self._conflicts = things, contents, conflicts
+    def __init__(self, files: MergeFiles, contents: Contents, conflicts: Conflicts) -> None:
+        self._files, self._contents, self._conflicts = files, contents, conflicts
         self._changes: dict[Slot, Item | None] = {}
         """Name -> the contents that the merge gives it."""
-        self._mixed: list[Thing] = []
+        self._mixed: list[MergeFile] = []
 
     async def run(self) -> None:
         """Record a conflict for each database whose files neither side has like that."""
-        for thing in self._things.all:
-            old = thing.names[TARGET]
-            for slot in old - thing.final:
+        for file in self._files.all:
+            old = file.names[TARGET]
+            for slot in old - file.final:
                 self._changes.setdefault(slot, None)
-            is_new = thing.is_brought or thing.is_refilled
-            for slot in thing.final if is_new else thing.final - old:
-                self._changes[slot] = thing.items[SOURCE if is_new else TARGET]
+            is_new = file.is_brought or file.is_refilled
+            for slot in file.final if is_new else file.final - old:
+                self._changes[slot] = file.items[SOURCE if is_new else TARGET]
         slots = {
             (directory, name.removesuffix(suffix)): None
             for directory, name in self._changes
             for suffix in JOURNAL_SUFFIXES
             if directory.exists and directory.items[TARGET] and name != suffix
         }
-        await self._things.states.loader.each(slots, self._check)
-        if self._things.states.ignored:
-            await self._things.states.loader.each(self._things.all, self._check_ignored)
-        await self._things.load_names()
-        for thing in self._mixed:
-            self._conflicts.add(DATABASE_AND_JOURNAL, thing, None)
+        await self._files.states.loader.each(slots, self._check)
+        if self._files.states.ignored:
+            await self._files.states.loader.each(self._files.all, self._check_ignored)
+        await self._files.load_names()
+        for file in self._mixed:
+            self._conflicts.add(DATABASE_AND_JOURNAL, file, None)
 
     def _check(self, slot: Slot) -> None:
-        (directory, name), things = slot, self._things
-        database = self._final(slot) or _filled(things.entry(TARGET, slot))
+        (directory, name), files = slot, self._files
+        database = self._final(slot) or _filled(files.entry(TARGET, slot))
         if database is None or database.node.size % _PAGE_BYTES:
             return
         names = [name + suffix for suffix in (b"", *JOURNAL_SUFFIXES)]
-        files = [(directory, one) for one in names if len(one) <= NAME_BYTES_MAX]
-        things.states.loader.need_all(files, lambda one: things.entry(TARGET, one))
-        if not any(self._final(one) or _filled(things.entry(TARGET, one)) for one in files[1:]):
+        related = [(directory, one) for one in names if len(one) <= NAME_BYTES_MAX]
+        files.states.loader.need_all(related, lambda one: files.entry(TARGET, one))
+        if not any(self._final(one) or _filled(files.entry(TARGET, one)) for one in related[1:]):
             return
-        if any(all(self._is_as_on(side, one) for one in files) for side in (SOURCE, TARGET)):
+        if any(all(self._is_as_on(side, one) for one in related) for side in (SOURCE, TARGET)):
             return
         if self._is_database(database):
-            self._mixed.append(things.at(TARGET, slot) or things.at(SOURCE, slot) or directory)
+            self._mixed.append(files.at(TARGET, slot) or files.at(SOURCE, slot) or directory)
 
-    def _check_ignored(self, thing: Thing) -> None:
+    def _check_ignored(self, file: MergeFile) -> None:
         """Refuse a database of the source that would arrive without its ignored journal."""
-        database = _filled(thing.items[SOURCE])
-        is_new = thing.final and (thing.is_brought or thing.is_refilled)
+        database = _filled(file.items[SOURCE])
+        is_new = file.final and (file.is_brought or file.is_refilled)
         if not is_new or database is None or database.node.size % _PAGE_BYTES:
             return
         journals = (
-            _filled(self._things.states.ignored_file(SOURCE, directory, name + suffix))
+            _filled(self._files.states.ignored_file(SOURCE, directory, name + suffix))
             for directory, name in database.names
             for suffix in JOURNAL_SUFFIXES
             if len(name + suffix) <= NAME_BYTES_MAX
@@ -86,7 +86,7 @@ class Databases:
         # SQLite's mode PERSIST keeps a finished journal, and fills its header with zeros.
         headers = (self._contents.beginning(one, _HEADER_BYTES) for one in journals if one)
         if any(one != bytes(_HEADER_BYTES) for one in headers) and self._is_database(database):
-            self._mixed.append(thing)
+            self._mixed.append(file)
 
     def _is_database(self, item: Item) -> bool:
         """Whether a file beside a journal is a database, or may be because it cannot be read."""
@@ -95,10 +95,10 @@ class Databases:
 
     def _final(self, slot: Slot) -> Item | None:
         is_changed = slot in self._changes
-        return _filled(self._changes[slot] if is_changed else self._things.entry(TARGET, slot))
+        return _filled(self._changes[slot] if is_changed else self._files.entry(TARGET, slot))
 
     def _is_as_on(self, side: int, slot: Slot) -> bool:
-        one, other = self._final(slot), _filled(self._things.entry(side, slot))
+        one, other = self._final(slot), _filled(self._files.entry(side, slot))
         return self._contents.are_equal(one, other) if one and other else one is other
 
 

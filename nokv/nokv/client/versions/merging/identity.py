@@ -1,4 +1,4 @@
-"""Decide which inodes of the three sides are one thing. The methods raise Missing.
+"""Decide which inodes of the three sides are the same file. The methods raise Missing.
 
 Usually they have one key. An inode that a side lacks is paired with a new one under its names,
 because editors replace files. New inodes of both sides are paired by their names too.
@@ -13,14 +13,14 @@ from nokv.client.versions.merging.states import TOP, Item, Key, States
 from nokv.client.versions.merging.view_matching import BASE, SIDES, SOURCE, TARGET
 from nokv.errors import ResultTooLarge
 
-THINGS_MAX: Final = 1_000_000
+FILES_MAX: Final = 1_000_000
 """Maximum number of files and directories that a merge compares. They are kept in memory."""
 
 Attributes = dict[str | bytes, object]
-"""`mode` (with the access lists), `uid`, `gid`, `flags`, and the names of extended attributes."""
+"""`mode` (with the ACLs), `uid`, `gid`, `flags`, and the names of extended attributes."""
 
 
-class Thing:
+class MergeFile:
     """A file or directory on the three sides, and what the merge makes of it."""
 
     __slots__ = (
@@ -69,7 +69,7 @@ class Thing:
     def item(self) -> Item:
         """The inode that the target has afterwards, as its side has it now."""
         found = self.items[SOURCE if self.is_brought else TARGET] or self.items[BASE]
-        assert found is not None, "a thing that no side has"
+        assert found is not None, "a file that no side has"
         return found
 
     @property
@@ -78,7 +78,7 @@ class Thing:
         return bool(self.final) or self.item.key == TOP
 
 
-Slot = tuple[Thing, bytes]
+Slot = tuple[MergeFile, bytes]
 """A name: (directory, name)."""
 
 
@@ -98,59 +98,59 @@ def slot_path(slot: Slot, *, is_old: bool = False) -> str:
     return decode_name(b"/".join(reversed(names)))
 
 
-def path_of(thing: Thing) -> str:
-    """Return a path of a thing after the merge, or before it if it is removed."""
-    slots = thing.final or thing.names[TARGET]
-    return slot_path(in_order(slots)[0], is_old=not thing.final) if slots else ""
+def path_of(file: MergeFile) -> str:
+    """Return a path of a file after the merge, or before it if it is removed."""
+    slots = file.final or file.names[TARGET]
+    return slot_path(in_order(slots)[0], is_old=not file.final) if slots else ""
 
 
-class Things:
-    """The things that a merge has looked at."""
+class MergeFiles:
+    """The files that a merge has looked at."""
 
     def __init__(self, states: States) -> None:
         self.states = states
-        self.all: list[Thing] = []
-        self._by_key: dict[tuple[int, Key], Thing] = {}
+        self.all: list[MergeFile] = []
+        self._by_key: dict[tuple[int, Key], MergeFile] = {}
         self._named = 0
         """So many of `all` have their names."""
 
     async def load_names(self) -> None:
-        """Give all things their names, and so add all their ancestors on all sides."""
+        """Give all files their names, and so add all their ancestors on all sides."""
         while self._named < len(self.all):
             fresh, self._named = self.all[self._named :], len(self.all)
             await self.states.loader.each(fresh, self._name)
 
-    def _name(self, thing: Thing) -> None:
-        thing.names = [self._slots(side, thing.items[side]) for side in SIDES]
-        thing.final = thing.names[TARGET]
+    def _name(self, file: MergeFile) -> None:
+        file.names = [self._slots(side, file.items[side]) for side in SIDES]
+        file.final = file.names[TARGET]
 
     def _slots(self, side: int, item: Item | None) -> frozenset[Slot]:
         names = () if item is None else item.names
         return frozenset((self._directory(side, key), name) for key, name in names)
 
-    def find(self, side: int, key: Key) -> Thing | None:
-        """Return the thing that a side has under a key, or None."""
+    def find(self, side: int, key: Key) -> MergeFile | None:
+        """Return the file that a side has under a key, or None."""
         item = self.states.item(side, key)
         return None if item is None else self._of(side, item)
 
-    def at(self, side: int, slot: Slot) -> Thing | None:
-        """Return the thing that has a name on a side, or None."""
+    def at(self, side: int, slot: Slot) -> MergeFile | None:
+        """Return the file that has a name on a side, or None."""
         item = self.entry(side, slot)
         return None if item is None else self._of(side, item)
 
-    def below(self, side: int, directory: Item) -> list[Thing]:
-        """Return the things that a directory names on a side."""
+    def below(self, side: int, directory: Item) -> list[MergeFile]:
+        """Return the files that a directory names on a side."""
         keys = self.states.listing(side, directory)
         self.states.loader.need_all(keys, lambda key: self.find(side, key))
-        return [thing for key in keys if (thing := self.find(side, key)) is not None]
+        return [file for key in keys if (file := self.find(side, key)) is not None]
 
     def entry(self, side: int, slot: Slot) -> Item | None:
         """Return the inode that has a name on a side, or None."""
         directory = slot[0].items[side]
         return None if directory is None else self.states.entry(side, directory, slot[1])
 
-    def _directory(self, side: int, key: Key) -> Thing:
-        """Return the thing of a directory. Its ancestors come first, so that no call is deep."""
+    def _directory(self, side: int, key: Key) -> MergeFile:
+        """Return the `MergeFile` of a directory. Ancestors come first, to limit recursion."""
         way, above = [], key
         while (side, above) not in self._by_key:
             item = self.states.item(side, above)
@@ -163,21 +163,21 @@ class Things:
             self._of(side, item)
         return self._by_key[side, key]
 
-    def _of(self, side: int, item: Item) -> Thing:
+    def _of(self, side: int, item: Item) -> MergeFile:
         return self._by_key.get((side, item.key)) or self._old(side, item) or self._new(side, item)
 
-    def _old(self, side: int, item: Item) -> Thing | None:
-        """Return the thing of an inode that the base has, or that has replaced one of the base."""
+    def _old(self, side: int, item: Item) -> MergeFile | None:
+        """Return the `MergeFile` of an inode of the base, or of one that has replaced it."""
         base = self.states.item(BASE, item.key)
         if base is None:
             base = self.entry(BASE, in_order(self._slots(side, item))[0])
         if base is None:
             return None
-        thing = self._by_key.get((BASE, base.key))
-        if thing is None:
+        file = self._by_key.get((BASE, base.key))
+        if file is None:
             others = [self._counterpart(one, base) for one in (SOURCE, TARGET)]
-            thing = self._add([base, *others])
-        return thing if thing.items[side] is item else None
+            file = self._add([base, *others])
+        return file if file.items[side] is item else None
 
     def _counterpart(self, side: int, base: Item) -> Item | None:
         found = self.states.item(side, base.key)
@@ -187,7 +187,7 @@ class Things:
                 return None
         return found
 
-    def _new(self, side: int, item: Item) -> Thing:
+    def _new(self, side: int, item: Item) -> MergeFile:
         other = SOURCE + TARGET - side
         twin = self._namesake(other, side, item)
         items: list[Item | None] = [None, None, None]
@@ -203,11 +203,11 @@ class Things:
         there = {(one.key, name) for slot, name in slots if (one := slot.items[side]) is not None}
         return found if len(there) == len(slots) and there == set(found.names) else None
 
-    def _add(self, items: list[Item | None]) -> Thing:
-        if len(self.all) >= THINGS_MAX:
-            message = f"the merge would compare over {THINGS_MAX} files and directories"
+    def _add(self, items: list[Item | None]) -> MergeFile:
+        if len(self.all) >= FILES_MAX:
+            message = f"the merge would compare over {FILES_MAX} files and directories"
             raise ResultTooLarge(message, hint="leave some out with --ignore")
-        thing = Thing(len(self.all), items)
-        self.all.append(thing)
-        self._by_key.update({(side, one.key): thing for side, one in enumerate(items) if one})
-        return thing
+        file = MergeFile(len(self.all), items)
+        self.all.append(file)
+        self._by_key.update({(side, one.key): file for side, one in enumerate(items) if one})
+        return file

@@ -1,4 +1,4 @@
-"""Read pinned states in batches, for code that asks for one thing at a time.
+"""Read pinned states in batches, for code that asks for one inode at a time.
 
 The code that plans a merge is synchronous. If it needs something that is not loaded, it gets
 `Missing`. `Loader.each` then loads what all calls have missed, and repeats these calls.

@@ -27,7 +27,7 @@ from nokv.client.versions import diff
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.database_journals import Databases
 from nokv.client.versions.merging.file_conflicts import Comparison
-from nokv.client.versions.merging.identity import Thing, Things, path_of
+from nokv.client.versions.merging.identity import MergeFile, MergeFiles, path_of
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.mtimes import Times
 from nokv.client.versions.merging.patterns import Patterns, relative
@@ -37,7 +37,7 @@ from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.merging.staging import Planned, split
 from nokv.client.versions.merging.states import States
 from nokv.client.versions.merging.steps import Steps, new_xattrs
-from nokv.client.versions.merging.tree_conflicts import Shaping
+from nokv.client.versions.merging.tree_conflicts import TreeConflicts
 from nokv.client.versions.merging.view_matching import SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
 from nokv.errors import (
@@ -113,7 +113,7 @@ class Wishes(NamedTuple):
     keep_s: float
     force: bool = False
     keeps_own: bool = False
-    """What the target has removed remains removed, and its entries remain in a directory that the
+    """The target's removals remain in effect, and its entries remain in a directory that the
     source has removed. This is for a refresh, whose bucket loses nothing by it."""
 
 
@@ -161,7 +161,7 @@ class _Attempt(Part):
         """The part of the client for the shard that has both directories."""
         self._is_safe = False
         """Whether that shard has SAFE_MERGE_FORMAT."""
-        self._things: list[Thing] = []
+        self._files: list[MergeFile] = []
         self._contents: Contents
 
     async def run(self, source: Directory | int, target: Directory) -> MergeResult:
@@ -185,8 +185,8 @@ class _Attempt(Part):
         is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
         conflicts.raise_remaining(tops[0])
         rights = Caller() if sides.is_update else self._core.caller
-        plan = Steps(self._things, self._contents, rights, At(), {})
-        ways, changes = self._ways_in_place(plan), changes_of(self._things)
+        plan = Steps(self._files, self._contents, rights, At(), {})
+        ways, changes = self._ways_in_place(plan), changes_of(self._files)
         result = MergeResult(
             *(0, changes, conflicts.found(resolved=True), not ways),
             moved_base=False,
@@ -201,14 +201,14 @@ class _Attempt(Part):
         start = start if sides.is_update else ""
         op = replace(op, ignored=ignore.stored, dry_run=wishes.dry_run, start=start)
         if texts := await self._staged_texts(sides.target[0].view):
-            plan = Steps(self._things, self._contents, rights, texts, {})
+            plan = Steps(self._files, self._contents, rights, texts, {})
         try:
             done = await self._in_place(op, plan, ways)
             done = done or await self._replace(op, texts or At(), sides, target)
         except DryRunPassed:
             done = Merged(0, moved_base=False)
         except LockHeld as error:
-            raise conflicts.of_locks(tops[0], error.paths, self._things) from None
+            raise conflicts.of_locks(tops[0], error.paths, self._files) from None
         return result._replace(
             id=done.merge, moved_base=done.moved_base, is_replaced=self.is_replacing
         )
@@ -258,16 +258,16 @@ class _Attempt(Part):
         """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
         loader = Loader(self._home, self._options)
         states = States(loader, await match_parts(loader, sides), ignore)
-        things = Things(states)
+        files = MergeFiles(states)
         conflicts = Conflicts(states, ours, theirs, keeps_own=self._wishes.keeps_own)
-        self._things, self._contents = things.all, Contents(loader)
-        comparison = Comparison(things, self._contents, conflicts, text=self._wishes.text)
+        self._files, self._contents = files.all, Contents(loader)
+        comparison = Comparison(files, self._contents, conflicts, text=self._wishes.text)
         await comparison.run()
-        await Shaping(things, self._contents, conflicts, comparison.unlisted).run()
+        await TreeConflicts(files, self._contents, conflicts, comparison.unlisted).run()
         if not conflicts.found(resolved=False):
-            await Times(things, self._contents).run()
-            await Databases(things, self._contents, conflicts).run()
-        await loader.each(things.all, lambda thing: new_xattrs(thing, self._contents))
+            await Times(files, self._contents).run()
+            await Databases(files, self._contents, conflicts).run()
+        await loader.each(files.all, lambda file: new_xattrs(file, self._contents))
         return comparison.is_empty, conflicts, states.left_out()
 
     def _ways_in_place(self, plan: Steps) -> list[bool]:
@@ -292,14 +292,14 @@ class _Attempt(Part):
 
     async def _staged_texts(self, view: int) -> At | None:
         """Store the texts that were merged by lines in a staged directory; return it or None."""
-        things = [one for one in self._things if one.text is not None]
-        if not things:
+        files = [one for one in self._files if one.text is not None]
+        if not files:
             return None
         stage = await self._stage(view)
-        for thing in things:
+        for file in files:
             async with uploading(self._home, self._options, stage.session) as upload:
-                await upload.upload(thing.text or b"")
-                op = upload.op(stage.root, b"%d" % thing.number, PublishMode.CREATE)
+                await upload.upload(file.text or b"")
+                op = upload.op(stage.root, b"%d" % file.number, PublishMode.CREATE)
                 checked(await upload.publish(op))
         return stage.root
 
@@ -346,7 +346,7 @@ class _Attempt(Part):
                 ranges.append((last - len(some.steps) + 1, last))
         return ranges
 
-    async def _send_steps(self, op: Merge | MergeSteps, subjects: list[Thing]) -> Result:
+    async def _send_steps(self, op: Merge | MergeSteps, subjects: list[MergeFile]) -> Result:
         """Run a command. The error of a step names its path."""
         try:
             return await self._send(op)
@@ -363,7 +363,7 @@ class _Attempt(Part):
         top, self.is_replacing = sides.target[0], True
         copy, made = await self._copy(op.seen, At(top.view, top.inode), target.path)
         views = {one.view: made.view + at for at, one in enumerate(sides.target)}
-        plan = Steps(self._things, self._contents, self._core.caller, texts, views)
+        plan = Steps(self._files, self._contents, self._core.caller, texts, views)
         await self._prepare(op, Planned(plan.steps, plan.subjects))
         await self._prepare(op, plan.touches)
         op = replace(op, replacement=await self._pin(copy))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from nokv.client.versions.merging.contents import Contents
-from nokv.client.versions.merging.identity import Slot, Thing, Things
+from nokv.client.versions.merging.identity import MergeFile, MergeFiles, Slot
 from nokv.client.versions.merging.states import Item
 from nokv.client.versions.merging.view_matching import TARGET
 
@@ -14,33 +14,33 @@ COMPARED_MAX: Final = 16_384
 
 
 class Times:
-    """Sets `Thing.is_rewritten` in a merged tree without conflicts."""
+    """Sets `MergeFile.is_rewritten` in a merged tree without conflicts."""
 
-    def __init__(self, things: Things, contents: Contents) -> None:
-        self._things, self._contents = things, contents
-        self._before: dict[Thing, Item | None] = {}
+    def __init__(self, files: MergeFiles, contents: Contents) -> None:
+        self._files, self._contents = files, contents
+        self._before: dict[MergeFile, Item | None] = {}
         """Directory -> the target's directory that has its final path now."""
-        self._moved: dict[Thing, None] = {}
-        """The things in directories that take the path of another one."""
+        self._moved: dict[MergeFile, None] = {}
+        """The files in directories that take the path of another one."""
 
     async def run(self) -> None:
-        """Compare each thing with what the target has at its final paths."""
-        some = [one for one in self._things.all if one.final - one.names[TARGET]]
+        """Compare each file with what the target has at its final paths."""
+        some = [one for one in self._files.all if one.final - one.names[TARGET]]
         while some:
             count = len(self._moved)
-            await self._things.states.loader.each(some, self._compare)
-            await self._things.load_names()
+            await self._files.states.loader.each(some, self._compare)
+            await self._files.load_names()
             some = list(self._moved)[count:]
 
-    def _compare(self, thing: Thing) -> None:
-        item, own = thing.item, thing.items[TARGET]
-        for old in filter(None, map(self._at, thing.final)):
+    def _compare(self, file: MergeFile) -> None:
+        item, own = file.item, file.items[TARGET]
+        for old in filter(None, map(self._at, file.final)):
             if old is own:
                 continue
             if not item.is_directory:
-                thing.is_rewritten |= not self._contents.are_equal(old, item)
+                file.is_rewritten |= not self._contents.are_equal(old, item)
             elif own and old.is_directory and own.node.entries <= COMPARED_MAX:
-                self._moved |= dict.fromkeys(self._things.below(TARGET, own))
+                self._moved |= dict.fromkeys(self._files.below(TARGET, own))
 
     def _at(self, slot: Slot) -> Item | None:
         """Return what the target has now at the final path of a name."""
@@ -57,4 +57,4 @@ class Times:
     def _entry(self, directory: Item | None, name: bytes) -> Item | None:
         if directory is None or not directory.is_directory:
             return None
-        return self._things.states.entry(TARGET, directory, name)
+        return self._files.states.entry(TARGET, directory, name)

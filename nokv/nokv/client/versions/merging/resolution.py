@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from nokv.client.paths import Components, decode_name
-from nokv.client.versions.merging.identity import Thing, slot_path
+from nokv.client.versions.merging.identity import MergeFile, slot_path
 from nokv.client.versions.merging.patterns import GIT, Patterns
 from nokv.client.versions.merging.results import (
     DATABASE_AND_JOURNAL,
@@ -29,7 +29,7 @@ _HINTS: Final = {
 
 
 class Conflicts:
-    """The conflicts that were found. The things must have their names."""
+    """The conflicts that were found. The files must have their names."""
 
     def __init__(
         self, states: States, ours: Patterns, theirs: Patterns, *, keeps_own: bool
@@ -38,7 +38,7 @@ class Conflicts:
         """Wins the conflicts that `Wishes.keeps_own` describes, unless a pattern matches."""
         self._states = states
         self._patterns = ours, theirs
-        self._found: dict[tuple[str, Thing, Thing], Conflict] = {}
+        self._found: dict[tuple[str, MergeFile, MergeFile], Conflict] = {}
 
     def found(self, *, resolved: bool) -> tuple[Conflict, ...]:
         """Return the resolved conflicts or the others, ordered by path."""
@@ -50,18 +50,18 @@ class Conflicts:
         if remaining := self.found(resolved=False):
             raise _error(target, remaining)
 
-    def of_locks(self, target: str, paths: Iterable[str], things: list[Thing]) -> MergeConflict:
+    def of_locks(self, target: str, paths: Iterable[str], files: list[MergeFile]) -> MergeConflict:
         """Return the error for locked paths of the target, in the form of `LockHeld.paths`."""
-        known = {slot_path(slot, is_old=True): one for one in things for slot in one.names[TARGET]}
+        known = {slot_path(slot, is_old=True): one for one in files for slot in one.names[TARGET]}
         rows = []
         for path in (one.removeprefix("./") or "." for one in paths):
             ours, theirs = _generations(known[path], known[path]) if path in known else (0, 0)
             rows.append(Conflict(LOCKED, path, None if theirs is None else path, ours, theirs))
         return _error(target, tuple(rows) or (Conflict(LOCKED, ".", ".", 0, 0),))
 
-    def winner(self, *things: Thing) -> int | None:
-        """Return the side with the longest pattern that matches any path of the things, or None."""
-        paths = [(one, path) for one in things for side in SIDES for path in self._paths(one, side)]
+    def winner(self, *files: MergeFile) -> int | None:
+        """Return the side with the longest pattern that matches any path of the files, or None."""
+        paths = [(one, path) for one in files for side in SIDES for path in self._paths(one, side)]
         is_of_git = any(GIT.encode() in path for _, path in paths)
         ours, theirs = (
             max(
@@ -72,40 +72,42 @@ class Conflicts:
         )
         return SOURCE if theirs > ours else TARGET if ours else None
 
-    def resolve(self, kind: str, thing: Thing) -> int | None:
-        """Record a conflict of one thing, and return the side that wins it, or None."""
-        side = self.winner(thing)
-        if side is None and kind == REMOVED_AND_CHANGED and thing.items[TARGET] is None:
+    def resolve(self, kind: str, file: MergeFile) -> int | None:
+        """Record a conflict of one file, and return the side that wins it, or None."""
+        side = self.winner(file)
+        if side is None and kind == REMOVED_AND_CHANGED and file.items[TARGET] is None:
             side = self.default_winner
-        self.add(kind, thing, side)
+        self.add(kind, file, side)
         return side
 
-    def add(self, kind: str, thing: Thing, side: int | None, theirs: Thing | None = None) -> None:
-        """Record a conflict that a side has won, or none. `theirs`: the source's other thing."""
-        self._add(kind, thing, theirs or thing, _RESOLUTIONS[side])
+    def add(
+        self, kind: str, file: MergeFile, side: int | None, theirs: MergeFile | None = None
+    ) -> None:
+        """Record a conflict that a side has won, or none. `theirs`: the source's other file."""
+        self._add(kind, file, theirs or file, _RESOLUTIONS[side])
         if side is None:
-            thing.has_conflict = (theirs or thing).has_conflict = True
+            file.has_conflict = (theirs or file).has_conflict = True
 
-    def add_merged_text(self, kind: str, ours: Thing, theirs: Thing) -> None:
+    def add_merged_text(self, kind: str, ours: MergeFile, theirs: MergeFile) -> None:
         """Record a conflict that merging by lines has resolved."""
         self._add(kind, ours, theirs, "text")
 
-    def _add(self, kind: str, ours: Thing, theirs: Thing, resolution: str) -> None:
+    def _add(self, kind: str, ours: MergeFile, theirs: MergeFile, resolution: str) -> None:
         here, there = self._text(ours, TARGET), self._text(theirs, SOURCE)
         path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
         one, other = _generations(ours, theirs)
         self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
 
-    def _paths(self, thing: Thing, side: int) -> list[Components]:
-        item = thing.items[side]
+    def _paths(self, file: MergeFile, side: int) -> list[Components]:
+        item = file.items[side]
         return [] if item is None else sorted(self._states.paths(side, item))
 
-    def _text(self, thing: Thing, side: int) -> str | None:
-        paths = self._paths(thing, side)
+    def _text(self, file: MergeFile, side: int) -> str | None:
+        paths = self._paths(file, side)
         return decode_name(b"/".join(paths[0])) or "." if paths else None
 
 
-def _generations(ours: Thing, theirs: Thing) -> list[int | None]:
+def _generations(ours: MergeFile, theirs: MergeFile) -> list[int | None]:
     items = ours.items[TARGET], theirs.items[SOURCE]
     return [None if item is None else item.node.generation for item in items]
 

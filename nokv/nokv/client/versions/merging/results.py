@@ -1,4 +1,4 @@
-"""What a merge returns, and its conflicts."""
+"""The result of a merge, and its conflicts."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class MergeResult(NamedTuple):
     """A merge that was applied, or that a dry run found possible."""
 
     id: int
-    """For `undo_merge`, and its id in the log; 0 for a dry run, or if there was nothing new."""
+    """The merge's id in the log, for `undo_merge`; 0 for a dry run, or if nothing was new."""
     changes: tuple[Difference, ...]
     """The changes of the target, ordered by path. A removed directory is one row."""
     resolved: tuple[Conflict, ...]
     is_replaced: bool
-    """It was too large for one command, so the directory was replaced as by an accept."""
+    """Whether the whole directory was replaced, because the merge was too large for one command."""
     moved_base: bool
     """Whether the clone has another base now. An undo cannot restore it after a later merge."""
     ignored: tuple[str, ...] = ()
-    """Patterns that applied too, because merges in the other direction have used them."""
+    """Additional ignore patterns, inherited from earlier merges in the other direction."""
     left_out: tuple[str, ...] = ()
     """The ignored paths at or below which the source has changes."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nokv.client.versions.merging.identity import Thing
+from nokv.client.versions.merging.identity import MergeFile
 from nokv.types.commands import Link, MergeStep
 from nokv.types.merges import Bring, BringStaged
 from nokv.types.values import At
@@ -17,7 +17,7 @@ class Planned(NamedTuple):
     """Steps, and what each one is about."""
 
     steps: list[MergeStep]
-    subjects: list[Thing]
+    subjects: list[MergeFile]
 
 
 def split(plan: Planned, stages: Mapping[int, At], uid: int) -> tuple[Planned, Planned]:
@@ -33,26 +33,26 @@ def split(plan: Planned, stages: Mapping[int, At], uid: int) -> tuple[Planned, P
         top = tops.get((at.view, at.inode, at.path[0])) if at.path else None
         return top and replace(top, path=top.path + at.path[1:])
 
-    def add(part: Planned, step: MergeStep, thing: Thing) -> None:
+    def add(part: Planned, step: MergeStep, file: MergeFile) -> None:
         part.steps.append(step)
-        part.subjects.append(thing)
+        part.subjects.append(file)
 
-    for step, thing in zip(*plan, strict=True):
-        if isinstance(step, Bring) and not thing.item.is_view:
+    for step, file in zip(*plan, strict=True):
+        if isinstance(step, Bring) and not file.item.is_view:
             if parent := staged(step.parent):
-                add(early, replace(step, parent=parent), thing)
+                add(early, replace(step, parent=parent), file)
                 continue
-            if thing.item.node.entries:
-                stage, name = stages.get(step.parent.view, At()), b"%d" % thing.number
+            if file.item.node.entries:
+                stage, name = stages.get(step.parent.view, At()), b"%d" % file.number
                 top = replace(stage, path=(name,), follow=False)
                 tops[step.parent.view, step.parent.inode, step.name] = top
-                add(early, replace(step, parent=stage, name=name), thing)
-                add(late, BringStaged(stage, name, step.parent, step.name), thing)
+                add(early, replace(step, parent=stage, name=name), file)
+                add(late, BringStaged(stage, name, step.parent, step.name), file)
                 continue
-        elif isinstance(step, Link) and all(uid in (0, d.item.node.uid) for d, _ in thing.final):
-            file, parent = staged(step.source), staged(step.parent)
-            if file and parent:
-                add(early, Link(file, parent, step.name), thing)
+        elif isinstance(step, Link) and all(uid in (0, d.item.node.uid) for d, _ in file.final):
+            linked, parent = staged(step.source), staged(step.parent)
+            if linked and parent:
+                add(early, Link(linked, parent, step.name), file)
                 continue
-        add(late, step, thing)
+        add(late, step, file)
     return early, late

@@ -1,49 +1,49 @@
-"""Make a tree of the decisions about single things, or find the conflicts that prevent it."""
+"""Find conflicts between files: two under one name, a removed parent, or a cycle of moves."""
 
 from __future__ import annotations
 
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.file_conflicts import attributes_of, force, without_owner
-from nokv.client.versions.merging.identity import Slot, Thing, Things, in_order
+from nokv.client.versions.merging.identity import MergeFile, MergeFiles, Slot, in_order
 from nokv.client.versions.merging.resolution import Conflicts
 from nokv.client.versions.merging.results import MOVED_INTO_EACH_OTHER, ONE_NAME, REMOVED_AROUND_IT
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
 
 
-class Shaping:
-    """Checks that each name has one thing and a directory, and that there is no cycle.
+class TreeConflicts:
+    """Checks that each name has one file and a directory, and that there is no cycle.
 
-    Resolving a conflict moves things, which can cause another one. Each thing is forced only once,
+    Resolving a conflict moves files, which can cause another one. Each file is forced only once,
     so this ends.
     """
 
     def __init__(
-        self, things: Things, contents: Contents, conflicts: Conflicts, unlisted: set[Thing]
+        self, files: MergeFiles, contents: Contents, conflicts: Conflicts, unlisted: set[MergeFile]
     ) -> None:
-        self._things = things
-        self._states = things.states
+        self._files = files
+        self._states = files.states
         self._contents = contents
         self._conflicts = conflicts
         self._listed = set(unlisted)
-        self._joined: dict[Thing, Thing] = {}
+        self._joined: dict[MergeFile, MergeFile] = {}
         """New directory -> the one with the same name that takes its entries."""
-        self._kept: set[Thing] = set()
-        """Removed directories that remain for the ignored things in them."""
+        self._kept: set[MergeFile] = set()
+        """Removed directories that remain for the ignored files in them."""
         self._has_moved = False
 
     async def run(self) -> None:
-        """Change the final names of things until they form a tree, or only conflicts are left."""
-        each, things = self._states.loader.each, self._things.all
+        """Change the final names of files until they form a tree, or only conflicts are left."""
+        each, files = self._states.loader.each, self._files.all
         while True:
             self._has_moved = False
-            await each(things, self._load_around)
-            await self._things.load_names()
-            for thing in things if self._joined else ():
-                slots = frozenset((self._joined.get(one, one), name) for one, name in thing.final)
-                self._has_moved |= slots != thing.final
-                thing.final = slots
+            await each(files, self._load_around)
+            await self._files.load_names()
+            for file in files if self._joined else ():
+                slots = frozenset((self._joined.get(one, one), name) for one, name in file.final)
+                self._has_moved |= slots != file.final
+                file.final = slots
             if not self._has_moved:
-                await each(things, self._need_directories)
+                await each(files, self._need_directories)
             if not self._has_moved:
                 await each(self._collisions(), lambda found: self._need_one(*found))
             if not self._has_moved:
@@ -51,77 +51,77 @@ class Shaping:
             if not self._has_moved:
                 return
 
-    def _load_around(self, thing: Thing) -> None:
-        """Add the target's things that have a wanted name, or lie in a directory to remove."""
-        for slot in thing.final - thing.names[TARGET]:
-            self._things.at(TARGET, slot)
-        item = thing.items[TARGET]
-        if item and item.is_directory and not thing.exists and thing not in self._listed:
-            self._things.below(TARGET, item)
-            self._listed.add(thing)
+    def _load_around(self, file: MergeFile) -> None:
+        """Add the target's files that have a wanted name, or lie in a directory to remove."""
+        for slot in file.final - file.names[TARGET]:
+            self._files.at(TARGET, slot)
+        item = file.items[TARGET]
+        if item and item.is_directory and not file.exists and file not in self._listed:
+            self._files.below(TARGET, item)
+            self._listed.add(file)
 
-    def _settle(self, kind: str, side: int | None, loser: Thing, *things: Thing) -> None:
+    def _settle(self, kind: str, side: int | None, loser: MergeFile, *files: MergeFile) -> None:
         """Give `loser` its names on the winning side, or record that the conflict remains.
 
-        `things` are the target's one, and perhaps another one of the source.
+        `files` are the target's one, and perhaps another one of the source.
         """
-        is_inherited = kind != ONE_NAME and any(one.forced is not None for one in (loser, *things))
+        is_inherited = kind != ONE_NAME and any(one.forced is not None for one in (loser, *files))
         is_resolved = side is not None and force(loser, side)
         self._has_moved |= is_resolved
         if not (is_resolved and is_inherited):
-            self._conflicts.add(kind, things[0], side if is_resolved else None, *things[1:])
+            self._conflicts.add(kind, files[0], side if is_resolved else None, *files[1:])
 
-    def _winner(self, *things: Thing) -> int | None:
-        """Return the side that has won an earlier conflict of the things, or else by patterns."""
-        earlier = next((one.forced for one in things if one.forced is not None), None)
-        return self._conflicts.winner(*things) if earlier is None else earlier
+    def _winner(self, *files: MergeFile) -> int | None:
+        """Return the side that has won an earlier conflict of the files, or else by patterns."""
+        earlier = next((one.forced for one in files if one.forced is not None), None)
+        return self._conflicts.winner(*files) if earlier is None else earlier
 
     # ------------------------------------------------------------ removed directories
 
-    def _need_directories(self, thing: Thing) -> None:
-        for directory, name in () if thing.has_conflict else in_order(thing.final):
+    def _need_directories(self, file: MergeFile) -> None:
+        for directory, name in () if file.has_conflict else in_order(file.final):
             stays = directory.exists and (
                 directory not in self._kept or directory.forced is not None
             )
             is_fine = stays or directory.has_conflict or directory in self._joined
-            if is_fine or (directory, name) not in thing.final:
+            if is_fine or (directory, name) not in file.final:
                 continue
             there = directory.items[TARGET]
-            is_theirs = (directory, name) not in thing.names[TARGET]
+            is_theirs = (directory, name) not in file.names[TARGET]
             if not (there is None or is_theirs or directory.forced is not None) and (
-                thing in self._kept or self._states.is_ignored(TARGET, there.key, name, thing.item)
+                file in self._kept or self._states.is_ignored(TARGET, there.key, name, file.item)
             ):
                 if not directory.exists:
                     directory.final, self._has_moved = directory.names[TARGET], True
                     self._kept.add(directory)
                 continue
             is_decided = directory.forced is not None
-            side = directory.forced if is_decided else self._winner(thing)
+            side = directory.forced if is_decided else self._winner(file)
             side = self._conflicts.default_winner if side is None else side
             comes_back = side is not None and directory.items[side] is not None
-            if is_decided and not comes_back and side is not None and force(thing, side):
+            if is_decided and not comes_back and side is not None and force(file, side):
                 self._has_moved = True
             else:
-                self._settle(REMOVED_AROUND_IT, side, directory if comes_back else thing, thing)
+                self._settle(REMOVED_AROUND_IT, side, directory if comes_back else file, file)
 
-    # ------------------------------------------------------------ two things under one name
+    # ------------------------------------------------------------ two files under one name
 
-    def _collisions(self) -> list[tuple[Thing, Thing]]:
-        """Return the target's and the source's thing for each name that both want."""
-        first: dict[Slot, Thing] = {}
+    def _collisions(self) -> list[tuple[MergeFile, MergeFile]]:
+        """Return the target's and the source's file for each name that both want."""
+        first: dict[Slot, MergeFile] = {}
         found = []
-        for thing in self._things.all:
-            for slot in in_order(thing.final):
-                other = first.setdefault(slot, thing)
-                if other is not thing:
-                    is_theirs = self._has(thing, SOURCE, slot) or self._has(other, TARGET, slot)
-                    found.append((other, thing) if is_theirs else (thing, other))
+        for file in self._files.all:
+            for slot in in_order(file.final):
+                other = first.setdefault(slot, file)
+                if other is not file:
+                    is_theirs = self._has(file, SOURCE, slot) or self._has(other, TARGET, slot)
+                    found.append((other, file) if is_theirs else (file, other))
         return found
 
-    def _has(self, thing: Thing, side: int, slot: Slot) -> bool:
-        return any((self._joined.get(one, one), name) == slot for one, name in thing.names[side])
+    def _has(self, file: MergeFile, side: int, slot: Slot) -> bool:
+        return any((self._joined.get(one, one), name) == slot for one, name in file.names[side])
 
-    def _need_one(self, ours: Thing, theirs: Thing) -> None:
+    def _need_one(self, ours: MergeFile, theirs: MergeFile) -> None:
         if ours.has_conflict or theirs.has_conflict or not ours.final & theirs.final:
             return
         if not self._join(ours, theirs):
@@ -130,7 +130,7 @@ class Shaping:
             side = self._conflicts.winner(*free) if free else None
             self._settle(ONE_NAME, side, ours if side == SOURCE else theirs, ours, theirs)
 
-    def _join(self, ours: Thing, theirs: Thing) -> bool:
+    def _join(self, ours: MergeFile, theirs: MergeFile) -> bool:
         """Make one of two directories, or of two equal files, if one of them is new."""
         if ours.items[BASE] and theirs.items[BASE]:
             return False
@@ -155,10 +155,10 @@ class Shaping:
     # ------------------------------------------------------------ cycles
 
     def _need_no_cycles(self) -> None:
-        done: set[Thing] = set()
-        for thing in self._things.all:
-            way: dict[Thing, None] = {}
-            above: Thing | None = thing if thing.item.is_directory else None
+        done: set[MergeFile] = set()
+        for file in self._files.all:
+            way: dict[MergeFile, None] = {}
+            above: MergeFile | None = file if file.item.is_directory else None
             while above is not None and above not in done and above not in way:
                 way[above] = None
                 above = next((directory for directory, _ in above.final), None)
@@ -166,9 +166,9 @@ class Shaping:
             if above in way:
                 self._break([*way][[*way].index(above) :])
 
-    def _break(self, cycle: list[Thing]) -> None:
+    def _break(self, cycle: list[MergeFile]) -> None:
         if any(one.has_conflict for one in cycle):
             return
         side = self._winner(*cycle)
-        for thing in [one for one in cycle if one.final != one.names[side or TARGET]] or cycle:
-            self._settle(MOVED_INTO_EACH_OTHER, side, thing, thing)
+        for file in [one for one in cycle if one.final != one.names[side or TARGET]] or cycle:
+            self._settle(MOVED_INTO_EACH_OTHER, side, file, file)

@@ -35,7 +35,15 @@ from nokv.server.shard.watches.frames import Frames
 from nokv.server.shard.watches.roots import Roots
 from nokv.state.machine import StateMachine
 from nokv.state.reads.events import too_old
-from nokv.state.reads.watching import Chain, Look, Place, Scope, continued, inodes_of, tell
+from nokv.state.reads.watching import (
+    Chain,
+    Look,
+    Place,
+    Scope,
+    continued,
+    inodes_of,
+    reported_events,
+)
 from nokv.state.store.records import EventRecord, decode_events
 from nokv.types.events import EventKind
 from nokv.types.limits import UINT63_MAX
@@ -497,7 +505,7 @@ class Watches:
             raise
         except Exception as error:
             # An unexpected error ends the watches but not the node; their clients receive it.
-            log.exception("events could not be told")
+            log.exception("events could not be reported")
             self.end_all(Internal(repr(error)[:500]))
             return
         if self._pushes > REST_PUSHES:
@@ -534,12 +542,14 @@ class Watches:
             hidden = self._hidden[key] = self._machine.is_hidden(caller, view, chain)
         return hidden
 
-    def _tell(self, record: EventRecord, scope: Scope, after: int, look: Look) -> list[WatchEvent]:
-        """Return what `tell` returns. A token gets no event of a former place outside its scopes.
+    def _reported_events(
+        self, record: EventRecord, scope: Scope, after: int, look: Look
+    ) -> list[WatchEvent]:
+        """Return the reported events. A token gets none from a former place outside its scopes.
 
         A rollback above, or new contents, concern its scope even though they begin outside.
         """
-        events, caller = tell(record, scope, after, look), scope.caller
+        events, caller = reported_events(record, scope, after, look), scope.caller
         if caller.grant is None:
             return events
         return [
@@ -580,7 +590,7 @@ class Watches:
             for group in self._let_lag(record, start):
                 frames.pop(group, None)
             for group in self._touched(record):
-                events = self._tell(record, group.scope, start, look)
+                events = self._reported_events(record, group.scope, start, look)
                 if events:
                     self.events_total += len(events)
                     frames.setdefault(group, Frames()).add(events, counters)
@@ -604,14 +614,14 @@ class Watches:
 
     def _send(self, watch: Watch, start: int, frames: list[tuple[int, bytes]]) -> None:
         """Send frames to a live watch; if it cannot take them all, it lags."""
-        told = start
+        reported = start
         for cursor, payload in frames:
             if not watch.ready:
-                self._leave(watch, told)
+                self._leave(watch, reported)
                 return
             watch.push(payload)
             self._pushes += 1
-            told = cursor
+            reported = cursor
 
     def _replay(self, watch: Watch, limit_bytes: int) -> int:
         """Replay a slice of the stored events to a lagging watch.
@@ -633,7 +643,7 @@ class Watches:
             if watch.root != root and not self._machine.covers(watch.caller, watch.root[0]):
                 self.end(watch, Stale("the watched inode has left the token's scopes"))
                 return seen_bytes
-            events = self._tell(record, watch.scope, watch.cursor, look)
+            events = self._reported_events(record, watch.scope, watch.cursor, look)
             self.events_total += len(events)
             built.add(events, counters)
             seen_bytes += size_bytes

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from nokv.errors import NoAttribute, NotSupported, PermissionDenied, ResultTooLarge
 from nokv.state.context import S_IFMT, Context, is_directory, is_symlink
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode
 from nokv.state.tree import acl
-from nokv.state.tree.permissions import SET_GID, in_group, need_not_frozen, need_owner
+from nokv.state.tree.permissions import SET_GID, in_group, need_mutable, need_owner
 from nokv.state.tree.resolve import Found, resolve
 from nokv.types.commands import RemoveXattr, SetXattr
 from nokv.types.limits import XATTR_LIST_BYTES_MAX
@@ -20,14 +20,14 @@ _PERMISSIONS = 0o777
 def changed(ctx: Context, op: SetXattr | RemoveXattr) -> tuple[Found, Inode] | None:
     """Return the inode with an access control list set or removed. The caller writes it.
 
-    Returns None for removing the default list of a file, which cannot have one.
+    Returns None for removing the default ACL of a file, which cannot have one.
 
     As on Linux, the flags of setxattr(2) have no effect, and a missing list may be removed.
-    Removing the access list keeps the mode bits.
+    Removing the access ACL keeps the mode bits.
     """
     found = resolve(ctx.txn, ctx.caller, ctx.session_id, op.target)
     inode = found.inode
-    need_not_frozen(inode, "the inode")
+    need_mutable(inode, "the inode")
     if is_symlink(inode):
         message = "a symbolic link has no access control list"
         raise NotSupported(message)
@@ -46,8 +46,8 @@ def changed(ctx: Context, op: SetXattr | RemoveXattr) -> tuple[Found, Inode] | N
     if op.name == acl.ACCESS:
         access = b""
         if entries:
-            bits, all_said = acl.mode_of(entries)
-            access = b"" if all_said else acl.encode(entries)
+            bits, is_minimal = acl.mode_of(entries)
+            access = b"" if is_minimal else acl.encode(entries)
             mode = mode & ~_PERMISSIONS | bits
             if ctx.caller.uid and not in_group(ctx.caller, inode.gid):
                 mode &= ~SET_GID
@@ -68,6 +68,6 @@ def shown(inode: Inode, name: bytes) -> bytes:
     if inode.acls is not None:
         value = inode.acls.access if name == acl.ACCESS else inode.acls.default
     if not value:
-        message = f"no attribute {told(name)}"
+        message = f"no attribute {printable(name)}"
         raise NoAttribute(message)
     return value

@@ -29,7 +29,7 @@ from nokv.state.context import (
 from nokv.state.ops.attributes import set_acl
 from nokv.state.store import flag_index, keys
 from nokv.state.store.families import Family
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode
 from nokv.state.tree import acl
 from nokv.state.tree.inodes import add_size
@@ -41,7 +41,7 @@ from nokv.state.tree.permissions import (
     clear_privileges,
     in_group,
     need,
-    need_not_frozen,
+    need_mutable,
     need_owner,
     need_root,
     owns,
@@ -64,7 +64,7 @@ def set_attr(ctx: Context, op: SetAttr) -> Made:
     view, ino, before = found.view, found.ino, found.inode
     given = (op.mode, op.uid, op.gid, op.size, op.atime_ns, op.mtime_ns)
     if any(field is not None for field in given):
-        need_not_frozen(before, "the inode")
+        need_mutable(before, "the inode")
     after = before
     if op.flags is not None:
         after = _with_flags(ctx.caller, after, op.flags)
@@ -101,8 +101,8 @@ def _with_owner(ctx: Context, inode: Inode, op: SetAttr) -> Inode:
     if caller.uid:
         need_owner(inode, caller)
         is_kept = op.gid == inode.gid and caller.grant is not None
-        foreign = op.gid is not None and not (is_kept or in_group(caller, op.gid))
-        if op.uid not in (None, inode.uid) or foreign:
+        is_other_group = op.gid is not None and not (is_kept or in_group(caller, op.gid))
+        if op.uid not in (None, inode.uid) or is_other_group:
             message = f"uid {caller.uid} can't give the inode to {op.uid}:{op.gid}"
             raise NotPermitted(message)
     return replace(
@@ -198,7 +198,7 @@ def _changeable(ctx: Context, op: SetXattr | RemoveXattr) -> tuple[Found, bytes 
         if is_directory(inode) and inode.mode & STICKY:
             need_owner(inode, caller)
         need(inode, caller, W)
-    need_not_frozen(inode, "the inode")
+    need_mutable(inode, "the inode")
     return found, ctx.txn.get(Family.XATTR, keys.xattr(found.view, found.ino, op.name))
 
 
@@ -225,10 +225,10 @@ def set_xattr(ctx: Context, op: SetXattr) -> Done:
         return _change_list(ctx, op)
     found, present = _changeable(ctx, op)
     if present is not None and op.flags == XattrFlag.CREATE:
-        message = f"attribute {told(op.name)} exists"
+        message = f"attribute {printable(op.name)} exists"
         raise AlreadyExists(message)
     if present is None and op.flags == XattrFlag.REPLACE:
-        message = f"no attribute {told(op.name)}"
+        message = f"no attribute {printable(op.name)}"
         raise NoAttribute(message)
     more = len(op.name) + 1 if present is None else 0
     names_bytes = found.inode.xattr_bytes + acl.names_bytes(found.inode)
@@ -246,7 +246,7 @@ def remove_xattr(ctx: Context, op: RemoveXattr) -> Done:
         return _change_list(ctx, op)
     found, present = _changeable(ctx, op)
     if present is None:
-        message = f"no attribute {told(op.name)}"
+        message = f"no attribute {printable(op.name)}"
         raise NoAttribute(message)
     ctx.txn.delete(Family.XATTR, keys.xattr(found.view, found.ino, op.name))
     _write_back(ctx, found, -len(op.name) - 1)

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument, NotADirectory, NotPermitted, QuotaExceeded
 from nokv.state.arguments import check_at
-from nokv.state.context import Context, above, chain, is_directory, load_usage
+from nokv.state.context import Context, above, ancestors_of, is_directory, load_usage
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.permissions import R, X, need
 from nokv.state.tree.resolve import resolve, resolve_parent
@@ -65,7 +65,7 @@ def room_below(
         if usage.entries_max:
             left = max(usage.entries_max - usage.entries, least) + freed.entries
             if left < 1:
-                path = told(path_of(ctx.txn, number, ino))
+                path = printable(path_of(ctx.txn, number, ino))
                 message = "{1} has {2} entries; its quota is {0}"
                 hint = f"raise its quota, or delete something below {path}"
                 raise QuotaExceeded(message, usage.entries_max, path, usage.entries, hint=hint)
@@ -83,7 +83,7 @@ def _usages_above(
     place: tuple[int, int] | None = (view, directory)
     while place is not None:
         view, directory = place
-        for ino in chain(ctx.txn, view, directory):
+        for ino in ancestors_of(ctx.txn, view, directory):
             yield (view, ino), ctx.usage(view, ino)
         holder = above(ctx.txn, view)
         place = None if holder is None else holder[:2]

@@ -36,7 +36,7 @@ from nokv.state.ops.contents.publish import mint_body, need_writable, place_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Source
-from nokv.state.store.printable import special_kind, told_at
+from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import Dentry, Inode, body_of, decode_chunk
 from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
@@ -135,10 +135,10 @@ def need_regular(inode: Inode, at: At, name: bytes = b"") -> None:
     """Raise IsADirectory or NotSupported unless the inode is a regular file."""
     if is_directory(inode):
         message = "{0} is a directory"
-        raise IsADirectory(message, told_at(at, name))
+        raise IsADirectory(message, printable_at(at, name))
     if not is_regular(inode):
         message = "{} is {}, not a regular file"
-        raise NotSupported(message, told_at(at, name), special_kind(inode))
+        raise NotSupported(message, printable_at(at, name), special_kind(inode))
 
 
 def may_write(ctx: Context, inode: Inode, at: At, name: bytes = b"") -> None:
@@ -159,7 +159,7 @@ def copy(ctx: Context, op: Copy) -> Published:
     if dentry is None:
         return _make(ctx, op, body, parent)
     if op.copy_mode == CopyMode.CREATE:
-        raise AlreadyExists("{}: file exists", told_at(op.parent, op.name))
+        raise AlreadyExists("{}: file exists", printable_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
     may_write(ctx, inode, op.parent, op.name)

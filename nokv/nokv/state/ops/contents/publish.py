@@ -39,7 +39,7 @@ from nokv.state.ops.names.create import count_entries, first_attributes
 from nokv.state.ops.session import check_upload, consume_upload, need_session
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.printable import special_kind, told_at
+from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
@@ -198,7 +198,7 @@ def publish_body(ctx: Context, op: Publish) -> Published:
     if dentry is None:
         return _make(ctx, op, parent)
     if op.publish_mode == _CREATE:
-        raise AlreadyExists("{}: file exists", told_at(op.parent, op.name))
+        raise AlreadyExists("{}: file exists", printable_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
     inode = need_inode(ctx.txn, view, ino)
     return _rewrite(ctx, op, view, ino, inode, parent.ino, op.name)
@@ -206,10 +206,10 @@ def publish_body(ctx: Context, op: Publish) -> Published:
 
 def _make(ctx: Context, op: Publish, parent: Directory) -> Published:
     if op.publish_mode in _KEEPS_BODY:
-        raise NotFound("{}: no such file or directory", told_at(op.parent, op.name))
+        raise NotFound("{}: no such file or directory", printable_at(op.parent, op.name))
     if op.if_generation and op.publish_mode == PublishMode.REPLACE_GENERATION:
         message = "{} does not exist; generation {} was expected"
-        raise GenerationMismatch(message, told_at(op.parent, op.name), op.if_generation)
+        raise GenerationMismatch(message, printable_at(op.parent, op.name), op.if_generation)
     view, directory, now = parent.view, parent.ino, ctx.wall_ns
     if not parent.is_writable:
         permissions.may_create(parent.inode, ctx.caller, ctx.counters.format)
@@ -267,15 +267,15 @@ def need_writable(ctx: Context, inode: Inode, flags: int, at: At, name: bytes = 
     """
     if is_directory(inode):
         message = "{0} is a directory"
-        raise IsADirectory(message, told_at(at, name))
+        raise IsADirectory(message, printable_at(at, name))
     if not is_regular(inode):
         message = "{} is {} and cannot be written"
         hint = "remove it, or use another path"
-        raise NotSupported(message, told_at(at, name), special_kind(inode), hint=hint)
+        raise NotSupported(message, printable_at(at, name), special_kind(inode), hint=hint)
     permissions.need(inode, ctx.caller, permissions.W)
     if inode.flags & flags:
         message = "{} is immutable or append-only"
-        raise Immutable(message, told_at(at, name))
+        raise Immutable(message, printable_at(at, name))
 
 
 def _rewrite(

@@ -22,7 +22,7 @@ from nokv.state.context import (
     REGULAR,
     S_IFMT,
     Context,
-    chain,
+    ancestors_of,
     enter,
     is_alive,
     is_directory,
@@ -34,7 +34,7 @@ from nokv.state.context import (
 from nokv.state.ops.attributes.set_quota import room_below, set_limits
 from nokv.state.ops.names.replace_directory import Before, put_away, take_over, take_quota
 from nokv.state.ops.session import need_session
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Dentry, Inode, Session, Usage
 from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited, passed_on
@@ -129,7 +129,7 @@ def _target(ctx: Context, parent: Found, name: bytes) -> tuple[Inode, Usage] | N
 def _placed(ctx: Context, root: Inode, parent: Found, target: tuple[Inode, Usage] | None) -> Inode:
     """Return the staged root with the attributes that entries inherit at its destination.
 
-    These are the group, with the set-gid bit, and the default access list.
+    These are the group, with the set-gid bit, and the default ACL.
     """
     if target is None or not is_directory(target[0]):
         mode, gid = permissions.inherit(parent.inode, ctx.caller, root.mode)
@@ -197,7 +197,7 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
     root = root_of(ctx.txn, op.view)
     assert staged is not None, "a staged tree of a living view"
     parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
-    if parent.view != op.view or chain(ctx.txn, op.view, parent.ino)[-1] != root:
+    if parent.view != op.view or ancestors_of(ctx.txn, op.view, parent.ino)[-1] != root:
         message = "a staged tree enters its own view's tree, not another staged one"
         raise CrossesView(message)
     permissions.need(parent.inode, ctx.caller, permissions.X)
@@ -209,7 +209,7 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
     replaced: Replaced | None = None
     if dentry is not None:
         if op.stage_mode == StageMode.CREATE:
-            raise AlreadyExists("{}: file exists", told_at(op.parent, op.name))
+            raise AlreadyExists("{}: file exists", printable_at(op.parent, op.name))
         old = _replace_target(ctx, op, staged, parent, dentry)
         freed = old.freed
         if newer:
@@ -275,9 +275,9 @@ def _replace_target(
     target = need_inode(ctx.txn, view, ino)
     permissions.may_delete(parent.inode, target, ctx.caller, ctx.counters.format)
     if is_directory(staged) and not is_directory(target):
-        raise NotADirectory("{} is not a directory", told_at(op.parent, op.name))
+        raise NotADirectory("{} is not a directory", printable_at(op.parent, op.name))
     if not is_directory(staged) and is_directory(target):
-        raise IsADirectory("{} is a directory", told_at(op.parent, op.name))
+        raise IsADirectory("{} is a directory", printable_at(op.parent, op.name))
     return put_away(ctx, parent, op.parent, op.name, dentry, to_trash=op.trash)
 
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument, NotPermitted, ResultTooLarge, Stale
 from nokv.state.arguments import check_at
-from nokv.state.context import Context, upwards, view_of
+from nokv.state.context import Context, iter_ancestors, view_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Snapshot, View, Writer
 from nokv.state.store.txn import Txn
 from nokv.state.tree.permissions import need_root
@@ -67,7 +67,9 @@ def delegate_writes(ctx: Context, op: DelegateWrites) -> WritesDelegated:
     record = view_of(txn, found.view)
     if not found.view or found.ino != record.root:
         message = "{} is not the root of a workspace or clone"
-        raise InvalidArgument(message, told_at(op.root), hint="create one: nokv workspace create")
+        raise InvalidArgument(
+            message, printable_at(op.root), hint="create one: nokv workspace create"
+        )
     if not is_reachable(txn, found.view):
         message = f"view {found.view} lies in the trash"
         raise Stale(message, hint="restore it: nokv trash restore")
@@ -124,7 +126,7 @@ def is_reachable(source: Source, view: int) -> bool:
         if record.dead or record.holder is None:
             return False
         view, directory, _ = record.holder
-        *_, top = upwards(source, view, directory)
+        *_, top = iter_ancestors(source, view, directory)
         if top != view_of(source, view).root:
             return False
     return True

@@ -83,7 +83,7 @@ class Guards(msgspec.Struct, frozen=True):
     leases: dict[tuple[int, ...], tuple[int, ...]]
     """The leased versions, ascending, for each key that `leased` returns."""
     cluster_ns: int
-    foreign: int = -1
+    restored_version: int = -1
     """The backup's version in a restored volume that is not adopted, else -1. Holds born up to it
     may also belong to the original."""
 
@@ -127,11 +127,11 @@ def read_guards(source: Shard) -> Guards:
             for what in leased(lease):
                 leases.setdefault(what, []).append(lease.version)
     origin = source.get(Family.META, keys.ORIGIN)
-    foreign = -1
+    restored_version = -1
     if origin is not None and not (found := decode_origin(origin)).adopted:
-        foreign = found.version
+        restored_version = found.version
     versions = {what: tuple(sorted(found)) for what, found in leases.items()}
-    return Guards(source.pins, floor, versions, counters_of(source).cluster_ns, foreign)
+    return Guards(source.pins, floor, versions, counters_of(source).cluster_ns, restored_version)
 
 
 def leased(lease: Lease) -> tuple[tuple[int, ...], ...]:
@@ -146,7 +146,7 @@ def leases_of(drop: Drop) -> tuple[int, ...]:
 
 def is_safe(drop: Drop, guards: Guards, grace_ns: int) -> bool:
     """Whether no reader can still need the hold."""
-    if drop.born <= guards.foreign or drop.death > guards.floor:
+    if drop.born <= guards.restored_version or drop.death > guards.floor:
         return False
     if guards.cluster_ns - drop.cluster_ns <= grace_ns:
         return False

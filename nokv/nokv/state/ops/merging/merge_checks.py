@@ -10,7 +10,7 @@ from nokv.state.ops.delegations.write_back import is_reachable
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode, Snapshot, body_of, born_of, decode_dentry
 from nokv.state.tree.inodes import xattrs_of
 from nokv.state.tree.resolve import resolve
@@ -49,7 +49,7 @@ def need_as_seen(ctx: Context, seen: Snapshot, checks: Iterable[Check]) -> None:
 
 
 def _changed(seen: Snapshot) -> PredicateFailed:
-    return PredicateFailed("{} has changed where the merge depends on it", told(seen.path))
+    return PredicateFailed("{} has changed where the merge depends on it", printable(seen.path))
 
 
 def _load(source: Source, view: int, ino: int) -> Inode:

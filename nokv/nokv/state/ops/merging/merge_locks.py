@@ -22,7 +22,7 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Snapshot, body_of, decode_dentry
 from nokv.state.store.txn import Txn
 from nokv.state.tree.reachability import may_reach
@@ -80,7 +80,7 @@ def need_unchanged_locked(ctx: Context, locked: list[Locked]) -> None:
         or _files(txn, one.directory, one.name) != one.files
     }
     if changed:
-        paths = [f"./{told(path)}" for path in sorted(changed)[:NAMED_MAX]]
+        paths = [f"./{printable(path)}" for path in sorted(changed)[:NAMED_MAX]]
         message = "the merge would change what a program has locked: " + ", ".join(
             ["{}"] * len(paths)
         )

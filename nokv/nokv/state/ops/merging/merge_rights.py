@@ -108,7 +108,7 @@ class _Side:
         return self._regions[twin.region].view, twin.ino
 
     def xattr(self, twin: _Twin, name: bytes) -> bytes | None:
-        """Return an extended attribute or an access list."""
+        """Return an extended attribute or an ACL."""
         lists = twin.inode.acls
         if name in (ACCESS_LIST, DEFAULT_LIST):
             return (lists and (lists.access if name == ACCESS_LIST else lists.default)) or None

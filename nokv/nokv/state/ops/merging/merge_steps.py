@@ -23,7 +23,7 @@ from nokv.state.arguments import check_at, check_name
 from nokv.state.bodies.deletion_queue import drop_body
 from nokv.state.context import (
     Context,
-    chain,
+    ancestors_of,
     is_directory,
     is_regular,
     load_dentry,
@@ -40,7 +40,7 @@ from nokv.state.scopes.running import check_command
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Dentry, Snapshot, body_of, decode_chunk
 from nokv.state.tree.directories import searchable
 from nokv.state.tree.inodes import announce, move_name, touch_directory, xattrs_of
@@ -164,7 +164,7 @@ class _Copier:
             self._directories[op.source] = there
         dentry = load_dentry(self._source, there.view, there.ino, op.source_name)
         if dentry is None:
-            raise NotFound("{}: no such file or directory", told_at(op.source, op.source_name))
+            raise NotFound("{}: no such file or directory", printable_at(op.source, op.source_name))
         parent = searchable(ctx, op.parent)
         create.need_free(ctx, parent, op.parent, op.name)
         origin = self._brought.get((parent.view, parent.ino))
@@ -193,10 +193,10 @@ class _Copier:
             raise CrossesView(message)
         dentry = load_dentry(txn, view, stage.ino, op.source_name)
         if dentry is None:
-            raise NotFound("{}: no such file or directory", told_at(op.source, op.source_name))
+            raise NotFound("{}: no such file or directory", printable_at(op.source, op.source_name))
         ino, inode = dentry.inode, need_inode(txn, view, dentry.inode)
         if not is_directory(inode):
-            raise NotADirectory("{} is not a directory", told_at(op.source, op.source_name))
+            raise NotADirectory("{} is not a directory", printable_at(op.source, op.source_name))
         create.need_free(ctx, parent, op.parent, op.name)
         may_delete(stage.inode, inode, ctx.caller, ctx.counters.format)
         may_create(parent.inode, self.writer, ctx.counters.format)
@@ -301,7 +301,8 @@ class _Copier:
 
 def _is_staged(ctx: Context, directory: Found) -> bool:
     return (
-        chain(ctx.txn, directory.view, directory.ino)[-1] != view_of(ctx.txn, directory.view).root
+        ancestors_of(ctx.txn, directory.view, directory.ino)[-1]
+        != view_of(ctx.txn, directory.view).root
     )
 
 

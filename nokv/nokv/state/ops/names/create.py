@@ -15,19 +15,19 @@ from nokv.state.context import (
     S_IFMT,
     SYMLINK,
     Context,
-    chain,
+    ancestors_of,
     is_directory,
     make_attr,
 )
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Dentry, Inode
 from nokv.state.tree.acl import inherited
 from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.inodes import add_name, announce, touch_directory
 from nokv.state.tree.parents import home
-from nokv.state.tree.permissions import X, inherit, may_create, need, need_not_frozen, need_root
+from nokv.state.tree.permissions import X, inherit, may_create, need, need_mutable, need_root
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.types.commands import BulkCreate, Create, Link, Mkdir, Mknod, Symlink
 from nokv.types.events import EventKind
@@ -65,7 +65,7 @@ def need_free(ctx: Context, parent: Found, at: At, name: bytes) -> None:
     """Raise AlreadyExists if the directory at the address `at` already has the name."""
     key = keys.pack2(parent.view, parent.ino) + name
     if ctx.txn.get(_DENTRY, key) is not None:
-        raise AlreadyExists("{}: file exists", told_at(at, name))
+        raise AlreadyExists("{}: file exists", printable_at(at, name))
 
 
 def first_attributes(ctx: Context, parent: Inode, mode: int) -> tuple[int, int, int, int, int]:
@@ -178,12 +178,12 @@ def link(ctx: Context, op: Link) -> Made:
     view, ino, inode = source.view, source.ino, source.inode
     need(parent.inode, caller, X)
     need_free(ctx, parent, op.parent, op.name)
-    root = chain(txn, parent.view, parent.ino)[-1]
+    root = ancestors_of(txn, parent.view, parent.ino)[-1]
     if parent.view != view or home(txn, view, ino, inode, root)[1] != root:
         message = "the file and its new name lie in different views or staged trees"
         raise CrossesView(message)
     may_create(parent.inode, caller, ctx.counters.format)
-    need_not_frozen(inode, "the file")
+    need_mutable(inode, "the file")
     if is_directory(inode):
         message = "a directory has one name"
         raise NotPermitted(message)

@@ -1,4 +1,4 @@
-"""Move names to the trash, restore them, or delete them for good.
+"""Move names to the trash, restore them, or delete them permanently.
 
 See docs/reference/rules.md: trash.
 """
@@ -21,7 +21,7 @@ from nokv.errors import (
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import (
     Context,
-    chain,
+    ancestors_of,
     is_directory,
     load_attr,
     load_dentry,
@@ -35,7 +35,7 @@ from nokv.state.ops.names.replace_directory import put_away, take_over, take_quo
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, touch_directory
@@ -142,7 +142,7 @@ def trash(ctx: Context, op: Trash) -> Trashed:
 
 
 def _need_reachable(ctx: Context, parent: Found) -> None:
-    if chain(ctx.txn, parent.view, parent.ino)[-1] != root_of(ctx.txn, parent.view):
+    if ancestors_of(ctx.txn, parent.view, parent.ino)[-1] != root_of(ctx.txn, parent.view):
         message = "a staged tree has no trash, and nothing comes back into one"
         raise CrossesView(message)
 
@@ -237,7 +237,7 @@ def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], F
         parent = find(op.parent)
     else:
         message = "the directory of {} is gone"
-        gone = NotFound(message, told(entry.record.path), hint=Remedy.RESTORE_ELSEWHERE)
+        gone = NotFound(message, printable(entry.record.path), hint=Remedy.RESTORE_ELSEWHERE)
         newer, root = ctx.counters.format > FIRST_STATE_FORMAT, view_of(ctx.txn, entry.view).root
         if newer and not may_reach(ctx.txn, Caller(), entry.view, root):
             raise gone
@@ -271,7 +271,7 @@ def is_own(source: Source, caller: Caller, entry: Entry) -> bool:
 
 
 def empty(ctx: Context, op: EmptyTrash) -> Reaped:
-    """Delete entries for good. Stops once about VIEWS_A_STEP views were deleted with them."""
+    """Delete entries permanently. Stops once about VIEWS_A_STEP views were deleted with them."""
     removed = ended = 0
     more = False
     for view, number in op.entries:

@@ -2,7 +2,7 @@
 
 The entry comes first, and it decides. Then the other shard makes the tree, once: only above the
 highest number for which it ever made one. A tree ends only there, and only while it is empty; its
-entry goes last. So no tree is ever without an entry, also if a client dies between two steps.
+entry is removed last. So no tree is ever without an entry, also if a client dies between two steps.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from nokv.state.context import (
 )
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Inode, Usage
 from nokv.state.tree.directories import count_names, searchable
 from nokv.state.tree.flags import need_no_flags_below
@@ -58,7 +58,7 @@ def find_entry(ctx: Context, op: Named) -> tuple[Found, int, int, Inode]:
 def _entry_in(ctx: Context, parent: Found, op: Named) -> tuple[int, int, Inode]:
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     if dentry is None:
-        raise NotFound("{}: no such file or directory", told_at(op.parent, op.name))
+        raise NotFound("{}: no such file or directory", printable_at(op.parent, op.name))
     view, ino = enter(parent.view, dentry)
     return view, ino, need_inode(ctx.txn, view, ino)
 
@@ -79,7 +79,7 @@ def for_removal(ctx: Context, parent: Found, view: int, inode: Inode) -> Inode:
 def need_directory(inode: Inode, op: Named) -> None:
     """Raise NotADirectory if an entry is not a directory."""
     if not is_directory(inode):
-        raise NotADirectory("{} is not a directory", told_at(op.parent, op.name))
+        raise NotADirectory("{} is not a directory", printable_at(op.parent, op.name))
 
 
 def unlink(ctx: Context, op: Unlink) -> Done:
@@ -88,7 +88,7 @@ def unlink(ctx: Context, op: Unlink) -> Done:
     view, ino, inode = _entry_in(ctx, parent, op)
     may_delete(parent.inode, for_removal(ctx, parent, view, inode), ctx.caller, ctx.counters.format)
     if is_directory(inode):
-        raise IsADirectory("{} is a directory", told_at(op.parent, op.name))
+        raise IsADirectory("{} is a directory", printable_at(op.parent, op.name))
     if is_symlink(inode):
         ctx.txn.walks.clear()
     ctx.delete_dentry(parent.view, parent.ino, op.name)
@@ -103,7 +103,7 @@ def rmdir(ctx: Context, op: Rmdir) -> Done:
     parent, view, ino, inode = deletable(ctx, op)
     need_directory(inode, op)
     if inode.children:
-        raise NotEmpty("{}: directory not empty", told_at(op.parent, op.name))
+        raise NotEmpty("{}: directory not empty", printable_at(op.parent, op.name))
     _take_directory(ctx, parent, op.name)
     ctx.add_usage(parent.view, parent.ino, -1, 0, -int(view != parent.view))
     end_empty(ctx, parent.view, view, ino, inode)

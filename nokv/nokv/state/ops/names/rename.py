@@ -23,17 +23,17 @@ from nokv.errors import (
 from nokv.state.context import (
     Context,
     above,
+    ancestors_of,
     bytes_of,
-    chain,
     enter,
     is_directory,
+    iter_ancestors,
     load_dentry,
     need_inode,
-    upwards,
     view_of,
 )
 from nokv.state.ops.names.remove import end_empty, removed
-from nokv.state.store.printable import told, told_at
+from nokv.state.store.printable import printable, printable_at
 from nokv.state.store.records import Dentry, Inode, Usage
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import announce, drop_name, move_name, touch_directory
@@ -78,8 +78,8 @@ def rename(ctx: Context, op: Rename) -> Done:
     txn, caller = ctx.txn, ctx.caller
     parent = resolve_parent(txn, caller, ctx.session_id, op.source)
     to_parent = resolve_parent(txn, caller, ctx.session_id, op.target)
-    up = chain(txn, parent.view, parent.ino)
-    to_up = up if to_parent.ino == parent.ino else chain(txn, to_parent.view, to_parent.ino)
+    up = ancestors_of(txn, parent.view, parent.ino)
+    to_up = up if to_parent.ino == parent.ino else ancestors_of(txn, to_parent.view, to_parent.ino)
     if parent.view != to_parent.view or up[-1] != to_up[-1]:
         if ctx.counters.format > FIRST_STATE_FORMAT:
             _check_nesting(ctx, op, parent, to_parent)
@@ -89,13 +89,13 @@ def rename(ctx: Context, op: Rename) -> Done:
     need(to_parent.inode, caller, X)
     source = _look_up(ctx, parent, up, op.source_name)
     if source is None:
-        raise NotFound("{}: no such file or directory", told_at(op.source, op.source_name))
+        raise NotFound("{}: no such file or directory", printable_at(op.source, op.source_name))
     exchange = op.flags == RenameFlag.EXCHANGE
     target = _look_up(ctx, to_parent, to_up, op.target_name)
     if target is None and exchange:
-        raise NotFound("{}: no such file or directory", told_at(op.target, op.target_name))
+        raise NotFound("{}: no such file or directory", printable_at(op.target, op.target_name))
     if target is not None and op.flags == RenameFlag.NOREPLACE:
-        raise AlreadyExists("{}: file exists", told_at(op.target, op.target_name))
+        raise AlreadyExists("{}: file exists", printable_at(op.target, op.target_name))
     if target is not None and target.node == source.node:
         return Done()
     _check_loops(source, target, to_up, exchange=exchange)
@@ -157,7 +157,7 @@ def _contains(ctx: Context, node: tuple[int, int], directory: Found) -> bool:
     place: tuple[int, int] | None = (directory.view, directory.ino)
     while place is not None:
         view = place[0]
-        up = tuple(upwards(ctx.txn, *place))
+        up = tuple(iter_ancestors(ctx.txn, *place))
         if view == node[0] and node[1] in up:
             return True
         graft = above(ctx.txn, view)
@@ -167,7 +167,9 @@ def _contains(ctx: Context, node: tuple[int, int], directory: Found) -> bool:
 
 
 def _holds_source(name: bytes) -> NotEmpty:
-    return NotEmpty("{} contains the source", told(name), hint="move the source elsewhere first")
+    return NotEmpty(
+        "{} contains the source", printable(name), hint="move the source elsewhere first"
+    )
 
 
 def _check_flags(ctx: Context, moved: _End, parent: Found, name: bytes) -> None:
@@ -217,13 +219,13 @@ def _check_access(
 
 def _check_replace(source: _End, target: _End) -> None:
     if is_directory(source.inode) and not is_directory(target.inode):
-        message = f"{told(target.name)} is not a directory"
+        message = f"{printable(target.name)} is not a directory"
         raise NotADirectory(message)
     if is_directory(target.inode) and not is_directory(source.inode):
-        message = f"{told(target.name)} is a directory"
+        message = f"{printable(target.name)} is a directory"
         raise IsADirectory(message)
     if target.inode.children:
-        message = f"{told(target.name)}: directory not empty"
+        message = f"{printable(target.name)}: directory not empty"
         raise NotEmpty(message)
 
 

@@ -1,7 +1,7 @@
 """Replace the contents of a directory that keeps its identity (from state format 2 on).
 
 The new contents have another inode number. Their inode takes over what belongs to the directory
-itself: owner, mode, access lists, extended attributes, quota and identity. So snapshots of the
+itself: owner, mode, ACLs, extended attributes, quota and identity. So snapshots of the
 directory still match, and watches continue. The old contents move to the trash or are deleted.
 """
 
@@ -55,7 +55,7 @@ class Before(msgspec.Struct, frozen=True):
 def put_away(
     ctx: Context, parent: Found, at: At, name: bytes, dentry: Dentry, *, to_trash: bool
 ) -> Before:
-    """Remove a name, to the trash or for good, and return what it led to.
+    """Remove a name, to the trash or permanently, and return what it led to.
 
     The caller has checked the search permission for the parent. Raises PermissionDenied,
     NotPermitted, Immutable, and ResultTooLarge for too many views below.

@@ -1,7 +1,7 @@
 """Replace the contents of a directory by a snapshot of it, or of a copy.
 
-The name then leads to a new view. What was there remains readable in an automatic snapshot, and is
-deleted in the background when that ends.
+The name then leads to a new view. The previous state remains readable in an automatic snapshot, and
+is deleted in the background when that ends.
 
 See docs/reference/rules.md: views.
 """
@@ -22,14 +22,14 @@ from nokv.state.ops.names.remove import find_entry, need_directory
 from nokv.state.ops.names.replace_directory import replaced_at
 from nokv.state.ops.views import nested_views
 from nokv.state.ops.views.snapshot_clone import trusted_path
-from nokv.state.store.printable import told
+from nokv.state.store.printable import printable
 from nokv.state.store.records import Nested, Snapshot
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, move_log
 from nokv.state.tree.merge_sides import cloned_of, open_snapshot, source_fields
 from nokv.state.tree.other_owners import need_revertible
-from nokv.state.tree.permissions import may_create, may_delete, need_not_frozen, need_owner
+from nokv.state.tree.permissions import may_create, may_delete, need_mutable, need_owner
 from nokv.state.tree.resolve import Found
 from nokv.state.views import snapshots
 from nokv.state.views.lifecycle import (
@@ -67,10 +67,10 @@ def rollback(ctx: Context, op: Rollback) -> RolledBack:
     snapshot = need_snapshot(ctx.txn, op.snapshot, ctx.cluster_ns)
     if snapshot.identity != identity_of(ctx.txn, before.view, before.ino):
         if ctx.counters.format == FIRST_STATE_FORMAT or snapshot.path != op.path:
-            message, path = "{!r} is a snapshot of another directory, {}", told(snapshot.path)
+            message, path = "{!r} is a snapshot of another directory, {}", printable(snapshot.path)
             hint = f"copy it to a new path: nokv clone --at {op.snapshot} {quoted(path)} NEW"
             raise InvalidArgument(message, op.snapshot, path, hint=hint)
-        snapshots.need_say(snapshot, ctx.caller)
+        snapshots.need_snapshot_rights(snapshot, ctx.caller)
     done = _replace(ctx, op, parent, before, snapshot, _automatic(ctx))
     fields = {"snapshot": op.snapshot, "source_record": snapshot.snapshot, "base": snapshot.version}
     add_record(ctx, done.view, done.inode, RecordKind.ROLLBACK, before=done.name, **fields)
@@ -135,7 +135,7 @@ def _directory(ctx: Context, op: Rollback | Accept) -> tuple[Found, Found]:
         may_delete(parent.inode, inode, ctx.caller, ctx.counters.format)
         may_create(parent.inode, ctx.caller, ctx.counters.format)
     need_owner(inode, ctx.caller)
-    need_not_frozen(inode, "the directory")
+    need_mutable(inode, "the directory")
     need_no_flags_below(ctx, view, ino)
     need_here(ctx, view)
     return parent, Found(view, ino, inode, 0)

@@ -19,11 +19,11 @@ from nokv.state.ops.names.replace_directory import replaced_at
 from nokv.state.ops.views.snapshot_clone import need_reachable
 from nokv.state.store import keys
 from nokv.state.store.families import Family
-from nokv.state.store.printable import told_at
+from nokv.state.store.printable import printable_at
 from nokv.state.store.txn import Txn
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import move_log
-from nokv.state.tree.permissions import need_not_frozen, need_owner
+from nokv.state.tree.permissions import need_mutable, need_owner
 from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.resolve import resolve_parent
 from nokv.state.tree.token_cover import path_along, view_of_scope, way_to
@@ -61,7 +61,7 @@ def workspace_convert(ctx: Context, op: WorkspaceConvert) -> ViewMade:
     parent, view, ino, inode = find_entry(ctx, op)
     need_directory(inode, op)
     need_owner(inode, ctx.caller)
-    need_not_frozen(inode, "the directory")
+    need_mutable(inode, "the directory")
     need_here(ctx, view)
     if view == parent.view:
         need_reachable(ctx, parent)
@@ -104,7 +104,9 @@ def make_scope(ctx: Context, op: MakeScope) -> ScopeMade:
     if found.ino != view_of(ctx.txn, view).root or not way_to(ctx.txn, view):
         hint = "choose a directory in it" if found.ino == ROOT_INODE and not view else ""
         message = "{} is not a workspace or clone"
-        raise InvalidArgument(message, told_at(op.at), hint=hint or "nokv workspace convert PATH")
+        raise InvalidArgument(
+            message, printable_at(op.at), hint=hint or "nokv workspace convert PATH"
+        )
     scope = view_of(ctx.txn, view).scope or view
     _assign(ctx, scope, view)
     return ScopeMade(scope)

@@ -17,7 +17,7 @@ from nokv.state.arguments import check_at, check_name
 from nokv.state.context import (
     DIRECTORY,
     Context,
-    chain,
+    ancestors_of,
     is_directory,
     need_inode,
     root_of,
@@ -132,7 +132,7 @@ def trusted_path(ctx: Context, path: bytes, subject: snapshots.Subject) -> bytes
 def snapshot_renew(ctx: Context, op: SnapshotRenew) -> SnapshotMade:
     """Restart the lease of a snapshot."""
     snapshot = need_snapshot(ctx.txn, op.name, ctx.cluster_ns)
-    snapshots.need_say(snapshot, ctx.caller)
+    snapshots.need_snapshot_rights(snapshot, ctx.caller)
     snapshots.need_may_hold(snapshot.owner, ctx.caller, op.ttl_ns)
     return snapshots.made(snapshots.renew(ctx, op.name, snapshot, op.ttl_ns))
 
@@ -140,7 +140,7 @@ def snapshot_renew(ctx: Context, op: SnapshotRenew) -> SnapshotMade:
 def snapshot_delete(ctx: Context, op: SnapshotDelete) -> Done:
     """Delete a snapshot."""
     snapshot = need_snapshot(ctx.txn, op.name, ctx.cluster_ns)
-    snapshots.need_say(snapshot, ctx.caller)
+    snapshots.need_snapshot_rights(snapshot, ctx.caller)
     snapshots.let_go(ctx, op.name, snapshot)
     return Done()
 
@@ -248,8 +248,8 @@ def add_clone(
     need_room(ctx, parent.view, parent.ino, more)
     need_room_in_itself(ctx, (shown.view, shown.ino), parent.view, parent.ino, more)
     holder = (parent.view, parent.ino, name)
-    foreign = root.uid != ctx.caller.uid and ctx.counters.format > FIRST_STATE_FORMAT
-    copy = plan_copy(ctx, shown, holder, maker=ctx.caller.uid if foreign else 0, moved=moved)
+    is_other_owner = root.uid != ctx.caller.uid and ctx.counters.format > FIRST_STATE_FORMAT
+    copy = plan_copy(ctx, shown, holder, maker=ctx.caller.uid if is_other_owner else 0, moved=moved)
     make_copy(ctx, copy)
     touch_directory(ctx, parent.view, parent.ino, parent.inode, children=1, nlink=1)
     inside = ctx.usage(copy.number, shown.ino)
@@ -348,7 +348,7 @@ def workspace_create(ctx: Context, op: WorkspaceCreate) -> ViewMade:
 
 def need_reachable(ctx: Context, found: Found) -> None:
     """Raise CrossesView for a directory in a staged tree."""
-    if chain(ctx.txn, found.view, found.ino)[-1] != root_of(ctx.txn, found.view):
+    if ancestors_of(ctx.txn, found.view, found.ino)[-1] != root_of(ctx.txn, found.view):
         message = "a staged tree has no views, and none is made of it"
         raise CrossesView(message)
 

@@ -225,7 +225,7 @@ async def test_changed_contents_are_newer_than_what_the_target_has_built(
     assert await mtime("a") >= await mtime("built")
 
 
-def access_list(uid: int) -> bytes:
+def access_acl(uid: int) -> bytes:
     """Return a list that lets a user read and search."""
     entries = (
         (1, 7, 2**32 - 1),
@@ -241,13 +241,13 @@ def access_list(uid: int) -> bytes:
 async def test_access_lists_are_set_removed_and_kept_through_a_save(scene: Scene) -> None:
     fs = scene.fs
     await scene.ours("mkdir d; put a 1; put b 1")
-    await fs.setxattr(f"{REPO}/a", ACCESS_LIST, access_list(7))
+    await fs.setxattr(f"{REPO}/a", ACCESS_LIST, access_acl(7))
     await scene.begin("", "save b 2")
     await fs.removexattr(f"{COPY}/a", ACCESS_LIST)
-    await fs.setxattr(f"{COPY}/d", DEFAULT_LIST, access_list(8))
-    await fs.setxattr(f"{REPO}/b", ACCESS_LIST, access_list(9))
+    await fs.setxattr(f"{COPY}/d", DEFAULT_LIST, access_acl(8))
+    await fs.setxattr(f"{REPO}/b", ACCESS_LIST, access_acl(9))
     await scene.merge()
     assert await fs.listxattr(f"{REPO}/a") == []
-    assert await fs.getxattr(f"{REPO}/d", DEFAULT_LIST) == access_list(8)
-    assert await fs.getxattr(f"{REPO}/b", ACCESS_LIST) == access_list(9)
+    assert await fs.getxattr(f"{REPO}/d", DEFAULT_LIST) == access_acl(8)
+    assert await fs.getxattr(f"{REPO}/b", ACCESS_LIST) == access_acl(9)
     assert (await fs.stat(f"{REPO}/b")).mode & 0o777 == 0o750

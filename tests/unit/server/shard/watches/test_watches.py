@@ -410,7 +410,7 @@ def test_a_node_that_stops_sends_its_watches_away() -> None:
     run(test)
 
 
-@pytest.mark.allow_logs("events could not be told")
+@pytest.mark.allow_logs("events could not be reported")
 def test_a_defect_costs_the_watches_only(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> Any:
         raise ZeroDivisionError
@@ -419,7 +419,7 @@ def test_a_defect_costs_the_watches_only(monkeypatch: pytest.MonkeyPatch) -> Non
         node.open(client)
         await turns()
         with monkeypatch.context() as patch:
-            patch.setattr(streams, "tell", broken)
+            patch.setattr(streams, "reported_events", broken)
             node.mkdir("a")
             await turns()
         assert isinstance(client.errors[1], Internal)

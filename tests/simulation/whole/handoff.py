@@ -16,25 +16,25 @@ import nokv.server.net.handoff
 import nokv.server.shard.shard
 from nokv.server.net.handoff import Port
 
-DOORS: dict[Path, Door] = {}
+RECEIVERS: dict[Path, HandoffReceiver] = {}
 
 
-class Door:
+class HandoffReceiver:
     """Receives the connections for one process."""
 
     def __init__(
-        self, folder: Path, take: Callable[..., None], hear: Callable[..., None] | None = None
+        self, folder: Path, take: Callable[..., None], on_report: Callable[..., None] | None = None
     ) -> None:
         self._folder = folder
         self._take = take
-        self._hear = hear
+        self._on_report = on_report
         self._context = contextvars.copy_context()
 
     def open(self) -> None:
-        DOORS[self._folder] = self
+        RECEIVERS[self._folder] = self
 
     def close(self) -> None:
-        DOORS.pop(self._folder, None)
+        RECEIVERS.pop(self._folder, None)
 
     def take(self, loop: Loop, port: Port, fd: int, first: bytes) -> bool:
         """Take a connection, if the process runs."""
@@ -44,21 +44,21 @@ class Door:
         loop.call_soon(self._take, port, moved, first, context=self._context)
         return True
 
-    def hear(self, loop: Loop, *report: Any) -> None:
-        assert self._hear is not None
-        loop.call_soon(self._hear, *report, context=self._context)
+    def on_report(self, loop: Loop, *report: Any) -> None:
+        assert self._on_report is not None
+        loop.call_soon(self._on_report, *report, context=self._context)
 
 
 def install(loop: Loop) -> None:
-    """Let the nodes in this process use these doors."""
+    """Let the nodes in this process use these receivers."""
 
     def pass_on(folder: Path, port: Port, fd: int, first: bytes) -> bool:
-        return folder in DOORS and DOORS[folder].take(loop, port, fd, first)
+        return folder in RECEIVERS and RECEIVERS[folder].take(loop, port, fd, first)
 
     def report(folder: Path, shard: int, reason: str, metrics: bytes = b"") -> None:
-        if folder in DOORS:
-            DOORS[folder].hear(loop, shard, reason, metrics.decode())
+        if folder in RECEIVERS:
+            RECEIVERS[folder].on_report(loop, shard, reason, metrics.decode())
 
     nokv.server.net.handoff.pass_on = pass_on
     nokv.server.shard.shard.report = report
-    nokv.server.shard.shard.Door = Door  # type: ignore[misc, assignment]
+    nokv.server.shard.shard.HandoffReceiver = HandoffReceiver  # type: ignore[misc, assignment]
