@@ -107,8 +107,8 @@ ACKS = {
                 "next_index = max(ack.next_index, 1)",
             ),
             (
-                "core.set_next_index(peer.node, log.last_index + 1)\n            prev, entries",
-                "prev, entries",
+                "core.set_next_index(peer.node, log.last_index + 1)\n            prev, entries = (",
+                "prev, entries = (",
             ),
         ),
         (

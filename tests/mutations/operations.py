@@ -251,7 +251,10 @@ CHANGES = {
         DIRECTED,
     ),
     "members: a single voter's term not durable": off(
-        "raft/outbox.py", "if self._log.term_is_durable:", "if True:", DIRECTED
+        "raft/outbox.py",
+        "if self._log.term_is_durable:\n            self._flush(self._early)",
+        "self._flush(self._early)",
+        DIRECTED,
     ),
     "members: a single voter's commit not synced": off(
         "raft/peers.py",

@@ -28,7 +28,7 @@ from nokv.backup.format import (
 from nokv.backup.lost_clusters import state_gone
 from nokv.backup.manage import marks_of
 from nokv.cli.main import main
-from nokv.errors import BackupGone, DataDirectoryError, UsageError
+from nokv.errors import BackupGone, ConfigError, DataDirectoryError
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.volume_marker import claim_volume
 from nokv.server.config import load
@@ -278,7 +278,7 @@ def test_a_right_is_needed_where_a_cluster_is_changed(
         ["volume", "reclaim"],
     ):
         assert main([*command, "--cluster", "127.0.0.1:1"]) == 2
-        assert type(reported[-1]) is UsageError
+        assert type(reported[-1]) is ConfigError
         assert "--config" in capsys.readouterr().err
         assert main([*command, "--cluster", "127.0.0.1:1", "--config", "new.toml"]) == 2
         assert type(reported[-1]) is DataDirectoryError

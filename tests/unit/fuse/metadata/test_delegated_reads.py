@@ -61,7 +61,7 @@ class World:
         self.cluster, self.other, self.now_s = cluster, other, 100.0
         self.recalls = Recalls(cluster.machine, cluster._end_recalls, lambda: self.now_s)
         cluster.recalls = cluster.proposals.recalls = self.recalls
-        self.recalls.take_office()
+        self.recalls.start_leading()
         self.now_s += 10
         self.forgotten: asyncio.Queue[int] = asyncio.Queue()
         self.fs = LiveFilesystem(
