@@ -255,7 +255,7 @@ async def test_the_sweep_deletes_only_what_a_publish_has_left_out(monkeypatch) -
         for name in named:
             await running.store.put(format_name(parse_name(name)._replace(piece=9)), b"unnamed")
         collector = Collector(Node(), running.store, volume=VOLUME, grace_ns=10**9)
-        assert not await collector.sweep(), "a signed address may still store one"
+        assert not await collector.sweep(), "a presigned URL may still store one"
         running.cluster_ns += 2 * 10**9
         running.internal(ExpireSnapshots(1))
         assert await collector.sweep() == len(named)

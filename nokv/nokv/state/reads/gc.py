@@ -201,7 +201,7 @@ def _is_shared(source: Shard, obj: StoredObject) -> bool:
 
 
 def _reasons(drop: Drop, holders: _Holders, grace_ns: int) -> Iterator[Reason]:
-    """Yield everything that keeps the row, by the rules of `collect.is_safe`."""
+    """Yield everything that keeps the row, by the rules of `collect_objects.is_safe`."""
     guards = holders.guards
     if drop.born <= guards.restored_version:
         yield Reason(Why.FOREIGN, at=guards.restored_version)
