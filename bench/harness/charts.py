@@ -10,11 +10,12 @@ from bench.harness.builds import NOKV
 from bench.harness.comparison import Line
 from bench.harness.report import number
 
-WIDTH: Final = 760
-PANEL: Final = 365
+WIDTH: Final = 820
+PANEL: Final = 400
 """Width of the chart of one line. Two are side by side."""
-NAMES: Final = 62
-BAR: Final = 215
+NAMES: Final = 84
+BAR: Final = 200
+"""These leave room for names and figures in a wide font, such as DejaVu Sans."""
 ROW: Final = 18
 
 
