@@ -20,6 +20,7 @@ BUILD_LOCK := requirements/build.lock
 RUNTIME_LOCK := requirements/server.lock
 LOCK := requirements/dev.lock
 FUSE_LOCK := requirements/fuse.lock
+SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
 PROJECT := $(VENV)/.project
 STAMP := $(VENV)/.installed
@@ -167,6 +168,22 @@ types: venv
 docs: venv
 	@$(BIN)/python -m docs.generate
 
+# The site's generator has an environment of its own, so that no other target installs it.
+SITE_VENV := $(VENV)/site
+
+$(SITE_VENV)/.installed: $(SITE_LOCK)
+	@echo "== installing the generator of the site ($(SITE_LOCK))"
+	@PYTHON="$$(sh deploy/system-packages.sh build)" && "$$PYTHON" -m venv --clear $(SITE_VENV)
+	@$(SITE_VENV)/bin/python -m pip install --quiet --require-hashes --only-binary :all: -r $(SITE_LOCK)
+	@touch $@
+
+## make site         the manual as a website with search, in build/site; fails on a dead link
+.PHONY: site
+site: $(SITE_VENV)/.installed
+	@$(SITE_VENV)/bin/python -m docs.prepare_site
+	@$(SITE_VENV)/bin/zensical build --config-file build/mkdocs.yml --clean --strict
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+
 # With NOKV_DEMO_STORE=s3, the demo installs an S3 server with a package for development.
 DEMO_NEEDS := $(if $(filter s3,$(NOKV_DEMO_STORE)),$(STAMP),$(PROJECT))
 
@@ -235,6 +252,7 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --extra server --output-file $(RUNTIME_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
+	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.
 CSI_SPEC := github.com/container-storage-interface/spec@v1.13.0

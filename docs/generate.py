@@ -78,13 +78,11 @@ COMMON = {("help", None), ("cluster", "ADDRESSES"), ("timeout", "SECONDS"), ("js
 
 def commands() -> str:
     """Describe every command of `nokv`, by its parser."""
-    listed = table("command | purpose", ((f"[`{n}`](#nokv-{n})", s) for n, s in _summaries()))
-    return listed + "".join(f"\n{_command(name)}" for name, _ in _summaries())
-
-
-def _summaries() -> Iterator[tuple[str, str]]:
-    for name, choice in sorted(cli.COMMANDS.items()):
-        yield name, choice.summary
+    text = ""
+    for heading, group in cli.GROUPS.items():
+        rows = ((f"[`{name}`](#nokv-{name})", one.summary) for name, one in group.items())
+        text += table(f"{heading} | purpose", rows) + "\n"
+    return text + "\n".join(map(_command, sorted(cli.COMMANDS)))
 
 
 def _command(name: str) -> str:

@@ -77,7 +77,8 @@ def test_two_agents_change_one_file_and_undo_it(nokv_cluster: LocalCluster) -> N
 
 
 def test_the_example_of_the_manual(nokv_cluster: LocalCluster) -> None:
-    run_python((ROOT / "docs/guides/agents.md").read_text(encoding="utf-8"), nokv_cluster)
+    for page in ("docs/guides/agents.md", "docs/guides/fields.md"):
+        run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)
     with nokv.connect_sync(nokv_cluster.addresses) as fs:
         fs.remove("/plan.md")
 

@@ -10,12 +10,12 @@ import inspect
 import json
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.manual import transcripts
 
 import nokv
 from nokv.local.cluster import LocalCluster, probe
@@ -43,7 +43,7 @@ def _here(
         for snapshot in fs.snapshots.list():
             if snapshot.path.startswith((b"/models/", b"/sdk/")):
                 fs.snapshots.delete(snapshot.name)
-        for path in ("/models", "/sdk", "/file", "/tables"):
+        for path in ("/models", "/sdk", "/file", "/tables", "/hello"):
             if fs.exists(path):
                 fs.trash.empty([fs.trash.put(path)])
 
@@ -57,19 +57,8 @@ def section(page: str, first: str, last: str) -> str:
 
 
 def run_shell(text: str) -> None:
-    """Run the indented blocks of a text as one script that stops at the first failure."""
-    script = "\n".join(re.findall(r"^    (\S.*)$", PYTHON.sub("", text), re.MULTILINE))
-    script = re.sub(r"^nokv up .*$", "", script, flags=re.MULTILINE)
-    done = subprocess.run(
-        ["bash", "-exuo", "pipefail", "-c", script],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=120,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout
+    """Run the commands of a text on the shared cluster. tests/manual runs whole pages."""
+    transcripts.compare(text, transcripts.run_here(text))
 
 
 def run_python(text: str, cluster: LocalCluster) -> None:
@@ -111,16 +100,18 @@ def test_the_readme(nokv_cluster: LocalCluster) -> None:
     run_python(text, nokv_cluster)
 
 
-def test_getting_started(nokv_cluster: LocalCluster) -> None:
-    page = "docs/tutorials/getting-started.md"
-    run_shell(section(page, "Publish a directory", "Import a bucket"))
-    run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)
+def test_getting_started() -> None:
+    run_shell(section("docs/tutorials/getting-started.md", "Publish a directory", "Mount it"))
+
+
+def test_the_example_of_the_fixture(nokv_cluster: LocalCluster) -> None:
+    run_python((ROOT / "docs/guides/test-your-code.md").read_text(encoding="utf-8"), nokv_cluster)
 
 
 def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs/guides/tokens.md").read_text(encoding="utf-8")
     config = nokv_cluster.folder.first_path / "node.toml"
-    operated = re.sub(r"token (create|list|revoke)\b", rf"\g<0> --config {config}", text)
+    operated = re.sub(r"token (create|extend|list|revoke)\b", rf"\g<0> --config {config}", text)
     run_shell(re.sub(r"/(agents|datasets)\b", r"/models/\1", operated))
 
 
@@ -137,10 +128,10 @@ def test_the_page_about_libraries(nokv_cluster: LocalCluster) -> None:
 
 
 def test_the_metrics_that_operators_watch(nokv_cluster: LocalCluster) -> None:
-    text = (ROOT / "docs/guides/operations/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
+    text = text.partition("\n## Mounts\n")[0]
     named = set(re.findall(r"`(nokv_[a-z_]+[a-z])(?:\{\w+\})?`", text))
     named -= {"nokv_tls_expires_seconds"}  # only with TLS
-    named = {name for name in named if not name.startswith("nokv_csi_")}  # see tests/csi
     shown: set[str] = set()
     for member in nokv_cluster.members:
         status, page = probe(member.http_address, "/metrics")

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1200)]
 
 
 def test_the_example_of_the_manual():
-    page = (cluster.ROOT / "docs/guides/operations/kubernetes.md").read_text()
+    page = (cluster.ROOT / "docs/guides/operations/volumes.md").read_text()
     for text in re.findall(r"^```yaml\n(.*?)^```", page, re.DOTALL | re.MULTILINE)[:2]:
         volume, pod = yaml.safe_load_all(text.replace("Name: nokv", f"Name: {NAME}"))
         pod["metadata"]["labels"] = {"test": "workload"}

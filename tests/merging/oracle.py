@@ -1,4 +1,4 @@
-"""The rules of docs/guides/merging.md a second time, on whole trees, without the planner."""
+"""The rules of docs/reference/merging.md a second time, on whole trees, without the planner."""
 
 from __future__ import annotations
 

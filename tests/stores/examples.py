@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.manual.transcripts import steps
 
 from nokv.local.folder import ClusterFolder
 
@@ -25,7 +26,8 @@ def commands(page: str, title: str) -> str:
     """Return the commands of a section."""
     text = (DOCS / page).read_text(encoding="utf-8")
     section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-    lines = re.findall(r"^    (.*)$", section, re.MULTILINE)
+    lines = [command for command, _ in steps(section)]
+    lines = lines or re.findall(r"^    (.*)$", section, re.MULTILINE)
     assert lines, title
     return "\n".join(lines)
 

@@ -16,8 +16,8 @@ from nokv.testing.programs import ProgramUnavailable, program
 
 
 def import_a_bucket(addresses: str, home: Path) -> None:
-    titles = ("Publish a directory", "Import a bucket")
-    script = "\n".join(commands("tutorials/getting-started.md", title) for title in titles)
+    titles = ("Export a directory", "Import a bucket")
+    script = "\n".join(commands("tutorials/bucket.md", title) for title in titles)
     with Namespace(addresses, home) as space:
         assert '{"step": 1}\n{"step": 3}\n' in space.shell(f"cd\n{script}")
 
@@ -29,8 +29,8 @@ def test_a_bucket_on_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     except ProgramUnavailable as error:
         pytest.skip(str(error))
     monkeypatch.setenv("MINIO_CI_CD", "1")  # the directory is on the disk of the system
-    script = commands("tutorials/getting-started.md", "Use a bucket")
-    script = script.replace(":9000", f":{free_ports(1)[0]}").replace("nokv down ", "# ")
+    script = commands("tutorials/bucket.md", "Use a bucket")
+    script = script.replace(":9000", f":{free_ports(1)[0]}")
     install = f"micromamba() {{ mkdir -p minio/bin; ln -s {minio} minio/bin; }}"
     script = f"{install}\n{script}\necho $! >minio.pid"
     try:

@@ -1,7 +1,7 @@
 """Merges between a clone and its origin: the parts of the commands, and the reads that plan them.
 
 The client compares three pinned states, and sends the steps that change the target as one `Merge`
-(`commands.py`). The rules are in docs/namespace.md: Merges.
+(`commands.py`). The rules are in docs/reference/rules.md: Merges.
 """
 
 from __future__ import annotations

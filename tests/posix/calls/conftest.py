@@ -26,7 +26,7 @@ LIMIT_S: Final = 30
 DIFFERENCES: Final = {
     "test_reading_marks_the_access_time": "each read would cost a commit",
 }
-"""Tests that fail on the mount, with the reason. docs/guides/mount.md explains them to users."""
+"""Tests that fail on the mount, with the reason. docs/reference/mount.md explains them."""
 
 LACKING: Final = {
     "test_a_default_list_is_inherited": "the kernel applies the umask",

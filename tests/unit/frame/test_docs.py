@@ -10,7 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 import yaml
-from docs import generate
+from docs import generate, prepare_site
+from tests.manual.transcripts import steps
 from tests.targets import TARGETS
 from tests.unit.frame import source
 
@@ -24,7 +25,8 @@ def read(name: str) -> str:
 
 
 def spans(text: str) -> Iterator[str]:
-    """What a page shows as code: indented lines and spans in its sentences."""
+    """What a page shows as code: commands, indented lines and spans in its sentences."""
+    yield from (re.sub(r"\\\n *|\$\(.*?\)|'.*?'", "", command) for command, _ in steps(text))
     plain = re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
     yield from re.findall(r"^    (.*)$", re.sub(r"\\\n *", "", plain), re.MULTILINE)
     yield from (" ".join(span.split()) for span in re.findall(r"`([^`]+)`", plain))
@@ -112,6 +114,16 @@ def test_every_link_leads_to_a_page_and_heading(page: str) -> None:
         target = (source.ROOT / page).parent / link if link else source.ROOT / page
         assert target.exists(), f"{page} links to {link}"
         assert not anchor or anchor in headings(target.read_text()), f"{page}: {link}#{anchor}"
+
+
+def test_the_index_lists_every_page() -> None:
+    listed = str(prepare_site.navigation(read(prepare_site.INDEX)))
+    assert not [page for page in PAGES if page.startswith("docs/") and repr(page) not in listed]
+
+
+def test_every_page_that_the_code_names_exists() -> None:
+    code = "".join(read(str(name)) for name in source.files() if name.suffix == ".py")
+    assert set(re.findall(r"\bdocs/[\w/-]+\.md", code)) <= set(PAGES)
 
 
 def test_generated_parts_are_current() -> None:
