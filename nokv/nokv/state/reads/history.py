@@ -20,7 +20,6 @@ from nokv.state.context import (
     load_dentry,
     load_inode,
     names_inside,
-    need_inode,
     root_of,
 )
 from nokv.state.ops.gc.collect_objects import counters_of, live_sessions_of
@@ -159,7 +158,8 @@ class _File:
                 inode = load_inode(source, lease.view, lease.inode)
                 if inode is None or inode.body != lease.body:
                     continue
-                if self._directories(source, lease.view, lease.inode, inode):
+                is_current = inode.generation == self._inode.generation
+                if is_current or self._directories(source, lease.view, lease.inode, inode):
                     holder = Holder(HolderKind.LEASE, "", number)
                     yield self._showing(self._view, self._ino, lease.version, inode, (holder,))
 
@@ -230,15 +230,15 @@ class _File:
             found.update(directory for directory, _ in names_inside(source, view, ino))
         if not self._caller.uid:
             return found
-        return {
-            directory
-            for directory in found
-            if directory
-            and all(
-                may(need_inode(source, view, one), self._caller, X)
-                for one in iter_ancestors(source, view, directory)
-            )
-        }
+        return {one for one in found if one and self._may_search(source, view, one)}
+
+    def _may_search(self, source: Source, view: int, directory: int) -> bool:
+        """Whether the caller could search a directory and its ancestors, if that is still known.
+
+        A lease does not keep their records, so those that have changed since may be gone.
+        """
+        above = (load_inode(source, view, one) for one in iter_ancestors(source, view, directory))
+        return all(one is not None and may(one, self._caller, X) for one in above)
 
     def _holder(self, pin: Pin, view: int, above: set[int]) -> Holder | None:
         if pin.snapshot:

@@ -262,6 +262,22 @@ def test_a_leased_generation_is_listed_with_its_session() -> None:
     assert shown(shard, "d/f") == {live: ["LIVE"], attr.generation: ["LEASE"]}
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_lease_outlasts_the_records_of_its_directories(is_replaced: bool) -> None:
+    shard = planted()
+    publish(shard, "d/f", b"1")
+    snapshot(shard, "e", "keeps-the-record")
+    shard.create("d/before")
+    attr, version = shard.stat("d/f"), shard.machine.version
+    lease = Lease(attr.view, attr.inode, attr.body, version)
+    shard.do(SessionMarks((Marks(shard.session, 1, version, 1, (lease,)),)), session=0)
+    shard.create("d/after")
+    if is_replaced:
+        publish(shard, "d/f", b"2")
+    kinds = [one.kind for row in page(shard, "d/f", ALICE).rows for one in row.holders]
+    assert kinds == [HolderKind.LIVE] + [HolderKind.LEASE] * (not is_replaced)
+
+
 def test_bad_arguments_and_permissions() -> None:
     shard = planted()
     publish(shard, "d/f", b"1")
