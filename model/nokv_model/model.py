@@ -21,15 +21,17 @@ from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.sources import AddSource, Import, RemoveSource
+from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
 from nokv_model import reads
 from nokv_model.core.sessions import Results, admit
-from nokv_model.core.state import State
+from nokv_model.core.state import Restored, State
 from nokv_model.core.step import Choices, Step
 from nokv_model.core.tree import Key
 from nokv_model.ops import (
     attributes,
+    backups,
     copying,
     importing,
     locking,
@@ -41,7 +43,9 @@ from nokv_model.ops import (
     publishing,
     quotas,
     read_delegations,
+    scopes,
     sessions_maintenance,
+    tokens,
     trash,
     views,
     write_back,
@@ -117,6 +121,16 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     d.EndRecalls: read_delegations.end_recalls,
     c.DelegateWrites: write_back.delegate_writes,
     c.ReturnWrites: write_back.return_writes,
+    MakeScope: scopes.make_scope,
+    CreateToken: tokens.create_token,
+    ExtendToken: tokens.extend_token,
+    ContinueToken: tokens.continue_token,
+    RevokeToken: tokens.revoke_token,
+    c.CreateBackup: backups.create_backup,
+    c.FinishBackup: backups.finish_backup,
+    c.EndBackup: backups.end_backup,
+    c.RestoreVolume: backups.restore_volume,
+    c.AdoptVolume: backups.adopt_volume,
     c.InitVolume: sessions_maintenance.init_volume,
     c.SessionMarks: sessions_maintenance.session_marks,
     c.Reap: sessions_maintenance.reap,
@@ -156,7 +170,12 @@ class Model:
         results = [self._command(command, events) for command in commands]
         if events:
             self.state.events.append((self.version, tuple(events)))
+        backups.seal(self.state, self.version, cluster_ns)
         return results
+
+    def restore(self, cluster: str) -> None:
+        """Become a new cluster that was restored from a backup of the present state."""
+        self.state.restored = Restored(cluster, self.version, frozenset(self.state.objects))
 
     def read(self, caller: Caller, read: Read) -> ReadValue:
         """Answer a read; raises the errors that docs/reference/rules.md defines."""
@@ -194,6 +213,7 @@ class Model:
         wanted: set[int] = set()
         try:
             value = self._execute(step, command)
+            self.version = scopes.follow(step, self.version)
             if wanted := write_back.fence(before, step, op):
                 raise Delegated
             recalled = read_delegations.changed(before, self.state)

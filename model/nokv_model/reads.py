@@ -23,6 +23,7 @@ from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.delegations import GetDelegation
+from nokv.types.diffs import Diff, DiffReply, DiffRow, History, HistoryReply
 from nokv.types.limits import (
     CHUNK_BYTES,
     FILE_BYTES_MAX,
@@ -33,6 +34,7 @@ from nokv.types.limits import (
 )
 from nokv.types.logs import FindMerge, ReadLog
 from nokv.types.sources import FindForeign, ListSources, SourcesReply
+from nokv.types.tokens import FindScopes, GetTokens, ListTokens
 from nokv.types.values import (
     FOREIGN,
     INLINE,
@@ -63,8 +65,20 @@ from nokv_model.core.snapshot_access import (
 )
 from nokv_model.core.state import Snapshot, State, View
 from nokv_model.core.tree import RESERVED, ROOT, Forest, Inode, Key, file_type
+from nokv_model.diff import Comparison, Side
+from nokv_model.file_history import generations
 from nokv_model.find_foreign import find_foreign
-from nokv_model.ops import locking, logs, place_on_shard, read_delegations, trash, write_back
+from nokv_model.ops import (
+    backups,
+    locking,
+    logs,
+    place_on_shard,
+    read_delegations,
+    scopes,
+    tokens,
+    trash,
+    write_back,
+)
 from nokv_model.ops.arguments import check_xattr_name
 from nokv_model.ops.attributes import list_names
 
@@ -112,6 +126,24 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return SourcesReply(tuple(one for _, one in sorted(state.sources.items())))
         case FindForeign():
             return find_foreign(state, cluster_ns, caller, read)
+        case GetTokens() | ListTokens():
+            return tokens.read_tokens(state, cluster_ns, read)
+        case FindScopes():
+            return scopes.find_scopes(state, cluster_ns, read)
+        case r.ListBackups():
+            return r.BackupsReply(tuple(one.row for one in state.backups.values()), cluster_ns)
+        case r.GetOrigin():
+            return backups.get_origin(state)
+        case Diff():
+            return DiffReply(
+                _diff(state, cluster_ns, caller, read), more=False, after=b"", version=version
+            )
+        case History():
+            access.check_at(read.at)
+            file = visitor(state, caller, state.forest, r.PRESENT).resolve(read.at)
+            return HistoryReply(
+                tuple(generations(state, cluster_ns, caller, file)), more=False, after=b""
+            )
         case r.BodyMaps():
             return _body_maps(state, version, cluster_ns, caller, read)
     at = read.parent if isinstance(read, r.Lookup) else read.at  # type: ignore[union-attr]
@@ -129,6 +161,18 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             raise NotSupported(message)
         return reply
     return _of_forest(state, resolver, read)
+
+
+def _diff(state: State, cluster_ns: int, caller: Caller, read: Diff) -> tuple[DiffRow, ...]:
+    def side(at: At, version: int) -> Side:
+        forest = forest_at(state, cluster_ns, at.view, version)
+        top = visitor(state, caller, forest, version).resolve(at)
+        reserved = top.entries[RESERVED] if _has_reserved(state, top) else None
+        return Side(forest, top, caller, reserved)
+
+    access.check_at(read.at)
+    access.check_at(read.to)
+    return tuple(Comparison(side(read.at, read.at_version), side(read.to, read.to_version)).rows())
 
 
 # ---------------------------------------------------------------- of what there is or was
@@ -491,6 +535,9 @@ def _snapshot(
 def _snapshot_reply(state: State, cluster_ns: int, snapshot: Snapshot) -> v.SnapshotReply:
     assert snapshot.shown.pinned is not None
     kept = (snapshot.root[0], snapshot.version)
+    backups = [
+        one.row.name for one in state.backups.values() if one.row.version >= snapshot.version
+    ]
     return v.SnapshotReply(
         snapshot=snapshot.number,
         name=snapshot.name,
@@ -504,6 +551,8 @@ def _snapshot_reply(state: State, cluster_ns: int, snapshot: Snapshot) -> v.Snap
         views=len(snapshot.shown.pinned),
         clones=sum(kept in view.origins for view in state.live_views()),
         cluster_ns=cluster_ns,
+        backups=len(backups),
+        backup_names=tuple(backups[: v.HOLDERS_MAX]),
         maker=snapshot.maker,
         identity=snapshot.identity,
         message=snapshot.message,
@@ -589,6 +638,6 @@ def _volume(state: State) -> r.VolumeReply:
         v.inline_max,
         v.chunk_bytes,
         v.block_bytes,
-        state.volume.owner_epoch,
+        state.owner_epochs[-1],
         state.kms_key,
     )

@@ -17,8 +17,9 @@ from nokv.types import reads as r
 from nokv.types.copies import GetQuota
 from nokv.types.logs import ReadLog
 from nokv.types.shards import Displace, ListPlaced
+from nokv.types.tokens import FindScopes
 from nokv.types.trash import EmptyTrash, ListTrash
-from nokv.types.values import ROOT_VIEW, At, Caller
+from nokv.types.values import ROOT_VIEW, At, Caller, Scope, ScopeKind
 from nokv.types.views import ExpireSnapshots, ListSnapshots, ListViews, SnapshotDelete
 from nokv_model.core.tree import NOBODY, ROOT, Forest, Inode, Key
 from nokv_model.ops.place_on_shard import placed_in
@@ -68,6 +69,8 @@ def compare_pinned(world: World) -> None:
 
 def _compare_lists(world: World) -> None:
     state = world.model.state
+    scopes = [Scope(ScopeKind.READ, number) for number in state.views]
+    scopes += [Scope(ScopeKind.SNAPSHOT, one.number) for one in state.snapshots.values()]
     for request in (
         r.StatFs(),
         r.ReadEvents(state.first_event, MANY),
@@ -76,6 +79,9 @@ def _compare_lists(world: World) -> None:
         ListViews(0, MANY),
         ListTrash(0, 0, MANY),
         ListPlaced(),
+        r.ListBackups(),
+        r.GetOrigin(),
+        FindScopes(tuple(scopes)),
     ):
         world.read(CALLER, request)
     for inode in state.forest.inodes.values():
@@ -223,21 +229,18 @@ def compare_stored(world: World) -> None:
 def remove_views(world: World) -> bool:
     """Remove all trash, snapshots and views; say whether all could be reached."""
     state = world.model.state
-    opened = world.internal(c.OpenSession(b"remove all views", 10**9))
-    session = opened.value.session  # type: ignore[union-attr]
     ops: list[c.Op] = [Displace(root.view) for root in placed_in(state.forest)]
     ops += [EmptyTrash((entry,)) for entry in state.trash]
     ops += [SnapshotDelete(name) for name in state.snapshots]
+    ops += [c.EndBackup(one, release) for one in state.backups for release in (False, True)]
     flagged = [inode for inode in state.forest.inodes.values() if inode.flags]
     ops += [c.SetAttr(At(*inode.key), flags=0) for inode in flagged]
     for view in state.live_views():
         for directory, name in _root(world, view.number).names:
             if directory[0] == ROOT_VIEW and not state.forest.staged.get(directory):
                 ops.append(c.RemoveTree(At(*directory), name))
-    for seq, op in enumerate(ops, 1):
-        world.apply([c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, CALLER, op)])
+    world.run_as_root(b"remove all views", ops)
     world.internal(ExpireSnapshots(MANY))
-    world.internal(c.ExpireSession(session))
     return len(world.model.state.live_views()) == 1 and not world.model.state.trash
 
 

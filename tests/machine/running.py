@@ -9,6 +9,7 @@ from tests.machine import building
 from tests.machine.bugs import BUGS
 from tests.machine.careful import CarefulMachine
 from tests.machine.merging import MergeMachine
+from tests.machine.operating import OperatorMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
 from tests.machine.shrinking import Shrinker, program
 from tests.machine.volume import Volume
@@ -49,11 +50,30 @@ FOCUS = {
     "convert": "workspace_convert workspace_create clone mkdir link unlink rename set_quota"
     " snapshot_create rollback accept publish_patch stage_swap trash restore_trash pin_view node"
     " read_log get_snapshot chmod",
+    "tokens": "change_tokens restore node mkdir",
+    "scopes": "make_scope clone workspace_create workspace_convert snapshot_create rollback accept"
+    " move_tree stage_swap trash restore_trash remove_view rename",
+    "backups": "create_backup end_backup restore expire_session lease_uploads publish_replace"
+    " publish_patch unlink trash snapshot_create snapshot_delete pin_view clone remove_view",
+    "past": "diff history snapshot_create pin_view clone rollback mkdir link unlink rename exchange"
+    " remove_tree trash chmod utimens set_xattr symlink publish_replace publish_patch",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
 }
 """Area -> the rules that its bugs are looked for with, where that is quicker than with all."""
+
+
+class CarefulOperator(OperatorMachine, CarefulMachine):
+    """An operator who begins with copies of copies."""
+
+
+MACHINES = {
+    "flatten": CarefulMachine,
+    "merges": MergeMachine,
+    "scopes": CarefulOperator,
+    "past": CarefulOperator,
+}
 
 
 class Found(AssertionError):
@@ -85,7 +105,7 @@ def focused(area: str) -> type[NamespaceMachine]:
     if area not in FOCUS:
         return NamespaceMachine
     kept = set(FOCUS[area].split())
-    machine = {"flatten": CarefulMachine, "merges": MergeMachine}.get(area, NamespaceMachine)
+    machine = MACHINES.get(area, OperatorMachine)
     every = machine.rules()
     unknown = kept - set(every) - {build.__name__ for build in building.TRAFFIC}
     assert not unknown, f"no rules: {unknown}"

@@ -12,6 +12,7 @@ from tests.machine.world import Action, World
 from nokv.types import (
     commands,
     copies,
+    diffs,
     encryption,
     formats,
     locks,
@@ -20,6 +21,7 @@ from nokv.types import (
     reads,
     shards,
     sources,
+    tokens,
     trash,
     values,
     views,
@@ -133,6 +135,7 @@ def play(make: MakeWorld, text: str) -> None:
     for module in (
         commands,
         copies,
+        diffs,
         formats,
         locks,
         logs,
@@ -141,6 +144,7 @@ def play(make: MakeWorld, text: str) -> None:
         sources,
         encryption,
         shards,  # its `Place` is the command
+        tokens,
         trash,
         values,
         views,

@@ -81,6 +81,15 @@ def test_delegations(seed: int, area: str) -> None:
 
 
 @pytest.mark.seeds(1)
+@pytest.mark.parametrize(
+    ("area", "count"), [("tokens", 4), ("backups", 3), ("scopes", 1), ("past", 1)]
+)
+def test_operators(seed: int, area: str, count: int) -> None:
+    """Both sides agree on tokens, scopes, backups and restores, and on diffs and histories."""
+    run(focused(area), _examples(seed, count))
+
+
+@pytest.mark.seeds(1)
 def test_write_back(seed: int) -> None:
     """Both sides agree on batches, on the commands that wait for them, and on losses."""
     run(WriteBackMachine, _examples(seed, WRITE_BACK_EXAMPLES))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hypothesis
 import pytest
 from tests.machine.bugs import BUGS
+from tests.machine.operating import OperatorMachine
 from tests.machine.rules import NamespaceMachine
 from tests.machine.running import focused
 from tests.machine.shrinking import play
@@ -24,7 +25,7 @@ COMMANDS_MAX = 30
 
 
 def test_model_and_state_machine_agree():
-    drive(NamespaceMachine, max_examples=hypothesis.settings.default.max_examples // 2)
+    drive(OperatorMachine, max_examples=hypothesis.settings.default.max_examples // 2)
 
 
 class Noticed(Exception):

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, TypeVar
 
 import msgspec
-from tests.machine import comparing, importing, orphans, planning
+from tests.machine import comparing, importing, orphans, past, planning
 from tests.machine.replay import ObservedModel
 
 from nokv.errors import (
@@ -28,12 +28,13 @@ from nokv.state.machine import StateMachine
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
-from nokv.state.store.records import Position, body_of, decode_chunk, is_whiteout
+from nokv.state.store.records import Origin, Position, body_of, decode_chunk, encode, is_whiteout
 from nokv.state.tree.logs import load_record
 from nokv.state.views import inode_numbers
 from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
+from nokv.types.diffs import Diff, History
 from nokv.types.limits import FILE_BYTES_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
 from nokv.types.merges import GetSides
@@ -200,6 +201,17 @@ class World:
             assert results == entry.results, "a replay answers otherwise"
         assert self.machine.fingerprint() == fingerprint
 
+    @recorded
+    def restore(self, cluster: str) -> None:
+        """Go on as another cluster, which was restored from a backup of the present state."""
+        self.commit()
+        epochs = self.model.state.owner_epochs[:-1]
+        origin = Origin(cluster, self.model.version, (), 0, epochs=epochs)
+        self.kv.write(Family.META, [(keys.ORIGIN, encode(origin))])
+        self.kv.commit()
+        self.machine = StateMachine(self.kv)
+        self.model.restore(cluster)
+
     def _compare_ways(self) -> None:
         """Compare which commands must be answered later."""
         changed, self.model.changed_ways = self.model.changed_ways, set()
@@ -273,6 +285,10 @@ class World:
             known = {one.version for i in self.model.state.forest.inodes.values() for one in i.log}
             if have.records and have.records[0].version not in known:
                 return code  # the record of a deleted directory
+        if not code and isinstance(request, Diff | History):
+            compare = past.compare_diff if isinstance(request, Diff) else past.compare_history
+            compare(self, caller, request, want.rows)
+            return code
         if not code and isinstance(request, FindForeign):
             importing.compare_found(self, caller, request, want.rows)
             return code
@@ -510,6 +526,8 @@ class World:
         Then let every snapshot and view go: exactly the live tree is left.
         """
         self.check_orphans()
+        if self.model.state.restored:
+            self.run_as_root(b"adopt the volume", [c.AdoptVolume()])
         self.expire()
         self.drain()
         self.check_orphans()
@@ -517,6 +535,13 @@ class World:
         if comparing.remove_views(self):
             self.drain()
             comparing.compare_bare(self)
+
+    def run_as_root(self, nonce: bytes, ops: list[c.Op]) -> None:
+        """Apply commands in a session of their own."""
+        session = self.internal(c.OpenSession(nonce, 10**9)).value.session
+        for seq, op in enumerate(ops, 1):
+            self.apply([c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, ROOT, op)])
+        self.internal(c.ExpireSession(session))
 
     def expire(self) -> None:
         """End every session."""

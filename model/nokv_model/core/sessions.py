@@ -12,12 +12,14 @@ from nokv.errors import (
     UploadRefused,
     WindowFull,
 )
-from nokv.types.commands import INTERNAL_OPS, Command, ExpireSession, OpenSession
+from nokv.types.commands import INTERNAL_OPS, Command, EndBackup, ExpireSession, OpenSession
 from nokv.types.delegations import Delegate
+from nokv.types.encryption import SetKmsKey
 from nokv.types.limits import LEASES_MAX, RANGES_PAGE_MAX, RESULT_WINDOW, UPLOAD_WINDOW
 from nokv.types.reads import SessionReply
 from nokv.types.results import Result
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
+from nokv.types.tokens import ContinueToken
 from nokv.types.values import Lease, Marks
 
 _SESSIONLESS: tuple[type, ...] = (
@@ -28,6 +30,9 @@ _SESSIONLESS: tuple[type, ...] = (
     Displace,
     MakeTree,
     Delegate,
+    ContinueToken,
+    EndBackup,
+    SetKmsKey,
     *INTERNAL_OPS,
 )
 

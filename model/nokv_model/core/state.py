@@ -7,9 +7,10 @@ from dataclasses import dataclass, field, replace
 
 from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
-from nokv.types.reads import Event
+from nokv.types.reads import BackupRow, Event
 from nokv.types.shards import ListedShard
 from nokv.types.sources import Source
+from nokv.types.tokens import Token
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 from nokv_model.core.body import Content, ObjectName, objects_of
@@ -56,6 +57,8 @@ class View:
     """Whether flattening has begun."""
     line: int = 0
     """The first view that it continues, by replacements and copies of directories above."""
+    scope: int = 0
+    """The scope that it is, or was when it ended."""
 
 
 @dataclass(frozen=True)
@@ -157,6 +160,28 @@ class Writer:
     is_wanted: bool = False
 
 
+@dataclass(frozen=True)
+class Backup:
+    """A backup that is not released."""
+
+    row: BackupRow
+    session: int
+    copies: tuple[tuple[int, Forest], ...] = ()
+    """As in `State.copies`; empty until the end of its log entry."""
+
+
+@dataclass(frozen=True)
+class Restored:
+    """The beginning of a cluster that was restored from a backup."""
+
+    cluster: str
+    version: int
+    shared: frozenset[ObjectName]
+    """The objects that the original cluster may need until the adoption."""
+    is_ready: bool = False
+    is_adopted: bool = False
+
+
 @dataclass
 class State:
     """Everything that a failed command restores."""
@@ -218,6 +243,15 @@ class State:
 
     kms_key: str | None = None
     sources: dict[int, Source] = field(default_factory=dict)
+    tokens: dict[int, Token] = field(default_factory=dict)
+    heirs: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    """Token -> the tokens that continue it."""
+    scopes: dict[int, int] = field(default_factory=dict)
+    """Scope -> the view that it is now."""
+    backups: dict[int, Backup] = field(default_factory=dict)
+    restored: Restored | None = None
+    owner_epochs: tuple[int, ...] = ()
+    """The last one is in force."""
 
     def copy(self) -> State:
         """Return an independent copy; pins, snapshots and old contents are immutable and shared."""
@@ -243,6 +277,10 @@ class State:
             undos=dict(self.undos),
             appeared=dict(self.appeared),
             sources=dict(self.sources),
+            tokens=dict(self.tokens),
+            heirs=dict(self.heirs),
+            scopes=dict(self.scopes),
+            backups=dict(self.backups),
         )
 
     # ------------------------------------------------------------------ views
@@ -304,10 +342,17 @@ class State:
             if not snapshot.is_over(cluster_ns):
                 yield snapshot.version, snapshot.shown
 
+    def _held(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
+        """Yield `copies`, and those of the backups that this cluster can rely on."""
+        yield from self.copies(cluster_ns)
+        for backup in self.backups.values():
+            if self.restored is None or backup.row.version >= self.restored.version:
+                yield from backup.copies
+
     def forest_at(self, version: int, cluster_ns: int) -> Forest:
         """Return all views that are pinned at a version, as of that version."""
         merged = Forest(pinned=frozenset(), shard=self.forest.shard)
-        for at, forest in self.copies(cluster_ns):
+        for at, forest in self._held(cluster_ns):
             if at == version:
                 assert merged.pinned is not None
                 assert forest.pinned is not None
@@ -338,7 +383,7 @@ class State:
     def named_objects(self, cluster_ns: int) -> set[ObjectName]:
         """Return the objects that must exist: they hold live, staged, pinned or leased bytes."""
         named: set[ObjectName] = set()
-        for forest in [self.forest, *(kept for _, kept in self.copies(cluster_ns))]:
+        for forest in [self.forest, *(kept for _, kept in self._held(cluster_ns))]:
             for inode in forest.inodes.values():
                 if forest is self.forest or forest.is_kept_by_pins(inode):
                     named |= objects_of(inode.content)
@@ -360,11 +405,17 @@ class State:
         has the holds of all views that showed it.
         """
         floors = [session.floor for session in self.sessions.values() if not session.died]
-        return {
-            name
-            for name, (death, death_ns) in self.last_shown().items()
-            if all(floor >= death for floor in floors) and death_ns + grace_ns <= cluster_ns
-        } - self.named_objects(cluster_ns)
+        restored = self.restored
+        shared = restored.shared if restored and not restored.is_adopted else frozenset()
+        return (
+            {
+                name
+                for name, (death, death_ns) in self.last_shown().items()
+                if all(floor >= death for floor in floors) and death_ns + grace_ns <= cluster_ns
+            }
+            - self.named_objects(cluster_ns)
+            - shared
+        )
 
     def last_shown(self) -> dict[ObjectName, tuple[int, int]]:
         """Return object -> (version, cluster_ns) after which no current body contains it.

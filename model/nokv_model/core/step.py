@@ -81,6 +81,8 @@ class Step:
     """In a batch: what the holder has chosen for the inode that the step makes."""
     taken: set[int] = field(default_factory=set)
     """Views that the command snapshots, clones or delegates."""
+    successors: list[tuple[int, Key]] = field(default_factory=list)
+    """(view, the directory that takes its place), for scopes."""
     merging: Merging | None = None
     choices: Choices = field(default_factory=Choices)
 

@@ -40,6 +40,7 @@ from nokv.types.limits import (
 )
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.sources import AddSource, Import
+from nokv.types.tokens import CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import FileType
 from nokv.types.write_back import INODES_MAX
 from nokv_model.core import acls
@@ -47,6 +48,7 @@ from nokv_model.core.access import FROZEN, check_at, check_name
 from nokv_model.core.body import WHOLE, check_body, packed
 from nokv_model.core.locks import check_lock
 from nokv_model.core.tree import file_type
+from nokv_model.ops import backups, tokens
 from nokv_model.ops.importing import check_import, check_source
 
 PERMISSIONS = 0o7777
@@ -184,6 +186,20 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
             _require(1 <= op.count <= UPLOADS_LEASED_MAX, "too many uploads, or none")
         case c.Reap() | c.TrimEvents() | v.ExpireSnapshots() | v.Flatten() | t.ExpireTrash():
             _require(1 <= op.limit <= STEP_MAX, "a step out of range")
+        case _:
+            _check_operator(op)
+
+
+def _check_operator(op: c.Op | c.InnerOp) -> None:
+    match op:
+        case CreateToken() | ExtendToken() | RevokeToken():
+            tokens.check(op)
+        case MakeScope():
+            check_at(op.at)
+        case c.CreateBackup():
+            backups.check_create(op)
+        case c.RestoreVolume():
+            _require(0 < op.owner_epoch < 2**32, "an invalid owner epoch")
         case _:
             _check_copies_and_views(op)
 

@@ -35,6 +35,8 @@ def inherit_identity(step: Step, old: Inode, new: Inode) -> None:
     new.identity = step.state.identity(old)
     new.first = old.first or old.number
     step.state.follow(old.key, new.key)
+    if old.key == step.state.root_of(old.view):
+        step.successors.append((old.view, new.key))
     new.log, old.log = old.log, ()
     new.mode, new.uid, new.gid, new.flags = old.mode, old.uid, old.gid, old.flags
     new.access_list, new.default_list = old.access_list, old.default_list

@@ -24,6 +24,7 @@ from nokv_model.core.sessions import Session, apply_marks
 from nokv_model.core.state import View
 from nokv_model.core.step import Step
 from nokv_model.core.tree import RESERVED, ROOT, Inode
+from nokv_model.ops.backups import end_unfinished
 from nokv_model.ops.views import require_pinnable
 
 TOMBSTONE_NS = 24 * 3600 * 1_000_000_000
@@ -63,8 +64,7 @@ def open_session(step: Step, op: c.OpenSession) -> SessionOpened:
     for known in step.state.sessions.values():
         if known.nonce == op.nonce:
             return SessionOpened(known.number, known.ttl_ns, known.opened)
-    assert step.state.volume is not None
-    number = step.state.volume.owner_epoch << 32 | step.state.next_session
+    number = step.state.owner_epochs[-1] << 32 | step.state.next_session
     step.state.next_session += 1
     step.state.sessions[number] = Session(number, op.nonce, op.ttl_ns, step.version, step.version)
     return SessionOpened(number, op.ttl_ns, step.version)
@@ -83,6 +83,7 @@ def expire_session(step: Step, op: c.ExpireSession) -> Done:
         return Done()
     session.died, session.died_cluster_ns = step.version, step.cluster_ns
     session.leases = ()
+    end_unfinished(step, op.target)
     for table in step.state.locks.values():
         table.end_session(op.target)
     for pin, (owner, _) in list(step.state.pins.items()):
@@ -155,7 +156,7 @@ def init_volume(step: Step, op: c.InitVolume) -> Done:
     if step.state.volume is not None:
         message = "the volume exists"
         raise AlreadyExists(message)
-    step.state.volume = op
+    step.state.volume, step.state.owner_epochs = op, (op.owner_epoch,)
     step.forest.shard = op.shard
     step.state.next_inode += op.shard << SHARD_BITS
     step.state.next_view += op.shard << SHARD_BITS

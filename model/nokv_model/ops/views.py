@@ -261,7 +261,14 @@ def workspace_convert(step: Step, op: WorkspaceConvert) -> ViewMade:
     if directory.view != parent.view:
         return ViewMade(*directory.key, step.state.views[directory.view].created)
     access.require_unstaged(step.forest, parent)
+    return ViewMade(*convert(step, directory).key, step.version)
+
+
+def convert(step: Step, directory: Inode) -> Inode:
+    """Give a plain directory a view of its own, and return its root."""
     state, forest, views = step.state, step.forest, step.forest.views_below(directory)
+    [(above, name)] = directory.names
+    parent = forest.inodes[above]
     _require_few(views)
     require_room(step, parent, 1)
     tops = [directory, *(forest.inodes[state.root_of(view)] for view in views[1:])]
@@ -272,10 +279,20 @@ def workspace_convert(step: Step, op: WorkspaceConvert) -> ViewMade:
         forest.inodes[view, old.number].log = old.log
         if old is not directory and old.view in state.origins:
             state.origins[view] = state.origins.pop(old.view)
-    step.drop(step.detach(parent, op.name))
-    step.attach(parent, op.name, root)
-    step.event(EventKind.ROLLBACK, root, (parent, op.name))
-    return ViewMade(*root.key, step.version)
+    _note_moved(step, root.view)
+    step.drop(step.detach(parent, name))
+    step.attach(parent, name, root)
+    step.event(EventKind.ROLLBACK, root, (parent, name))
+    return root
+
+
+def _note_moved(step: Step, first: int) -> None:
+    """Make the new views, from `first` on, the successors of the views that they copy whole."""
+    state = step.state
+    for new in range(first, state.next_view):
+        old = state.views[new].origins[0][0]
+        if state.views[old].root == state.views[new].root:
+            step.successors.append((old, state.root_of(new)))
 
 
 def clone(step: Step, op: Clone) -> ViewMade:
@@ -305,6 +322,8 @@ def clone(step: Step, op: Clone) -> ViewMade:
     root = graft_copy(step, shown, source, version, parent, op.name)
     if isinstance(op, CloneFirst):
         _keep_marks(step.state, root.view)
+        if not op.snapshot and step.forest.is_shown(source):
+            _note_moved(step, root.view)
     elif step.state.format >= MERGE_FORMAT:
         path = step.forest.path(place)
         origin = step.state.views[root.view].inherited
@@ -511,6 +530,9 @@ def _replace(
     require_room(step, parent, more + int(replaces < 0))
     origin = step.state.origins.pop(replaces, None)
     heritage = Heritage(step, directory, snapshot, is_accepted=isinstance(op, Accept))
+    if replaces >= 0:
+        step.successors.append((replaces, (step.state.next_view, source.number)))
+    _note_nested(step, directory, snapshot, is_accepted=isinstance(op, Accept))
     step.remove(parent, op.name)
     root = _copied(
         step, snapshot.shown, source, snapshot.version, identity, replaces, snapshot=snapshot
@@ -523,6 +545,21 @@ def _replace(
     step.attach(parent, op.name, root)
     step.event(EventKind.ROLLBACK, root, (parent, op.name), to_name=op.snapshot.encode())
     return RolledBack(root.view, root.number, step.version, name)
+
+
+def _note_nested(step: Step, directory: Inode, snapshot: Snapshot, *, is_accepted: bool) -> None:
+    """Find the successors of the views below a directory that a snapshot is about to replace."""
+    state, shown = step.state, snapshot.shown
+
+    def marks(forest: Forest, number: int) -> set[object]:
+        view = state.views[number]
+        [((_, parent), name)] = forest.inodes[number, view.root].names
+        return {(parent, name, view.root)} if is_accepted else {view.scope, view.identity} - {0}
+
+    nested = list(enumerate(shown.views_below(shown.inodes[snapshot.root]), state.next_view))[1:]
+    for old in step.forest.views_below(directory)[1:]:
+        same = [(new, one) for new, one in nested if marks(shown, one) & marks(step.forest, old)]
+        step.successors += [(old, (new, state.views[one].root)) for new, one in same[:1]]
 
 
 def flatten(step: Step, op: Flatten) -> Reaped:
