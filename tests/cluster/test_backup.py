@@ -417,6 +417,7 @@ def test_a_replica_that_dies_costs_an_attempt(
 # ---------------------------------------------------------------- members of a restored cluster
 
 
+@pytest.mark.long
 def test_a_member_joins_a_restored_cluster(tmp_path: Path) -> None:
     """It has to take an image: the log begins behind the backup."""
     first, second = RestoredNode(tmp_path), RestoredNode(tmp_path, "second")

@@ -181,8 +181,8 @@ async def check_old_flags(cluster: LocalCluster, shard: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("released", RELEASED_FORMATS)
-@pytest.mark.long(keep=2)
+@pytest.mark.parametrize("released", RELEASED_FORMATS[::-1])
+@pytest.mark.long(keep=1)
 def test_a_running_cluster_is_upgraded_from_a_released_build(released: int, tmp_path: Path) -> None:
     """No node stops, and clients of both builds work with nodes of both builds."""
     released_build = unpack_released(tmp_path / "released", released)

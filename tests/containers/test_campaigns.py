@@ -134,6 +134,7 @@ def test_an_interrupted_run_leaves_nothing(
     wait(lambda: not left(docker))
 
 
+@pytest.mark.long
 def test_the_next_run_removes_what_a_dead_one_left(
     docker: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

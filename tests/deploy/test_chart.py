@@ -53,6 +53,7 @@ def pods(objects):
     return {name: spec["template"]["spec"] for name, spec in specs.items() if "template" in spec}
 
 
+@pytest.mark.long(keep=1)
 @ALL
 def test_the_objects_are_valid(values, tmp_path):
     file = tmp_path / "objects.yaml"

@@ -85,6 +85,7 @@ def test_every_program_of_two_steps() -> None:
     assert set(alphabet()) - set(explored.succeeded) == THIRD
 
 
+@pytest.mark.long
 def test_every_program_of_one_step_of_each_kind() -> None:
     _search(CORE)
 

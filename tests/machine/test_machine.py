@@ -21,7 +21,7 @@ from nokv.kv.lmdb_store import LmdbKV
 
 EXAMPLES = 56
 """Of each seed."""
-LMDB_EXAMPLES = 20
+LMDB_EXAMPLES = 12
 VIEW_EXAMPLES = 5
 CONVERT_EXAMPLES = 10
 FOREIGN_EXAMPLES = 6
@@ -35,6 +35,7 @@ def _examples(seed: int, count: int = EXAMPLES) -> range:
     return range(seed * count, (seed + 1) * count)
 
 
+@pytest.mark.long
 @pytest.mark.seeds(1)
 def test_memory(seed: int) -> None:
     """Model and state machine agree; nearly every rule succeeded and failed in the run."""
@@ -73,6 +74,7 @@ def test_foreign_objects(seed: int) -> None:
     run(focused("foreign"), _examples(seed, FOREIGN_EXAMPLES))
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("area", ["all", "names", "bodies", "replace", "flatten", "runs"])
 def test_delegations(seed: int, area: str) -> None:

@@ -399,6 +399,7 @@ async def test_the_whole_run_reads_one_version(
         await bucket.export(fs, on_start=lambda *_: cluster.expire(session))
 
 
+@pytest.mark.long
 @with_client
 async def test_many_pages_and_parts_beyond_the_memory_limit(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -421,6 +422,7 @@ async def test_many_pages_and_parts_beyond_the_memory_limit(
     assert bucket.call("head_object", Key="out/large")["ETag"].endswith('-2"')
 
 
+@pytest.mark.long
 @with_client
 async def test_a_cancelled_export_aborts_its_upload(fs: AsyncClient, bucket: Bucket) -> None:
     await fill(fs, {"large": LARGE * 2})

@@ -224,6 +224,7 @@ def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("write", ["patch", "replace", "truncate", "remove"])
 def test_a_copy_never_overwrites_a_concurrent_write(cluster, bucket, monkeypatch, write):
     path, get = f"{bucket.path}/medium", SourceBucket.get
@@ -333,6 +334,7 @@ def test_a_source_in_use_cannot_be_removed(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(("copied", "foreign"), [("", "/d"), ("/d", "")])
 def test_a_source_is_in_use_through_one_that_overlaps_it(cluster, bucket, copied, foreign):
     async def test(fs):
@@ -412,6 +414,7 @@ def test_the_prefix_of_the_volume_is_refused(cluster, s3):
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_read_permission_is_enough(cluster, bucket, s3, monkeypatch, tmp_path):
     """With a profile that may only get and list, and then without any keys."""
     if not isinstance(s3, MinIO):

@@ -221,6 +221,7 @@ def test_maps_that_show_other_bytes_of_an_object_do_not_share_them(volume: Volum
     asyncio.run(run())
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.seeds(2)
 def test_random_changes_of_files_that_share_objects(
     volume: Volume, seed: int, tmp_path: Path

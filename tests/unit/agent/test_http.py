@@ -94,6 +94,7 @@ async def connected(url: str, token: str, mode: str = "auto") -> AsyncIterator[C
         yield client
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
 def test_a_token_stands_for_reading_or_writing(server, url, tokens, mode):
     async def main() -> None:
