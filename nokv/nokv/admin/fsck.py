@@ -579,7 +579,7 @@ def _named(present: Present, *, inherited: bool = False) -> Iterator[tuple[Store
             one for one in present.pins(view) if inherited or not is_inherited(present, view, one)
         )
 
-    guards = replace(read_guards(present), foreign=-1, pins=pins)
+    guards = replace(read_guards(present), restored_version=-1, pins=pins)
     bodies: dict[tuple[int, int, int], bool] = {}
     unsafe: list[tuple[StoredObject, ...]] = []
     safe: list[tuple[StoredObject, ...]] = []
