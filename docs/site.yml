@@ -12,11 +12,9 @@ validation:
 theme:
   font: false # no fonts from other hosts
   features:
-    - content.code.copy
     - navigation.footer
     - navigation.sections
     - navigation.tabs
-    - search.highlight
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
