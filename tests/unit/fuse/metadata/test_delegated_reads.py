@@ -438,8 +438,8 @@ RULES = {
     "crossed link": Rule(R._read_link, CURRENT, "True", crosses("link")),
     "crossed listing": Rule(
         R._load,
-        "return\n                after,",
-        "pass\n                after,",
+        "return\n                for one",
+        "pass\n                for one",
         crosses("listing"),
     ),
     "crossed maps": Rule(
