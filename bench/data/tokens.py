@@ -1,4 +1,4 @@
-"""Bodies with a token and presigned URLes, beside the same work with the bucket's keys."""
+"""Bodies with a token and presigned URLs, beside the same work with the bucket's keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Presigned URLes of an S3 bucket, and the probe that finds whether its server enforces them.
+"""Presigned URLs of an S3 bucket, and the probe that finds whether its server enforces them.
 
 botocore signs, because obstore signs no headers. Only a node's signer uses this module.
 """
@@ -184,7 +184,7 @@ class _Probe:
             except ConnectionError:  # a server that refuses may close before its answer is read
                 answer = await send()
         if answer.status in (408, 429, 502, 503, 504):
-            message = f"probe of presigned URLes: status {answer.status}"
+            message = f"probe of presigned URLs: status {answer.status}"
             raise ObjectStoreUnavailable(message)
         return answer
 

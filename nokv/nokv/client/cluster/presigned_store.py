@@ -167,13 +167,13 @@ class SignedStore:
         self._http: HttpClient | None = None
         self._signs_puts = False
         self._is_direct = False
-        """Whether presigned URLes have led to the volume's store."""
+        """Whether presigned URLs have led to the volume's store."""
         self._check_due_s = 0.0
         self._unreached: dict[int, float] = {}
         self._checking: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Find out whether this client can use presigned URLes.
+        """Find out whether this client can use presigned URLs.
 
         Raises:
             ObjectStoreError: the node cannot use the store.

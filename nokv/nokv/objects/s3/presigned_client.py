@@ -1,4 +1,4 @@
-"""Send requests to presigned URLes, which obstore cannot do.
+"""Send requests to presigned URLs, which obstore cannot do.
 
 Import this module at its first use, because aiohttp takes a fifth of a second.
 """
