@@ -157,5 +157,5 @@ def _changed(old: Inode, new: Inode) -> int:
     has_other_bytes = old.is_regular and old.size > 0 and is_rewritten and not is_known
     is_data = differ("size", "target", "rdev") or has_other_bytes
     is_touched = differ("mtime_ns") and not (old.is_directory or is_rewritten or is_data)
-    is_set = is_touched or differ("mode", "uid", "gid", "flags", "access_list", "default_list")
+    is_set = is_touched or differ("mode", "uid", "gid", "flags", "access_acl", "default_acl")
     return is_data * Changed.DATA + is_set * Changed.ATTRIBUTES + differ("xattrs") * Changed.XATTRS

@@ -60,8 +60,8 @@ from nokv_model.core.snapshot_access import (
     is_open,
     may_reach,
     require_open,
+    resolver_for,
     shown_events,
-    visitor,
 )
 from nokv_model.core.state import Snapshot, State, View
 from nokv_model.core.tree import RESERVED, ROOT, Forest, Inode, Key, file_type
@@ -140,7 +140,7 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             )
         case History():
             access.check_at(read.at)
-            file = visitor(state, caller, state.forest, r.PRESENT).resolve(read.at)
+            file = resolver_for(state, caller, state.forest, r.PRESENT).resolve(read.at)
             return HistoryReply(
                 tuple(generations(state, cluster_ns, caller, file)), more=False, after=b""
             )
@@ -150,7 +150,7 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
     access.check_at(at)
     at_version = getattr(read, "at_version", r.PRESENT)
     forest = forest_at(state, cluster_ns, at.view, at_version)
-    resolver = visitor(state, caller, forest, at_version)
+    resolver = resolver_for(state, caller, forest, at_version)
     if isinstance(read, r.Lookup):
         return _lookup(state, resolver, read)
     if isinstance(read, r.BodyMap):
@@ -166,7 +166,7 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
 def _diff(state: State, cluster_ns: int, caller: Caller, read: Diff) -> tuple[DiffRow, ...]:
     def side(at: At, version: int) -> Side:
         forest = forest_at(state, cluster_ns, at.view, version)
-        top = visitor(state, caller, forest, version).resolve(at)
+        top = resolver_for(state, caller, forest, version).resolve(at)
         reserved = top.entries[RESERVED] if _has_reserved(state, top) else None
         return Side(forest, top, caller, reserved)
 
@@ -325,7 +325,7 @@ def _get_xattr(resolver: Resolver, read: r.GetXattr) -> r.BytesReply:
         if inode.is_symlink:
             message = "a symbolic link has no list"
             raise NotSupported(message)
-        kept = inode.access_list if read.name == acls.ACCESS else inode.default_list
+        kept = inode.access_acl if read.name == acls.ACCESS else inode.default_acl
         if kept is None:
             message = "no such list"
             raise NoAttribute(message)
@@ -493,14 +493,14 @@ def _events(
         raise InvalidArgument(message)
     records = [record for record in state.events if record[0] > read.cursor]
     page = records[: read.limit]
-    told = (event for _, inner in page for event in inner if event.version > read.cursor)
+    reported = (event for _, inner in page for event in inner if event.version > read.cursor)
     more = len(page) < len(records)
     cursor = page[-1][0] if more else version
     if root is None:
-        return r.EventsReply(shown_events(forest, caller, told), cursor, more)
+        return r.EventsReply(shown_events(forest, caller, reported), cursor, more)
     top = forest.inodes[ROOT]
     reserved = top.entries[RESERVED] if _has_reserved(state, top) else None
-    events = events_below(forest, caller, root, reserved, told)
+    events = events_below(forest, caller, root, reserved, reported)
     named = dict.fromkeys(key for event in events for key in _inodes_of(event))
     shown = [
         forest.inodes[key] for key in named if has_name_below(forest, caller, root, reserved, key)

@@ -77,7 +77,7 @@ def _nodes(snapshot: Snapshot | Origin) -> Nodes:
     for number, one in region.items():
         names = [(above, name) for (view, above), name in one.names if view == one.view]
         entries, size = forest.usage(one) if one.is_directory else (0, one.size)
-        lists = one.access_list, one.default_list
+        lists = one.access_acl, one.default_acl
         nodes[number] = Node(
             inode=number,
             names=tuple(sorted(name for name in names if name[0] in region)),

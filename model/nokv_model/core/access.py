@@ -94,11 +94,11 @@ def owns(caller: Caller, inode: Inode) -> bool:
 
 
 def allowed(caller: Caller, inode: Inode, mask: int) -> bool:
-    """Return whether mode bits or access list grant the caller all of `mask` (R | W | X)."""
+    """Return whether mode bits or ACL grant the caller all of `mask` (R | W | X)."""
     if is_root(caller) or (isinstance(caller, Merger) and caller.uid == inode.uid):
         return True
-    if inode.access_list is not None:
-        return acls.allowed(inode.access_list, inode.uid, inode.gid, caller, mask)
+    if inode.access_acl is not None:
+        return acls.allowed(inode.access_acl, inode.uid, inode.gid, caller, mask)
     if caller.uid == inode.uid:
         bits = inode.mode >> 6
     elif in_group(caller, inode.gid):
@@ -290,7 +290,7 @@ class Resolver:
         raise self.left(root.shard, At(path=(b"%d" % root.view, *rest), follow=follow))
 
     def left(self, shard: int, at: At) -> NokvError:
-        """Return the error of a path that goes on in another shard."""
+        """Return the error of a path that continues in another shard."""
         if self.forest.pinned is not None:
             error = CrossesShard if shard else VersionNotPinned
             return error("only the other shard has snapshots of it")

@@ -91,7 +91,7 @@ def after_chmod(acl: Acl, mode: int) -> Acl:
 
 
 def of_new(default: Acl, mode: int) -> Acl:
-    """Return the access list of a new inode in a directory with a default list.
+    """Return the ACL of a new inode in a directory with a default ACL.
 
     Permissions that the requested mode lacks are removed from owner, group class and others.
     """

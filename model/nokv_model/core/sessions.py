@@ -165,7 +165,9 @@ def admit(
     return session
 
 
-def apply_marks(sessions: dict[int, Session], frame: Marks, version: int, cluster_ns: int) -> None:
+def apply_progress(
+    sessions: dict[int, Session], frame: Marks, version: int, cluster_ns: int
+) -> None:
     """Apply one progress report, unless it is outdated or its session has ended.
 
     Versions and uploads that do not exist yet count as the newest that do.

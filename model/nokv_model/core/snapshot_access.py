@@ -1,4 +1,4 @@
-"""What callers may learn of snapshots and of closed directories."""
+"""The access of callers to snapshots and to directories that they may not read."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _counts(state: State, caller: Caller, snapshot: Snapshot, found: Inode) -> b
     return restorer is not None and trusted and is_copy
 
 
-def visitor(
+def resolver_for(
     state: State, caller: Caller, forest: Forest, version: int, session: int = 0
 ) -> Resolver:
     """Return what resolves addresses in the forest of a version, as far as the caller may read."""
@@ -121,8 +121,8 @@ def events_below(
     """
     found = []
     for event in events:
-        chain = _chain_below(root, reserved, event.view, event.chain)
-        to_chain = _chain_below(root, reserved, event.view, event.to_chain)
+        chain = _ancestors_below(root, reserved, event.view, event.chain)
+        to_chain = _ancestors_below(root, reserved, event.view, event.to_chain)
         if _is_hidden(forest, caller, event.view, event.chain):
             chain = ()
         if _is_hidden(forest, caller, event.view, event.to_chain):
@@ -139,7 +139,7 @@ def events_below(
     return tuple(found)
 
 
-def _chain_below(
+def _ancestors_below(
     root: Inode, reserved: Key | None, view: int, chain: Sequence[int]
 ) -> tuple[int, ...]:
     for length, number in enumerate(chain, 1):

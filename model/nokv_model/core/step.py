@@ -32,7 +32,7 @@ from nokv_model.core.tree import Forest, Inode, Key, file_type
 
 @dataclass
 class Choices:
-    """What an implementation did. The model follows it only where the rules are open."""
+    """An implementation's choices. The model follows them only where the rules are open."""
 
     renumbered: set[int] = field(default_factory=set)
     """Versions of the Bring steps that took a new inode number."""
@@ -42,7 +42,7 @@ class Choices:
 
 @dataclass
 class Merging:
-    """What the steps of one merge share."""
+    """The state that the steps of one merge share."""
 
     source: Snapshot
     dry_run: bool
@@ -122,7 +122,7 @@ class Step:
     ) -> Inode:
         """Create an inode that the caller owns, in the parent's view or in `view`.
 
-        It inherits the group of a set-gid directory, and its access lists.
+        It inherits the group of a set-gid directory, and its ACLs.
         """
         gid = self.caller.gid
         directory = file_type(mode) == FileType.DIRECTORY
@@ -130,8 +130,8 @@ class Step:
             gid = parent.gid
             if directory:
                 mode |= SETGID
-        foreign = not is_root(self.caller) and not in_group(self.caller, gid)
-        if not directory and foreign and mode & 0o010:
+        is_other_group = not is_root(self.caller) and not in_group(self.caller, gid)
+        if not directory and is_other_group and mode & 0o010:
             mode &= ~SETGID
         if view is None:
             view = parent.view if parent is not None else ROOT_VIEW
@@ -156,15 +156,15 @@ class Step:
         return inode
 
     def inherit_lists(self, inode: Inode, parent: Inode | None, umask: int = 0) -> None:
-        """Give a new inode its directory's default access list, or else apply the umask."""
-        default = parent.default_list if parent is not None else None
+        """Give a new inode its directory's default ACL, or else apply the umask."""
+        default = parent.default_acl if parent is not None else None
         if default is None or inode.is_symlink:
             inode.mode &= ~umask
             return
         made = acls.of_new(default, inode.mode)
         inode.mode = inode.mode & ~0o777 | acls.mode_bits(made)
-        inode.access_list = None if acls.is_minimal(made) else made
-        inode.default_list = default if inode.is_directory else None
+        inode.access_acl = None if acls.is_minimal(made) else made
+        inode.default_acl = default if inode.is_directory else None
 
     def attach(self, parent: Inode, name: bytes, inode: Inode) -> None:
         """Add a name for the inode; this modifies the directory."""
@@ -293,10 +293,10 @@ class Step:
                 version=self.version,
                 kind=kind,
                 view=parent.view,
-                chain=self.forest.event_chain(parent),
+                chain=self.forest.event_ancestors(parent),
                 name=name,
                 inode=inode.number,
-                to_chain=self.forest.event_chain(to[0]) if to else (),
+                to_chain=self.forest.event_ancestors(to[0]) if to else (),
                 to_name=to[1] if to else to_name,
                 size=inode.size,
                 generation=inode.generation if generation is None else generation,

@@ -64,9 +64,9 @@ class Inode:
     xattrs: dict[bytes, bytes] = field(default_factory=dict)
     quota: tuple[int, int] = (0, 0)
     """Of a directory: limits for the entries and bytes below it; 0: no limit."""
-    access_list: Acl | None = None
+    access_acl: Acl | None = None
     """None if the mode bits express the same."""
-    default_list: Acl | None = None
+    default_acl: Acl | None = None
     identity: Key | None = None
     """Of a directory that took over the identity of the one it replaced."""
     first: int = 0
@@ -225,7 +225,7 @@ class Forest:
             return b"/" + b"/".join(names)
         return b"/".join([b"...", *names[-DEPTH_MAX:]])
 
-    def event_chain(self, directory: Inode) -> tuple[int, ...]:
+    def event_ancestors(self, directory: Inode) -> tuple[int, ...]:
         """Return the directory and all its ancestors as events report them.
 
         `~v` marks the place where view v begins.
@@ -381,7 +381,7 @@ class Forest:
             body=inode.body,
             sha256=inode.sha256,
             parent=parent[1] if parent and parent[0] == inode.view else 0,
-            acls=(inode.access_list is not None) + 2 * (inode.default_list is not None),
+            acls=(inode.access_acl is not None) + 2 * (inode.default_acl is not None),
             is_imported=bool(inode.imported),
         )
 

@@ -1,4 +1,4 @@
-"""SetAttr, extended attributes and access lists."""
+"""SetAttr, extended attributes and ACLs."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def _set_owner(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
     if not access.is_root(step.caller):
         owned = step.caller.uid == before.uid
         given_away = op.uid not in {None, before.uid}
-        foreign_group = op.gid is not None and not access.in_group(step.caller, op.gid)
-        if not owned or given_away or foreign_group:
+        other_group = op.gid is not None and not access.in_group(step.caller, op.gid)
+        if not owned or given_away or other_group:
             message = "only root gives a file away"
             raise NotPermitted(message)
     if not inode.is_directory:
@@ -87,8 +87,8 @@ def _set_mode(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
     if not access.is_root(step.caller) and not access.in_group(step.caller, inode.gid):
         mode &= ~SETGID
     inode.mode = inode.mode >> 12 << 12 | mode
-    if inode.access_list is not None:
-        inode.access_list = acls.after_chmod(inode.access_list, mode)
+    if inode.access_acl is not None:
+        inode.access_acl = acls.after_chmod(inode.access_acl, mode)
 
 
 def _set_size(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
@@ -168,15 +168,15 @@ def _change_list(step: Step, op: SetXattr | RemoveXattr) -> Done:
     if op.name == acls.DEFAULT and not inode.is_directory:
         if made is None:
             return Done()
-        message = "only a directory has a default list"
+        message = "only a directory has a default ACL"
         raise PermissionDenied(message)
     if not access.owns(step.caller, inode):
         message = "the lists are the owner's"
         raise NotPermitted(message)
     if op.name == acls.DEFAULT:
-        inode.default_list = made
+        inode.default_acl = made
     else:
-        inode.access_list = None if made is None or acls.is_minimal(made) else made
+        inode.access_acl = None if made is None or acls.is_minimal(made) else made
         if made is not None:
             inode.mode = inode.mode & ~0o777 | acls.mode_bits(made)
             if not access.is_root(step.caller) and not access.in_group(step.caller, inode.gid):
@@ -190,8 +190,8 @@ def _change_list(step: Step, op: SetXattr | RemoveXattr) -> Done:
 
 
 def list_names(inode: Inode) -> list[bytes]:
-    """Return the attribute names of the inode's access lists."""
-    both = ((acls.ACCESS, inode.access_list), (acls.DEFAULT, inode.default_list))
+    """Return the attribute names of the inode's ACLs."""
+    both = ((acls.ACCESS, inode.access_acl), (acls.DEFAULT, inode.default_acl))
     return [name for name, acl in both if acl is not None]
 
 

@@ -21,7 +21,7 @@ from nokv.types.values import At, FileType
 from nokv_model.core import access, snapshot_access
 from nokv_model.core.access import FROZEN, R, Resolver, X
 from nokv_model.core.body import Content, cut, merge, window
-from nokv_model.core.snapshot_access import visitor
+from nokv_model.core.snapshot_access import resolver_for
 from nokv_model.core.step import Step
 from nokv_model.core.tree import Inode
 
@@ -91,7 +91,7 @@ def _source(step: Step, at: At, version: int) -> Inode:
         forest = snapshot_access.forest_at(step.state, step.cluster_ns, at.view, version)
         resolver = Resolver(forest, step.caller)
         if step.state.format > FIRST_STATE_FORMAT:
-            resolver = visitor(step.state, step.caller, forest, version)
+            resolver = resolver_for(step.state, step.caller, forest, version)
     inode = resolver.resolve(at)
     access.require_regular(inode)
     access.require(step.caller, inode, R)

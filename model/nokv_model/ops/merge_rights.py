@@ -161,7 +161,7 @@ def _searched(step: Step, at: At) -> Inode:
 
 
 def _rights(inode: Inode) -> object:
-    return inode.mode, inode.uid, inode.gid, inode.access_list, inode.default_list
+    return inode.mode, inode.uid, inode.gid, inode.access_acl, inode.default_acl
 
 
 def _contents(inode: Inode) -> object:
@@ -173,5 +173,5 @@ def _kind(inode: Inode) -> tuple[int, int]:
 
 
 def _xattr(inode: Inode, name: bytes) -> bytes | None:
-    found = {ACCESS_LIST: inode.access_list, DEFAULT_LIST: inode.default_list}.get(name)
+    found = {ACCESS_LIST: inode.access_acl, DEFAULT_LIST: inode.default_acl}.get(name)
     return acls.value_of(found) if found else inode.xattrs.get(name)

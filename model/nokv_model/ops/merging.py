@@ -274,7 +274,7 @@ def _holds(seen: Snapshot, forest: Forest, check: Check) -> bool:
 def _checked(forest: Forest, key: Key, check: Check) -> tuple[object, ...]:
     """Return the parts of an inode that a check compares."""
     one = forest.inodes[key]
-    attributes = one.mode, one.uid, one.gid, one.flags, one.access_list, one.default_list
+    attributes = one.mode, one.uid, one.gid, one.flags, one.access_acl, one.default_acl
     return (
         one.entries.get(check.name),
         check.aspects & Aspect.DATA and one.generation,

@@ -1,4 +1,4 @@
-"""What the directories below one keep when an accept or a rollback replaces it."""
+"""Keep the origins and logs below a directory that an accept or a rollback replaces."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, Caller, FileType
 from nokv.types.views import ViewMade
 from nokv_model.core import access
 from nokv_model.core.access import Leaves
-from nokv_model.core.snapshot_access import may_reach, visitor
+from nokv_model.core.snapshot_access import may_reach, resolver_for
 from nokv_model.core.state import State, View
 from nokv_model.core.step import Step
 from nokv_model.core.tree import ROOT, Forest, Inode
@@ -237,7 +237,7 @@ def route(state: State, caller: Caller, read: Route) -> Routed:
             raise NotReady(message)
         message = "the tree has ended"
         raise Stale(message)
-    resolver = visitor(state, caller, state.forest, PRESENT)
+    resolver = resolver_for(state, caller, state.forest, PRESENT)
     for used in range(int(at.path[:1] == (b"..",)), len(at.path) + 1):
         follow = at.follow or used < len(at.path)
         begin = replace(at, path=at.path[:used], follow=follow, top=min(at.top, used))
@@ -276,5 +276,5 @@ def ways(forest: Forest) -> dict[int, Way]:
 
 def _way(forest: Forest, root: Inode) -> Way:
     above = [forest.inodes[key] for key in forest.all_ancestors(root)]
-    rights = [(one.mode, one.uid, one.gid, one.access_list) for one in above[1:]]
+    rights = [(one.mode, one.uid, one.gid, one.access_acl) for one in above[1:]]
     return tuple(name for one in above for _, name in one.names), tuple(rights)

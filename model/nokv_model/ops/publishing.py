@@ -256,7 +256,7 @@ def _require_publishable(step: Step, op: Publish, inode: Inode) -> None:
     if op.publish_mode == PublishMode.FOLD:
         access.require(step.caller, inode, R)
         if op.size > inode.size:
-            message = "a fold does not let the file grow"
+            message = "a compaction does not let the file grow"
             raise InvalidArgument(message)
 
 
@@ -312,8 +312,8 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
     root.quota = (0, 0)
     if newer and target is not None and root.is_directory:
         inherit_identity(step, target, root)
-    elif root.access_list is None and root.default_list in (
-        (None, parent.default_list) if newer else (None,)
+    elif root.access_acl is None and root.default_acl in (
+        (None, parent.default_acl) if newer else (None,)
     ):
         step.inherit_lists(root, parent)
     step.attach(parent, op.name, root)

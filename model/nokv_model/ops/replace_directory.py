@@ -10,7 +10,7 @@ from nokv_model.core.tree import Inode, file_type
 
 
 def remove_or_trash(step: Step, parent: Inode, name: bytes, *, to_trash: bool) -> Replaced:
-    """Remove an entry, into the trash or for good."""
+    """Remove an entry, into the trash or permanently."""
     from nokv_model.ops.trash import discard
 
     inode = access.require_deletable(step.forest, step.caller, parent, name, step.state.format)
@@ -39,5 +39,5 @@ def inherit_identity(step: Step, old: Inode, new: Inode) -> None:
         step.successors.append((old.view, new.key))
     new.log, old.log = old.log, ()
     new.mode, new.uid, new.gid, new.flags = old.mode, old.uid, old.gid, old.flags
-    new.access_list, new.default_list = old.access_list, old.default_list
+    new.access_acl, new.default_acl = old.access_acl, old.default_acl
     new.xattrs, new.quota = dict(old.xattrs), old.quota

@@ -20,7 +20,7 @@ from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
 from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, SessionOpened
 from nokv.types.shards import SHARD_BITS
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, FileType
-from nokv_model.core.sessions import Session, apply_marks
+from nokv_model.core.sessions import Session, apply_progress
 from nokv_model.core.state import View
 from nokv_model.core.step import Step
 from nokv_model.core.tree import RESERVED, ROOT, Inode
@@ -178,7 +178,7 @@ def init_volume(step: Step, op: c.InitVolume) -> Done:
 def session_marks(step: Step, op: c.SessionMarks) -> Done:
     """Apply the progress reports of many sessions."""
     for frame in op.frames:
-        apply_marks(step.state.sessions, frame, step.version, step.cluster_ns)
+        apply_progress(step.state.sessions, frame, step.version, step.cluster_ns)
     return Done()
 
 

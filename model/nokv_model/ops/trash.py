@@ -165,7 +165,7 @@ def _require_own(caller: Caller, entry: Discarded, inode: Inode) -> None:
 
 
 def empty(step: Step, op: EmptyTrash) -> Reaped:
-    """Delete entries for good."""
+    """Delete entries permanently."""
     removed = 0
     for key in op.entries:
         if key in step.state.trash:

@@ -381,8 +381,8 @@ def graft_copy(
     _require_room_in_itself(step, source.key, parent, more)
     snapshots = [one for one in step.state.snapshots.values() if one.version == version]
     root = _copied(step, shown, source, version, snapshot=next(iter(snapshots), None))
-    foreign = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
-    root.maker = step.caller.uid if foreign else 0
+    is_other_owner = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
+    root.maker = step.caller.uid if is_other_owner else 0
     step.attach(parent, name, root)
     step.event(EventKind.CLONE, root, (parent, name))
     return root
@@ -460,7 +460,7 @@ def accepted(step: Step, op: Accept, before: str) -> RolledBack:
     done = _replace(step, op, parent, directory, snapshot, before)
     root = step.forest.inodes[done.view, done.inode]
     root.mode, root.uid, root.gid = directory.mode, directory.uid, directory.gid
-    root.access_list, root.default_list = directory.access_list, directory.default_list
+    root.access_acl, root.default_acl = directory.access_acl, directory.default_acl
     return done
 
 

@@ -58,7 +58,7 @@ def test_an_error_stays_on_its_line(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "about", "told"),
+    ("error", "about", "expected"),
     [
         (NotFound("/a: no such file or directory"), "/a", "/a: no such file or directory"),
         (NotFound(text_of(b"/a\n\xff") + ": gone"), "/a\n\udcff", "/a\\n\\xff: gone"),
@@ -68,10 +68,10 @@ def test_an_error_stays_on_its_line(data: bytes) -> None:
     ],
 )  # fmt: skip
 def test_complaints_name_what_they_are_about_once(
-    error: NokvError, about: str, printable: str, capsys: pytest.CaptureFixture[str]
+    error: NokvError, about: str, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     complain(error, about=about)
-    assert capsys.readouterr().err.splitlines()[0] == f"nokv: {printable}"
+    assert capsys.readouterr().err.splitlines()[0] == f"nokv: {expected}"
 
 
 def test_a_name_is_one_line_by_itself_only_for_programs(monkeypatch: pytest.MonkeyPatch) -> None:
