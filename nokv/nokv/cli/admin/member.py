@@ -154,7 +154,7 @@ def _join_file(options: argparse.Namespace) -> int:
     identity = export_join_file(config_path(options.config), options.file)
     print(f"copy {options.file} to the new machine, run this there, then delete both copies:")
     print(f"nokv init --config node.toml --join {quoted(options.file.name)} --node NUMBER")
-    print(f"it contains the token of cluster {identity.cluster.cluster}")
+    print(f"it contains the admin secret of cluster {identity.cluster.cluster}")
     return 0
 
 
