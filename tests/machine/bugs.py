@@ -17,6 +17,7 @@ from nokv.server.worker.garbage_collector import UPLOAD_MAX, Collector
 from nokv.state import context, dispatch, machine, series, write_back_replay
 from nokv.state.bodies import deletion_queue, extents, packs
 from nokv.state.context import Context
+from nokv.state.ops import backup
 from nokv.state.ops import session as ops_session
 from nokv.state.ops.attributes import set_attr
 from nokv.state.ops.contents import copy, publish, stage
@@ -24,8 +25,8 @@ from nokv.state.ops.delegations import write_back
 from nokv.state.ops.gc import collect_objects, reap, reap_views
 from nokv.state.ops.merging import merge
 from nokv.state.ops.names import move_to_trash, remove, rename, replace_directory
-from nokv.state.ops.views import rollback, snapshot_clone
-from nokv.state.reads import find_foreign, query
+from nokv.state.ops.views import rollback, scope, snapshot_clone
+from nokv.state.reads import diff, find_foreign, history, query
 from nokv.state.store import keys, txn
 from nokv.state.store.families import Family
 from nokv.state.store.records import (
@@ -40,6 +41,7 @@ from nokv.state.store.records import (
 from nokv.state.tree import acl, permissions, resolve, trash
 from nokv.state.views import flatten, flatten_copy, inode_numbers, lifecycle, merge_bases
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
+from nokv.types.diffs import Changed
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.reads import BodyMap
 from nokv.types.shards import MakeTree
@@ -678,3 +680,32 @@ def origin_is_forgotten(original: Any, *arguments: Any) -> None:
 @plant("merges", "a log does not follow a rollback", (rollback, "move_log"))
 def log_remains_behind(original: Any, *arguments: Any) -> None:
     del original, arguments
+
+
+# ---------------------------------------------------------------- tokens, backups and the past
+
+
+@plant("tokens", "tokens remain valid in a restored volume", (backup, "revoke_all"))
+def tokens_are_restored(original: Any, ctx: Context) -> None:
+    del original, ctx
+
+
+@plant("scopes", "a scope ends with the view that a rollback replaces", (scope, "follow"))
+def scope_remains_behind(original: Any, ctx: Context) -> None:
+    del original, ctx
+
+
+@plant("backups", "a backup does not keep the snapshots", (backup, "_held"))
+def backup_lacks_snapshots(original: Any, txn: Any) -> list[tuple[int, int]]:
+    del original, txn
+    return []
+
+
+@plant("past", "a diff overlooks a change of attributes", (diff._Page, "_what"))
+def diff_of_data_alone(original: Any, *arguments: Any) -> int:
+    return original(*arguments) & ~Changed.ATTRIBUTES
+
+
+@plant("past", "a history ends where the clone was made", (history, "_lineage"))
+def history_without_origin(original: Any, txn: Any, view: int) -> dict[int, int]:
+    return {view: original(txn, view)[view]}

@@ -205,7 +205,7 @@ class _Attempt:
             raise _NotYet("the object store does not answer") from None
         first = found[0]
         if first.founders[0].token_digest != self._founder.token_digest:
-            message = f"{TOKEN_ENV} is not the token of cluster {self._wanted.cluster}"
+            message = f"{TOKEN_ENV} is not the admin secret of cluster {self._wanted.cluster}"
             raise ConfigError(message, hint="give all nodes the same one; it never changes")
         # If the cluster has served, this may be a disk snapshot of an initial member that voted
         # later.
