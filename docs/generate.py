@@ -192,7 +192,7 @@ VALUES: tuple[type[Any], ...] = (
     *(source_types.Source, importing.Imported, importing.Refreshed, copy_into_volume.Copied),
     *(foreign_origins.Origin, find_foreign.Use),
 )
-"""What the methods return, and the configuration of a client."""
+"""The types that the methods return, and the configuration of a client."""
 
 INTERNAL = {"core", "arrived"}
 """Public in name only: called by other parts of the client."""

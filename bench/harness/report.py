@@ -28,7 +28,7 @@ class Row:
     name: str
     unit: str
     durable: str
-    """What had been synced when a request was answered."""
+    """The data that was synced when a request was answered."""
     nodes: int
     values: list[float] = field(default_factory=list)
     goal: str = ""

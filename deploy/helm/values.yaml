@@ -83,7 +83,7 @@ snapshots: auto
 monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
   prometheus: false
-  # A ConfigMap with the board, for Grafana's sidecar.
+  # A ConfigMap with the dashboard, for Grafana's sidecar.
   grafana: false
   # Labels by which your Prometheus selects these.
   labels: {}

@@ -62,7 +62,7 @@ def body(rng: random.Random, name: str) -> bytes:
 
 
 def access_acl(rng: random.Random) -> bytes:
-    """Return an access list that names the user."""
+    """Return an ACL that names the user."""
     mask = rng.choice([0, 5])
     entries = [(1, 7, NO_ONE), (2, rng.choice([0, 4, 5, 7]), USER.uid), (4, 5, NO_ONE)]
     entries += [(16, 7, NO_ONE), (32, mask, NO_ONE)]

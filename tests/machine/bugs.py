@@ -477,7 +477,7 @@ def up_to_the_root(original: Any, source: Any, at: Any) -> Any:
     return msgspec.structs.replace(original(source, at), view=ROOT_VIEW, inode=ROOT_INODE)
 
 
-# ---------------------------------------------------------------- locks and access lists
+# ---------------------------------------------------------------- locks and ACLs
 
 
 @plant("locks", "locks outlive their session", (ops_session, "end_session_locks"))
@@ -494,7 +494,7 @@ def no_mask(original: Any, value: bytes, gid: int, caller: Any, wanted: int) -> 
     return original(acl.encode(entries), gid, caller, wanted)
 
 
-@plant("lists", "chmod leaves the access list as it is", (acl, "with_mode"))
+@plant("lists", "chmod leaves the ACL as it is", (acl, "with_mode"))
 def chmod_without_list(original: Any, value: bytes, mode: int) -> bytes:
     del original, mode
     return value

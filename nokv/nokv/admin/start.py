@@ -139,7 +139,7 @@ def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
         hint = f"correct {CLUSTER_ENV}, or give the node an empty directory"
         raise DataDirectoryError(message, hint=hint)
     if not secrets.compare_digest(found.worker_token.encode(), wanted.token.encode()):
-        message = f"{TOKEN_ENV} is not the token of the cluster in {data_dir}"
+        message = f"{TOKEN_ENV} is not the admin secret of the cluster in {data_dir}"
         hint = f"a token never changes: use worker_token of {data_dir / datadir.IDENTITY_FILE}"
         raise DataDirectoryError(message, hint=hint)
     if (there := _location(found.volume)) != (given := _location(wanted.store)):

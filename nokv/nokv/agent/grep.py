@@ -108,7 +108,7 @@ class Skipped:
 
 
 class Job(NamedTuple):
-    """What to look for, for the functions that read."""
+    """The search that the reading functions run."""
 
     context: Context
     pattern: Pattern

@@ -34,7 +34,7 @@ _ATTRIBUTE: Final = b"user.undo"
 
 
 class Kind(IntEnum):
-    """What a change did."""
+    """The effects of one change."""
 
     WRITE = 1
     CREATE = 2

@@ -146,7 +146,7 @@ class ContinueToken(Strict, frozen=True, tag=106):
     first: bytes
     """`hash_secret` of the token with which the client began."""
     last: bytes
-    """That of the token that it has used so far: the first one, or an heir."""
+    """The hash of the token that it has used so far: the first one, or an heir."""
 
 
 class ForgetNamed(Strict, frozen=True, tag=107):

@@ -37,7 +37,7 @@ from nokv_replication.types import Applied, Counters, GroupConfig, ImageStatus
 RECEIVERS_MAX = 2
 """Limit for the receivers of one held state; others wait."""
 BURST_BYTES = 4 * IMAGE_PIECE_MAX_BYTES
-"""What may be sent at once after a pause, or a tenth of a second's rate if that is less."""
+"""The largest burst after a pause, or a tenth of a second's rate if that is less."""
 
 _SECOND_NS = 1_000_000_000
 _BACKOFF_SHIFT_MAX = 4

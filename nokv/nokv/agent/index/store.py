@@ -62,7 +62,7 @@ class Wanted(NamedTuple):
 
 
 class Missing(NamedTuple):
-    """What has to be read before the names in `rows` have their fields."""
+    """The reads that are needed before the names in `rows` have their fields."""
 
     own: list[tuple[int, int, int]]
     """(node, view, inode) whose fields set by hand are unknown."""

@@ -47,7 +47,7 @@ class Finding(NamedTuple):
     subject: str
     text: str
     advice: str = ""
-    """What to do about it; may be empty."""
+    """The remedy; may be empty."""
 
 
 # ---------------------------------------------------------------- machine

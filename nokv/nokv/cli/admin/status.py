@@ -53,7 +53,7 @@ class Seen(NamedTuple):
     trouble: str = ""
     """Why the node is not ready; empty if it is."""
     advice: str = ""
-    """What to do if the node cannot be reached; may be empty."""
+    """The remedy if the node cannot be reached; may be empty."""
     node: int = 0
     """The number that the other nodes know for this address; 0 if they know none."""
 

@@ -71,7 +71,7 @@ SIGNALS: Final = (
     *(signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP),
     *(signal.SIGUSR1, signal.SIGUSR2),
 )
-"""What the command gets if `nokv run` gets it."""
+"""The signals that `nokv run` forwards to the command."""
 
 LEFT_S: Final = 1.0
 """How long processes that the command leaves behind may go on."""

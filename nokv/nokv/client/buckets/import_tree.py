@@ -32,7 +32,7 @@ COMMAND_BYTES: Final = 512 * 1024
 
 _OP_BYTES: Final = 256
 _NAME_BYTES: Final = 64
-"""What an operation, and each name of its path, count towards that."""
+"""The bytes that are counted for an operation, and for each name of its path."""
 
 T = TypeVar("T")
 

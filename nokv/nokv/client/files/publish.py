@@ -94,7 +94,7 @@ BATCH_BYTES: Final = 1024 * 1024
 """Limits of one command that fills a staged tree. Larger ones would delay replication."""
 
 LEVEL_BYTES: Final = BATCH_BYTES // BATCH_LEVELS
-"""What each level of an operation's path counts towards BATCH_BYTES."""
+"""The bytes that each level of an operation's path counts towards BATCH_BYTES."""
 
 MERGE_TRIES: Final = 8
 """Attempts of a merge if the target directory changes meanwhile."""

@@ -62,7 +62,7 @@ REPLY_BYTES = 1024 * 1024
 """A page of nodes ends when it has about this size."""
 
 NODE_BYTES = 1024
-"""What a node counts towards that without its names and lists, so that the work is bounded too."""
+"""The bytes counted for a node besides its names and lists, so that the work is bounded too."""
 
 LISTED_MAX = 512
 """Entries that one `ListNodes` reads."""

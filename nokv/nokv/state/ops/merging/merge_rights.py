@@ -56,7 +56,7 @@ _SET_ID = SET_UID | SET_GID
 
 
 class _Twin(NamedTuple):
-    """What the base or the source has for an inode of the target."""
+    """The inode of the base or the source that corresponds to one of the target."""
 
     region: int
     ino: int
