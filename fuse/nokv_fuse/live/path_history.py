@@ -44,8 +44,11 @@ class PathHistory:
         self._has_hard_links = self._links > 1
         self._may_have_lost_link = False
         """Whether any directory was replaced while the file had hard links."""
-        self._has_gap = False
-        """Whether a part of the feed was skipped or has expired."""
+        self._gap_end = 0
+        """The last version of the feed that was skipped or has expired; 0 without a gap."""
+        self._may_have_lost_unseen_link = False
+        """Whether any directory was replaced after the file lost its path, and a gap before that
+        may hide a new hard link."""
         self._is_overwritten = False
         """Whether another inode has taken the file's name."""
 
@@ -66,11 +69,13 @@ class PathHistory:
     @property
     def may_be_replaced_elsewhere(self) -> bool:
         """Whether a replaced directory may have had the file under a path that is not followed."""
+        if self._may_have_lost_unseen_link:
+            return True
         if self._links <= 0:
             return False
         if self._has_hard_links:
-            return self._may_have_lost_link or self._has_gap
-        return self._has_gap and not (self._ends or self._is_overwritten)
+            return self._may_have_lost_link or self._gap_end > 0
+        return self._gap_end > 0 and not (self._ends or self._is_overwritten)
 
     async def read(self, requests: Requests, version: int) -> None:
         """Follow the events from a version on, as far as VERSIONS and the feed's age allow."""
@@ -81,18 +86,20 @@ class PathHistory:
             try:
                 present, reply = await query_version(core, options, ReadEvents(cursor))
             except CursorTooOld as error:
-                cursor, self._has_gap = error.oldest, True
+                cursor = self._gap_end = error.oldest
                 continue
             page = expect(reply, EventsReply)
             for event in page.events:
                 self._apply(event)
             cursor, end = page.cursor, end or present
             if version + VERSIONS < cursor < end - VERSIONS:
-                cursor, self._has_gap = end - VERSIONS, True
+                cursor = self._gap_end = end - VERSIONS
 
     def _apply(self, event: Event) -> None:
         inode, above = (event.inode_view, event.inode), [*places(event.view, event.chain)]
         target = [*places(event.view, event.to_chain)] or above
+        if event.kind in _REPLACING and (self._ends or self._is_overwritten):
+            self._may_have_lost_unseen_link |= self._gap_end > self._counted_version
         if inode == self._file:
             self._count_links(event)
         elif target and self._may_be_at(self._file, target[0], event.to_name or event.name):

@@ -382,6 +382,8 @@ async def remove_file_and_publish(fs: AsyncClient, path: str) -> None:
         "open link unlink-here",
         "open link overwrite-here",
         "open link unlink trim",
+        "open link trim unlink",
+        "open link trim overwrite",
         "open rename trim",
         "open trash-and-restore",
     ],
@@ -435,7 +437,7 @@ def test_no_way_to_move_a_file_hides_a_replacement(steps: str, end, make: Change
                     cluster.internal(TrimEvents(cluster.machine.version + 1, 100))
         await write(fs, handle, 3, b"two")
         await end(other, "/a/run/new")
-        is_unknown = "trim" in steps and end is remove_directory
+        is_unknown = steps.endswith("trim") and end is remove_directory
         is_removed = end in {remove_directory, remove_file_and_publish} and not is_unknown
         with nullcontext() if is_removed else pytest.raises(Stale):
             await close(fs, handle)
