@@ -283,7 +283,8 @@ def test_a_restore_revokes_all_tokens(
     there = "--config", restored.config
     with LocalCluster.start(1) as cluster:
         secret = asyncio.run(back_up(cluster))
-        nokv("backup", "restore", f"file:{tmp_path / 'b'}", *there, "--silence", "1s")
+        done = nokv("backup", "restore", f"file:{tmp_path / 'b'}", *there, "--silence", "1s")
+        assert "[auth]" in done.err
         monkeypatch.setenv("NOKV_CLUSTER", restored.address)
         try:
             restored.start()

@@ -76,6 +76,7 @@ from nokv.state.machine import StateMachine
 from nokv.state.ops.backup import backups_of, origin_of
 from nokv.state.ops.encryption import decode_kms_key
 from nokv.state.ops.maintenance import STEP_MAX
+from nokv.state.ops.tokens import tokens_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
@@ -115,6 +116,8 @@ class Restored(msgspec.Struct, frozen=True):
     missing: tuple[Missing, ...]
     silence_ns: int
     """How long the cluster waits before it serves."""
+    had_tokens: bool
+    """The original cluster had access tokens, so it probably restricted its clients."""
 
 
 async def mark(
@@ -207,7 +210,7 @@ async def restore(
         lineage: tuple[tuple[str, str], ...] = ()
         trees: frozenset[int] = frozenset()
         missing: list[Missing] = []
-        files = 0
+        files, had_tokens = 0, False
         for image in head.images:
             made = _made(data_dir, image.shard)
             kv = LmdbKV(made)
@@ -215,7 +218,7 @@ async def restore(
                 if image.shard:
                     _end_nameless(kv, trees)
                 else:
-                    lineage = _lineage(kv)
+                    lineage, had_tokens = _lineage(kv), any(tokens_of(kv))
                     _encrypt(kv, head, store, kms_key)
                     await check_allowed(store, head, held=held)
                     trees = _lead_here(kv, identity.cluster.members[0])
@@ -242,7 +245,7 @@ async def restore(
         _rename(data_dir / RESTORING_FILE, data_dir / IDENTITY_FILE)
     finally:
         os.close(locked)
-    return Restored(identity, head.version, files, tuple(missing), silence_ns)
+    return Restored(identity, head.version, files, tuple(missing), silence_ns, had_tokens)
 
 
 def _cut_short(data_dir: Path) -> NodeFile | None:

@@ -468,4 +468,9 @@ async def _restore(options: argparse.Namespace) -> int:
             print(f"its file contents are in {output.shown(stored.bucket)}: keep this directory")
         print("it deletes no objects until you run: nokv volume adopt")
         _note_sources(sources)
+    if made.had_tokens and not (config.tls.enabled or config.auth.required):
+        text = (
+            "the original had access tokens, but this node gives all rights to clients without one"
+        )
+        output.warn(text, "use TLS; or at least set [auth] required = true before you start it")
     return EXIT_FAILED if made.missing else 0
