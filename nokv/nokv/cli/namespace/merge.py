@@ -33,7 +33,7 @@ _STILL_MERGED: Final = (
 )
 
 _CURE: Final = (
-    "merge lines with --text, choose a side with --ours PATTERN (the target) or --theirs PATTERN,"
+    "choose a side with --ours PATTERN (the target) or --theirs PATTERN,"
     " or leave paths out with --ignore PATTERN"
 )
 
@@ -145,7 +145,8 @@ async def perform(
         else:
             for conflict in error.conflicts:
                 say(_conflict_line(conflict))
-        error.hint = error.own_hint or cure
+        by_lines = "merge lines with --text, " if cure == _CURE and not options.text else ""
+        error.hint = error.own_hint or by_lines + cure
         if cure == _CURE and any(".git" in one.path.split("/") for one in error.conflicts):
             error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)
