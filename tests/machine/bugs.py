@@ -138,8 +138,8 @@ def silent_tombstone(original: Any, self: Any, command: Any) -> Any:
 
 
 @plant("dedupe", "a failed command gives its version back", (machine.StateMachine, "_roll_back"))
-def version_given_back(original: Any, self: Any, saved: Counters, error: Any) -> Any:
-    result = original(self, saved, error)
+def version_given_back(original: Any, self: Any, saved: Counters) -> Any:
+    result = original(self, saved)
     self._counters.version = self._txn.version = saved.version - 1
     return result
 
@@ -278,7 +278,7 @@ def reclaims_too_much(original: Any, ctx: Any, start: bytes, bucket: bytes, *res
 
 @plant("history", "the collector does not look at pins", (collect_objects, "is_safe"))
 def pins_hold_nothing(original: Any, drop: Any, guards: Any, grace_ns: int) -> Any:
-    return original(drop, msgspec.structs.replace(guards, pins={}), grace_ns)
+    return original(drop, msgspec.structs.replace(guards, pins=lambda _: ()), grace_ns)
 
 
 @plant("history", "the collector does not look at floors", (collect_objects, "is_safe"))

@@ -147,7 +147,8 @@ def test_planted_bug(name: str) -> None:
     play(NamespaceMachine.make_world, text)
     with BUGS[name].planted(), pytest.raises(Exception) as found:  # noqa: PT011  found is found
         play(NamespaceMachine.make_world, text)
-    assert "Internal @" not in str(found.value), "the bug itself fails: it no longer fits the code"
+    is_broken = "Internal @" in str(found.value) or found.errisinstance((TypeError, AttributeError))
+    assert not is_broken, f"the bug itself fails, because it does not fit the code: {found.value}"
 
 
 def test_a_planted_bug_is_searched_for_and_told_in_few_actions() -> None:

@@ -13,7 +13,7 @@ from tests.machine.stateful import drive
 from tests.machine.world import World
 
 CHECKS = {
-    "tail_comes_back": World.check_publishes,
+    "patch_cuts": World.check_publishes,
     "deletions_are_final": World.check_snapshots,
     "pins_hold_nothing": World.check_collection,
     "sweeps_the_living": World.check_orphans,
