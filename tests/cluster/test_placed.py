@@ -374,7 +374,7 @@ def test_warm_reaches_a_placed_directory(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nokv.objects.cache.disk.SLOW_S", 30)  # a busy machine is no slow disk
-    monkeypatch.setattr("nokv.objects.cache.disk_files.FREE_SHARE", 10_000)
+    monkeypatch.setattr("nokv.objects.cache.files_eviction.FREE_SHARE", 10_000)
 
     async def work() -> None:
         async with connect(cluster.addresses, cache_dir=tmp_path) as fs:

@@ -17,7 +17,7 @@ from nokv.cli.paths import READ, add_path
 if TYPE_CHECKING:
     from nokv.client.reads import ReadHandle
     from nokv.errors import NokvError
-    from nokv.objects.cache.disk_files import CacheFolder
+    from nokv.objects.cache.files_eviction import CacheFolder
 
 
 def add_warm(parser: argparse.ArgumentParser) -> None:
@@ -64,7 +64,7 @@ def add_cache(parser: argparse.ArgumentParser) -> None:
 
 def _folder(options: argparse.Namespace) -> CacheFolder:
     from nokv.objects.cache.disk import find_cache, no_cache
-    from nokv.objects.cache.disk_files import CacheFolder
+    from nokv.objects.cache.files_eviction import CacheFolder
 
     settings = find_cache(options.cache_dir, options.cache_size)
     if not settings.directory:

@@ -10,14 +10,14 @@ import pytest
 from tests.unit.cli.conftest import Done
 
 from nokv.errors import ConfigError, NokvError
-from nokv.objects.cache import disk, disk_files
+from nokv.objects.cache import disk, files_eviction
 
 
 def test_warm_status_and_clear(
     nokv: Callable[..., Done], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk, "SLOW_S", 30)
-    monkeypatch.setattr(disk_files, "FREE_SHARE", 10_000)
+    monkeypatch.setattr(files_eviction, "FREE_SHARE", 10_000)
     (tmp_path / "f").write_text("0123456789abcdef" * 1024)
     for action in ("status", "clear"):
         assert nokv("cache", action, "--cache-dir", tmp_path / "c").code == 0

@@ -16,7 +16,7 @@ from nokv.client.files.read import fetch_map
 from nokv.client.paths import AnyPath
 from nokv.errors import NokvError, NotFound, ObjectMissing, ObjectUnreadable, PermissionDenied
 from nokv.objects.cache.disk import no_cache
-from nokv.objects.cache.disk_files import on_disk
+from nokv.objects.cache.files_eviction import on_disk
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Chunks, Fetch, plan_read
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX

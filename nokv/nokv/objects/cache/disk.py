@@ -19,7 +19,7 @@ from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
 from nokv.errors import ConfigError, NokvError, ObjectCorrupt
-from nokv.objects.cache.disk_files import PAGE_BYTES, CacheFolder, on_disk
+from nokv.objects.cache.files_eviction import PAGE_BYTES, CacheFolder, on_disk
 from nokv.objects.interface import OBJECT_BYTES_MAX, Data
 from nokv.types import units
 

@@ -15,7 +15,7 @@ from tests.unit.client.loopback import Cluster, cluster, served
 import nokv
 from nokv.errors import ConfigError, NokvError, NoSpace, NotFound, ObjectMissing
 from nokv.fsspec import NokvFileSystem
-from nokv.objects.cache import disk, disk_files
+from nokv.objects.cache import disk, files_eviction
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.values import Caller
 
@@ -28,7 +28,7 @@ def _cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NOKV_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setattr(disk, "SLOW_S", 30)  # a busy machine is no slow disk
     monkeypatch.setattr(disk, "CLOSE_S", 30)
-    monkeypatch.setattr(disk_files, "FREE_SHARE", 10_000)
+    monkeypatch.setattr(files_eviction, "FREE_SHARE", 10_000)
 
 
 def with_files(test: Callable[[Cluster], Awaitable[None]]) -> Callable[[], None]:

@@ -27,9 +27,9 @@ from tests.unit.objects.bodies import VOLUME
 from tests.unit.objects.faults import FaultyStore
 
 from nokv.errors import ConfigError, DeadlineExceeded, NoSpace
-from nokv.objects.cache import disk, disk_files
+from nokv.objects.cache import disk, files_eviction
 from nokv.objects.cache.disk import CacheSettings, DiskCache, find_cache
-from nokv.objects.cache.disk_files import KEEP_S, CacheFolder
+from nokv.objects.cache.files_eviction import KEEP_S, CacheFolder
 from nokv.objects.layout import sums_of
 from nokv.objects.stores.memory import MemoryStore
 from nokv.objects.transfer.read import Fetch, PackedBody, Reader
@@ -189,7 +189,7 @@ async def cut_and_deleted_files_come_back(w: World) -> None:
 
 @case
 async def a_scan_evicts_nothing(w: World) -> None:
-    w.patch.setattr(disk_files, "SCAN_S", 0)
+    w.patch.setattr(files_eviction, "SCAN_S", 0)
     every = await w.add(8)
     assert [await w.epoch(every, 4), await w.epoch(every), await w.epoch(every)] == [8, 4, 4]
     assert w.units() == 4
@@ -201,7 +201,7 @@ async def unused_objects_make_room(w: World) -> None:
     w.age()
     new = await w.add(2)
     assert [await w.epoch(new), await w.epoch(new)] == [2, 2]  # it was searched just now
-    w.patch.setattr(disk_files, "SCAN_S", 0)
+    w.patch.setattr(files_eviction, "SCAN_S", 0)
     async with w.client() as reader:
         assert await w.read(reader, range(2)) == 0
     assert [await w.epoch(new), await w.epoch(new), await w.epoch(range(2))] == [2, 0, 0]
@@ -400,7 +400,7 @@ async def writers_take_turns(w: World) -> None:
 @case
 async def warming_gives_up_on_a_lock_that_is_never_released(w: World) -> None:
     await w.add(1)
-    w.patch.setattr("nokv.objects.cache.disk_files.LOCK_S", 0.01)
+    w.patch.setattr("nokv.objects.cache.files_eviction.LOCK_S", 0.01)
     async with w.client() as reader:
         fetch = Fetch(w.objects[0][0], 0, 1)
         await cache_of(reader).settle(30)
@@ -459,7 +459,7 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "unused objects leave": (CacheFolder, "_make_room", "time.time() - KEEP_S", "0"),
     "rare scans": (CacheFolder, "_make_room", "< SCAN_S", "< 0"),
     "oldest first": (CacheFolder, "_make_room", "sorted(entries)", "sorted(entries)[::-1]"),
-    "hits count as use": (disk_files, "_is_touch_due", "> TOUCH_S", "< 0"),
+    "hits count as use": (files_eviction, "_is_touch_due", "> TOUCH_S", "< 0"),
     "warming counts as use": (CacheFolder, "read", "touch or", ""),
     "warming evicts": (Reader, "warm", "run, before_s", "run, None"),
     "shrinking": (CacheFolder, "_locked", "self._make_room(usage, 0, None)", "pass"),
@@ -468,10 +468,10 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "own files only": (CacheFolder, "_scan", "_ENTRY.fullmatch(one.name)", "one.name != ROOM"),
     "new folder": (CacheFolder, "_enter", "not os.path.lexists(self.path)", "not self._is_trusted"),
     "no links": (CacheFolder, "_enter", "| os.O_NOFOLLOW", ""),
-    "owner": (disk_files, "_flaw", "folder.st_uid != os.geteuid()", "False"),
-    "mode": (disk_files, "_flaw", "0o077", "0"),
+    "owner": (files_eviction, "_flaw", "folder.st_uid != os.geteuid()", "False"),
+    "mode": (files_eviction, "_flaw", "0o077", "0"),
     "volume": (
-        disk_files.CacheFolder,
+        files_eviction.CacheFolder,
         "_entry",
         "name.removeprefix(BLOCKS_PREFIX)",
         f"('{VOLUME}' + name[39:])",
