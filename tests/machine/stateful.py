@@ -9,14 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
+from unittest.mock import patch
 
-from hypothesis import Phase, note, settings, stateful
+from hypothesis import Phase, settings, stateful
 from hypothesis import strategies as st
 from tests.machine.rules import NamespaceMachine, Rule
-from tests.machine.shrinking import program
+from tests.machine.shrinking import Shrinker, program
+from tests.machine.world import Action
 
 STEPS = 25
 """More would exceed the number of choices that Hypothesis allows for one example."""
+SHRINKING_S = 60
+"""After that, `Shrinker` removes the remaining commands that do not matter, which is faster."""
 
 
 class _Choices:
@@ -34,6 +38,8 @@ class Driver(stateful.RuleBasedStateMachine):
     """One example. `drive` adds the rules."""
 
     machine: type[NamespaceMachine]
+    failed: list[Action] | None = None
+    """The actions of the last example that failed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -85,7 +91,7 @@ class Driver(stateful.RuleBasedStateMachine):
         finally:
             self.world.close()
             if self.world.failed:
-                note(program(self.world.actions))
+                type(self).failed = self.world.actions
 
 
 def _adopt(name: str, run: Rule):
@@ -107,4 +113,10 @@ def drive(machine: type[NamespaceMachine], **options) -> None:
         report_multiple_bugs=False,
         **options,
     )
-    stateful.run_state_machine_as_test(driver, settings=chosen)
+    try:
+        with patch("hypothesis.internal.conjecture.engine.MAX_SHRINKING_SECONDS", SHRINKING_S):
+            stateful.run_state_machine_as_test(driver, settings=chosen)
+    except Exception as error:
+        if driver.failed:
+            error.add_note(program(Shrinker(machine.make_world, error).shrink(driver.failed)))
+        raise
