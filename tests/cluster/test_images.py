@@ -118,6 +118,7 @@ def caught_up(cluster: LocalCluster, node: int, index: int) -> bool:
     return applied(cluster, node) >= index and cluster.is_ready(node)
 
 
+@pytest.mark.long
 def test_a_node_that_was_away_too_long_catches_up_under_load(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with connect(cluster.addresses) as fs:

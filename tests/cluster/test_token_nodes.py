@@ -170,6 +170,7 @@ def test_a_node_that_is_cut_off_stops_serving_and_its_clients_go_on(cluster: Loc
     cluster.wait_ready()
 
 
+@pytest.mark.long
 def test_a_shard_is_removed_with_the_private_workspaces_on_it(cluster: LocalCluster) -> None:
     async def test() -> None:
         async with client(cluster) as fs:

@@ -105,6 +105,7 @@ def test_imported_files_are_ordinary_files(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_a_file_of_several_chunks(cluster, bucket):
     data = random.Random(2).randbytes(1 << 20) * 65 + bytes(BLOCK_BYTES) + b"end"
     bucket.change({"large": data})
