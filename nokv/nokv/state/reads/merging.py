@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from stat import S_ISREG
 from typing import Any
 
 from msgspec.structs import replace
@@ -18,7 +17,7 @@ from nokv.errors import (
 )
 from nokv.state.arguments import check_at
 from nokv.state.bodies.packs import with_sums
-from nokv.state.context import is_directory, load_usage
+from nokv.state.context import is_directory, is_regular, load_usage
 from nokv.state.ops.delegations.write_back import lacks_changes
 from nokv.state.reads.diff import SKIPS
 from nokv.state.reads.diff_side import Look, Side
@@ -311,7 +310,7 @@ def _chunks(
     check_at(at)
     side = Side(shard, as_owner(caller), at, version, may_be_closed=True)
     inode = side.inode(side.root)
-    if inode is None or not version or not S_ISREG(inode.mode):
+    if inode is None or not version or not is_regular(inode):
         message = "not a regular file in a pinned version"
         raise InvalidArgument(message)
     start, stop = (keys.chunk(side.view, side.root, inode.body, n) for n in (first, CHUNKS_MAX))
