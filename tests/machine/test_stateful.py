@@ -20,6 +20,8 @@ CHECKS = {
     "links_are_free": World.compare,
 }
 """A planted bug -> the check that must notice it."""
+COMMANDS_MAX = 30
+"""In a shrunk program."""
 
 
 def test_model_and_state_machine_agree():
@@ -59,3 +61,4 @@ def test_hypothesis_finds_and_shrinks_a_planted_bug(name):
         with pytest.raises(Noticed):
             play(lambda: checked_world(CHECKS[name]), program)
     play(lambda: checked_world(CHECKS[name]), program)
+    assert program.count("Command(") <= COMMANDS_MAX
