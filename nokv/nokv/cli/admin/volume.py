@@ -39,8 +39,7 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     set_for_operators(adopt, _adopt)
     add_gone(
         adopt,
-        "the original, or another cluster that shares the bucket, once it no longer exists; may be "
-        "repeated",
+        "the original, or another cluster that shares the bucket, once it is gone; may be repeated",
     )
     add_flag(
         adopt, "--abandon",
