@@ -20,6 +20,8 @@ BUILD_LOCK := requirements/build.lock
 RUNTIME_LOCK := requirements/server.lock
 LOCK := requirements/dev.lock
 FUSE_LOCK := requirements/fuse.lock
+LIBRARIES_LOCK := requirements/libraries.lock
+LOWEST_LOCK := requirements/lowest.lock
 SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
 PROJECT := $(VENV)/.project
@@ -78,6 +80,7 @@ $(FUSE): $(FUSE_LOCK) | $(STAMP)
 
 # Each test belongs to one target, by its markers: see tests/targets.py.
 PARALLEL = -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+QUICK := -q -m "not (cluster or s3 or long or seeds or hypothesis)" tests/unit
 
 # Run mypy beside pytest with the arguments $(1), and print its result last. The first pytest only
 # compiles the tests, which each worker would do otherwise.
@@ -94,7 +97,7 @@ endef
 ## make check        lint, types and the unit tests, except for random searches and those with servers
 .PHONY: check
 check: lint
-	$(call types_beside_tests,-q -m "not (cluster or s3 or long or seeds or hypothesis)" tests/unit)
+	$(call types_beside_tests,$(QUICK))
 
 ## make test         lint, types and tests of every kind; it lists what it skips or leaves to others
 .PHONY: test
@@ -131,6 +134,56 @@ test-images: venv
 .PHONY: test-kubernetes
 test-kubernetes: venv
 	@$(BIN)/python -m pytest --target test-kubernetes tests/kubernetes -x -v -rP --durations 0
+
+# Create a further environment in the folder of the target, with the Python $(1) and the locks $(2).
+# It shares the programs of nokv.testing.programs with the first one.
+UV_INSTALL = $(BIN)/uv pip install --quiet --python $(@D) --no-build-isolation
+define environment
+	@echo "== installing $(2) in $(@D)"
+	@python="$(1)" && $(BIN)/uv venv --quiet --allow-existing --python "$$python" $(@D)
+	@mkdir -p $(VENV)/programs && ln -sfn ../programs $(@D)/programs
+	@$(UV_INSTALL) --require-hashes -r $(BUILD_LOCK)
+	@$(UV_INSTALL) --require-hashes --exact $(addprefix -r ,$(2))
+	@$(UV_INSTALL) --no-deps -e .
+	@touch $@
+endef
+
+$(VENV)/libraries/.installed: $(LOCK) $(LIBRARIES_LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$(BIN)/python,$(LOCK) $(LIBRARIES_LOCK))
+
+## make test-libraries  the tests with torch, pandas and other libraries, which it installs; as root
+.PHONY: test-libraries
+test-libraries: $(VENV)/libraries/.installed
+	@$(<D)/bin/python -m pytest --target test-libraries --durations 10 tests/libraries $(ARGS)
+
+# `lowest` is Python 3.11 with the lowest versions that pyproject.toml allows.
+PYTHONS ?= 3.12 3.13 3.14 lowest
+SMOKE := tests/cluster/test_kills.py::test_kill_the_leader \
+	tests/cluster/test_tls.py::test_the_command_line_speaks_tls \
+	tests/cluster/test_libraries.py tests/posix/test_modes.py
+
+$(VENV)/python-%/.installed: $(LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$$($(BIN)/python -m nokv.testing.programs python-$*),$(LOCK))
+
+$(VENV)/python-lowest/.installed: $(LOWEST_LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$$($(BIN)/python -m nokv.testing.programs python-3.11),$(LOWEST_LOCK))
+
+## make test-pythons  quick unit tests, a cluster and mounts on each of PYTHONS="3.12 3.13 3.14 lowest"
+.PHONY: test-pythons
+test-pythons: $(PYTHONS:%=$(VENV)/python-%/.installed)
+	@failed=; for folder in $(^D); do \
+		echo "== $$folder"; \
+		$$folder/bin/python -m pytest $(PARALLEL) --target test $(QUICK) || failed="$$failed $$folder"; \
+		$$folder/bin/python -m pytest -q -k "not pyfuse3" $(SMOKE) || failed="$$failed $$folder"; \
+	done; \
+	if [ -n "$$failed" ]; then echo "failed:$$failed"; exit 1; fi
+
+## make test-kernels  each mode of the mount on Debian's Linux 6.1, in QEMU
+.PHONY: test-kernels
+test-kernels: venv
+	@sh deploy/system-packages.sh qemu >/dev/null
+	@sh tests/kernels/boot.sh $(BIN)/python -m pytest --target test-kernels -v --timeout 1200 \
+		tests/posix/test_modes.py $(ARGS)
 
 # The servers that `make test-stores` starts, one after the other.
 SERVERS ?= minio minio-2024 seaweedfs garage ceph
@@ -245,13 +298,17 @@ dist: $(STAMP)
 	@"$$($(BIN)/python -m nokv.testing.programs helm)" package deploy/helm --destination "$(DIST)"
 	@ls "$(DIST)"
 
+DEV_EXTRAS := --extra agent --extra campaign --extra csi --extra dev
+
 ## make lock         resolve the lock again from pyproject.toml (UPGRADE=1 takes newer versions)
 .PHONY: lock
 lock: venv
-	@$(UV_COMPILE) --extra agent --extra campaign --extra csi --extra dev --output-file $(LOCK) pyproject.toml
+	@$(UV_COMPILE) $(DEV_EXTRAS) --output-file $(LOCK) pyproject.toml
+	@$(UV_COMPILE) $(DEV_EXTRAS) --resolution lowest-direct --output-file $(LOWEST_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra server --output-file $(RUNTIME_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
+	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(LIBRARIES_LOCK) requirements/libraries.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.

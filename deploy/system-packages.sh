@@ -7,6 +7,7 @@
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
 #   system-packages.sh promtool  that Python, and promtool, which tests the alerts
+#   system-packages.sh qemu      that Python, QEMU, and the keys that sign Debian's kernel
 #
 # As root on Debian or Ubuntu, what is missing is installed with apt-get. Elsewhere it is named; only
 # missing strace, Docker, promtool and programs for tests other than stress-ng are no error.
@@ -69,6 +70,16 @@ if [ "${1:-build}" = programs ]; then
     [ -e /usr/include/sys/acl.h ] || set -- "$@" libacl1-dev
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing for the POSIX suites (Debian, Ubuntu: apt install $*)" >&2
+        exit 1
+    fi
+fi
+
+if [ "${1:-build}" = qemu ]; then
+    set --
+    command -v qemu-system-x86_64 >/dev/null || set -- qemu-system-x86
+    [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || set -- "$@" debian-archive-keyring
+    if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
+        echo "Missing for the tests on another kernel (Debian, Ubuntu: apt install $*)" >&2
         exit 1
     fi
 fi

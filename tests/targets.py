@@ -6,11 +6,14 @@ A test's markers choose exactly one target. All targets collect all of `tests`, 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Generator
 from typing import Any
 
 import pytest
 
 MARKERS = {
+    "libraries": "test-libraries",
+    "kernels": "test-kernels",
     "planted": "bugs",
     "stock": "bugs",
     "images": "test-images",
@@ -26,6 +29,9 @@ With `keep=N`, N evenly spaced cases of the test remain, the first one among the
 """
 
 TARGETS = ("test", *dict.fromkeys(MARKERS.values()))
+
+NO_SKIPS = {"test-libraries", "test-kernels"}
+"""These targets install what their tests need, so a skip is a failure."""
 
 
 def target_of(item: pytest.Item, case: int, cases: int) -> str:
@@ -62,6 +68,16 @@ class Targets:
         config.hook.pytest_deselected(items=others)
         self.left = dict(Counter(targets[item] for item in others))
         getattr(config, "workeroutput", {})["left"] = self.left
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(self) -> Generator[None, Any, Any]:
+        report = yield
+        if report.skipped and NO_SKIPS.issuperset(self.chosen) and not hasattr(report, "wasxfail"):
+            report.outcome = "failed"
+            report.longrepr = f"This target allows no skips. {report.longrepr[2]}"
+        return report
+
+    pytest_make_collect_report = pytest_runtest_makereport  # a whole file can be skipped too
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:

@@ -37,7 +37,16 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, test-mount, test-csi, test-images, test-stores, bugs]
+        target:
+          - test-long
+          - test-mount
+          - test-csi
+          - test-images
+          - test-stores
+          - test-libraries
+          - test-pythons
+          - test-kernels
+          - bugs
     steps:
       - uses: actions/checkout@v6
         with:

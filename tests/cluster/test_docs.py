@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import asyncio
 import codeop
-import importlib.util
 import inspect
 import json
 import os
@@ -117,14 +116,6 @@ def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
 
 def test_the_guide_to_the_sdk(nokv_cluster: LocalCluster) -> None:
     run_python((ROOT / "docs/guides/sdk.md").read_text(encoding="utf-8"), nokv_cluster)
-
-
-def test_the_page_about_libraries(nokv_cluster: LocalCluster) -> None:
-    text = (ROOT / "docs/guides/fsspec.md").read_text(encoding="utf-8")
-    if not all(map(importlib.util.find_spec, ("pandas", "pyarrow"))):
-        first, _, text = text.partition("\nLibraries that take no URL")
-        assert PYTHON.findall(first)
-    run_python(text, nokv_cluster)
 
 
 def test_the_metrics_that_operators_watch(nokv_cluster: LocalCluster) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -87,17 +86,6 @@ def test_programs(mounted: Namespace, name: str) -> None:
     if name in {"rsync", "sqlite"} and shutil.which(name.replace("sqlite", "sqlite3")) is None:
         pytest.skip(f"{name} is not installed")
     mounted.shell(SCRIPTS[name], timeout_s=120)
-
-
-@pytest.mark.skipif(find_spec("torch") is None, reason="torch is not installed")
-def test_a_checkpoint_of_torch(mounted: Namespace) -> None:
-    script = f"""{PYTHON} - <<'END'
-import os, torch
-path, weights = os.environ["M"] + "/checkpoint.pt", torch.arange(3_000_000)
-torch.save({{"weights": weights}}, path)
-assert all(torch.load(path, mmap=mapped)["weights"].equal(weights) for mapped in (False, True))
-END"""
-    mounted.shell(script, timeout_s=120)
 
 
 @pytest.mark.mount

@@ -97,7 +97,8 @@ def test_every_make_target_exists() -> None:
 def test_the_workflow_runs_every_target_of_tests() -> None:
     jobs = yaml.safe_load(read(".github/workflows/tests.yml"))["jobs"]
     nightly = jobs["nightly"]["strategy"]["matrix"]["target"]
-    assert {"test", *nightly} == {*TARGETS, "test-stores"} - {"test-kubernetes"}  # needs a cluster
+    every = {*TARGETS, "test-stores", "test-pythons"}
+    assert {"test", *nightly} == every - {"test-kubernetes"}  # needs a cluster
     selected = set(re.findall(r"--target ([a-z-]+)", read("Makefile")))
     assert selected | {"bugs"} == set(TARGETS)  # tests/bugs.py selects its own
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import math
 import time
@@ -366,21 +365,6 @@ def test_headers_of_tensors() -> None:
         "tensors": 900,
         "parameters": 5400,
         "dtype": "F32",
-    }
-
-
-def test_parquet_has_its_outermost_columns_and_no_descriptions_by_libraries() -> None:
-    pyarrow = pytest.importorskip("pyarrow")
-    parquet = pytest.importorskip("pyarrow.parquet")
-    nested = {"loss": [0.5] * 9, "val.loss": [{"a": {"b": 1}}] * 9, "tags": [["x", "y"]] * 9}
-    table = pyarrow.table(nested, metadata={"run": "7", "pandas": '{"columns": []}'})
-    file = io.BytesIO()
-    parquet.write_table(table, file, row_group_size=3, write_statistics=False)
-    assert fields("parquet", file.getvalue()) == {
-        "run": "7",
-        "rows": 9,
-        "columns": "loss,val.loss,tags",
-        "row_groups": 3,
     }
 
 

@@ -1,4 +1,3 @@
-# needs: pyarrow zarr
 """Parquet and Arrow files through mappings, and a chunked array."""
 
 import numpy as np
