@@ -30,15 +30,29 @@ jobs:
           name: campaign
           path: nokv-campaigns
 
-  nightly:
+  plan:
     if: github.event_name != 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    outputs:
+      runs: ${{ steps.matrix.outputs.runs }}
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install '.[campaign]'
+      - id: matrix
+        run: echo "runs=$(nokv-campaign matrix)" >> "$GITHUB_OUTPUT"
+
+  nightly:
+    needs: plan
     runs-on: ubuntu-latest
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        workload: [registers, publish, bank, snapshots, collector, locks, appends, opens, write-back]
-        nemesis: ["kill,partition", "pause,one-way,store-errors", "restart,slow,store-outage"]
+        include: ${{ fromJSON(needs.plan.outputs.runs) }}
     env:
       SECONDS_OF_FAULTS: 3600
     steps:

@@ -24,6 +24,7 @@ NAMESPACES = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", 
 START_S = 60.0
 SCRIPT = """
 ip link set lo up
+mount --make-rshared /  # as systemd does, but only with the containers of this engine
 roots="--data-root $0/data --exec-root $0/exec"
 exec dockerd --host "unix://$0/socket" --pidfile "$0/pid" $roots --cgroup-parent /
 """

@@ -18,6 +18,7 @@ from tests.containers.engine import Engine, engine, missing
 
 from nokv.testing.programs import ProgramUnavailable, add_to_path
 from nokv_campaign import containers, runs
+from nokv_campaign.nemeses import NEMESES
 from nokv_campaign.runs import Options, Outcome
 
 ROOT = Path(__file__).parents[2]
@@ -79,6 +80,19 @@ def test_a_cluster_in_containers_is_harmed(docker: Engine, tmp_path: Path) -> No
     assert process.returncode == 0, told
     (run,) = runs.all_runs(tmp_path)
     assert {fault.name for fault in run.faults} == {"kill", "partition"}
+    assert not left(docker)
+
+
+@pytest.mark.images
+@pytest.mark.timeout(1800)
+def test_every_nemesis_acts_in_containers(docker: Engine, tmp_path: Path) -> None:
+    harm = ["--workload", "appends", "--nemesis", "all", "--time", "90", "--seed", f"{SEED}"]
+    with campaign(docker, tmp_path, *harm) as process:
+        told, _ = process.communicate()
+    assert process.returncode == 0, told
+    (run,) = runs.all_runs(tmp_path)
+    assert {fault.name for fault in run.faults} == set(NEMESES)
+    assert not run.cluster.exists()
     assert not left(docker)
 
 

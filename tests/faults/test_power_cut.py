@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.powercut.disk import PowerCutDisk, why_unusable
 from tests.unit.server.nodes import Caller1, leader
 
 from nokv.errors import NokvError, Unavailable
@@ -17,6 +16,7 @@ from nokv.types.commands import Create
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.results import Made
 from nokv.types.values import At
+from nokv_campaign.powercut.disk import PowerCutDisk, why_unusable
 
 pytestmark = [
     pytest.mark.fuse,

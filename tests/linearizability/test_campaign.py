@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import yaml
 
 from nokv.errors import ConfigError
 from nokv_campaign import main, runs
@@ -22,6 +23,7 @@ from nokv_campaign.campaign import judge
 from nokv_campaign.nemeses import NEMESES, plan, plan_all
 from nokv_campaign.record import PROCESSES, Recorder
 from nokv_campaign.runs import Fault, Options, Outcome, Run
+from nokv_campaign.workloads import WORKLOADS, watches
 from nokv_campaign.workloads.opens import COUNTERS
 from nokv_campaign.workloads.workload import Finding
 
@@ -38,6 +40,47 @@ def test_equal_seeds_choose_equal_faults() -> None:
         ends = [one.at_s + one.lasts_s for one in own]
         assert all(end < later.at_s for end, later in zip(ends, own[1:], strict=False))
         assert ends[-1] < 300.0
+
+
+def test_the_nightly_workflow_leaves_nothing_out(tmp_path: Path) -> None:
+    workflow = Path(__file__).parents[2] / ".github" / "workflows" / "campaigns.yml"
+    jobs = yaml.safe_load(workflow.read_text())["jobs"]
+    step, output = jobs["plan"]["steps"][-1], tmp_path / "output"
+    environ = {"PATH": str(Path(sys.executable).parent), "GITHUB_OUTPUT": str(output)}
+    subprocess.run(["/bin/sh", "-ec", step["run"]], env=environ, check=True)
+    name, _, value = output.read_text().partition("=")
+    assert f"steps.{step['id']}.outputs.{name}" in jobs["plan"]["outputs"]["runs"]
+    assert "needs.plan.outputs.runs" in jobs["nightly"]["strategy"]["matrix"]["include"]
+    matrix = json.loads(value)
+    assert len(matrix) <= 256, "GitHub runs no larger matrix"
+    assert {(one["workload"], name) for one in matrix for name in one["nemesis"].split(",")} == {
+        (workload, name)
+        for workload, kind in WORKLOADS.items()
+        for name in (*NEMESES, "all")
+        if kind.mounts or not name.startswith("mount-")
+    }
+
+
+@pytest.mark.parametrize(
+    ("reported", "holds"),
+    [("ab", True), ("a", False), ("aab", False), ("ba", False), ("abc", False)],
+)
+def test_a_watch_must_report_exactly_the_changes(
+    tmp_path: Path, reported: str, holds: bool
+) -> None:
+    recorder = Recorder(tmp_path / "history")
+
+    def add(function: str, value: object, key: str, end: str = "ok") -> None:
+        for kind in ("invoke", end):
+            recorder.add(1, kind, function, json.dumps(value), key=key)
+
+    for path in "ab":
+        add("write", "created", path)
+        add("write", [ord(path), path], watches.ACKNOWLEDGED)
+    add("write", "created", "c", "fail")
+    add("read", [0, 200, [[ord(path), path] for path in reported]], watches.BATCHES)
+    recorder.close()
+    assert (watches.Watches.check(recorder.path) == []) == holds
 
 
 def recorded(folder: Path, values: list[tuple[str, str]]) -> Run:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -22,6 +23,7 @@ from tests.unit.client.loopback import served
 import nokv.client.fs
 from nokv.client.files.locks import AsyncLock
 from nokv.client.fs import AsyncClient
+from nokv.client.watch import Watch
 from nokv.errors import ConfigError
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, create
@@ -44,7 +46,7 @@ ON_MOUNTS = 150
 CHANGES = 40
 
 
-def work(name: str, addresses: str, path: Path, steps: int) -> list[Finding]:
+def work(name: str, addresses: str, path: Path, steps: int, secret: str = "") -> list[Finding]:
     """Let a client do so many steps beside the others, and return what the checker finds."""
     recorder = Recorder(path)
     workload = WORKLOADS[name]()
@@ -53,9 +55,9 @@ def work(name: str, addresses: str, path: Path, steps: int) -> list[Finding]:
         for _ in range(steps):
             await workload.step(client)
 
-    asyncio.run(play(workload, addresses, recorder, 7, step))
+    asyncio.run(play(workload, addresses, recorder, 7, step, secret=secret))
     recorder.close()
-    return check(path, name)
+    return workload.check(path)
 
 
 # ---------------------------------------------------------------- planted bugs
@@ -83,11 +85,19 @@ async def wait_for_nothing(*_: object) -> None:
     """Believe that the lock was granted."""
 
 
+async def continue_too_late(
+    self: Watch, *arguments: Any, open_at: Callable[..., Any] = Watch._open_at
+) -> None:
+    self._received += 1
+    await open_at(self, *arguments)
+
+
 BUGS: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "registers": (nokv.client.fs, "_publish_mode", ignore_the_condition),
     "publish": (AsyncClient, "pinned", pin_nothing),
     "bank": (AsyncClient, "rename", link_and_unlink),
     "snapshots": (AsyncClient, "at", read_the_present),
+    "watches": (Watch, "_open_at", continue_too_late),
     "locks": (AsyncLock, "_wait", wait_for_nothing),
 }
 
@@ -251,22 +261,54 @@ def test_clients_and_mounts_end_with_a_killed_campaign(address: str, tmp_path: P
         time.sleep(0.05)
 
 
-SWEEP_TOO_MUCH = """
+IN_NODE = {
+    "collector": """
 import nokv.server.worker.garbage_collector as collector
 
 collector.gaps = lambda ranges, first, end: iter([(first, end - 1)] if first < end else [])
-"""
+""",
+    "merges: last step": """
+from msgspec.structs import replace
+from nokv.state.ops.merging import merge
+
+run = merge.run_steps
+merge.run_steps = lambda ctx, at, op, *more: run(ctx, at, replace(op, steps=op.steps[:-1]), *more)
+""",
+    "tokens: scope": """
+from nokv.state.tree.token_cover import Cover
+
+Cover.may_write = lambda self, view: True
+""",
+    "tokens: revocation": """
+from nokv.server.net import token_auth
+
+token_auth.CONFIRM_S, token_auth.TRUST_S = 300, 600
+""",
+}
+"""The collector forgets which uploads were published; a merge leaves out its last step; a token may
+write wherever it may read; a node confirms its tokens too rarely."""
 
 
-@pytest.mark.planted("campaign", "collector")
-def test_a_bug_of_the_collector_is_found(tmp_path: Path) -> None:
-    """It forgets which uploads were published, and is planted in the node's processes."""
-    (tmp_path / "sitecustomize.py").write_text(SWEEP_TOO_MUCH)
+@pytest.mark.allow_logs("was revoked")
+@pytest.mark.planted("campaign", "bug")
+@pytest.mark.parametrize(
+    ("bug", "steps", "shown"),
+    [
+        ("collector", MORE, "missing"),
+        ("merges: last step", STEPS, "incomplete|wrong bytes|beside"),
+        ("tokens: scope", 1, "forbidden|could"),
+        ("tokens: revocation", 1, "revoked|could"),
+    ],
+)
+def test_a_bug_in_a_node_is_found(bug: str, steps: int, shown: str, tmp_path: Path) -> None:
+    name = bug.partition(":")[0]
+    (tmp_path / "sitecustomize.py").write_text(IN_NODE[bug])
     settings = {"worker.interval_ms": 50, "worker.grace_ms": 500, "worker.sweep_interval_ms": 100}
     member = NodePorts(1, *free_ports(3))
     with LocalCluster(create(tmp_path / "cluster", [member], settings=settings)) as cluster:
         cluster.start_node(1, environ={"PYTHONPATH": str(tmp_path)})
         cluster.wait_ready()
         cluster.wait_upgraded()
-        (found,) = work("collector", cluster.addresses, tmp_path / "broken", MORE)
-    assert "missing" in json.dumps([str(one.result) for one in found.operations]).lower()
+        secret = cluster.folder.token if WORKLOADS[name].needs_secret else ""
+        (found,) = work(name, cluster.addresses, tmp_path / "broken", steps, secret)
+    assert any(re.search(shown, str(one.result).lower()) for one in found.operations)

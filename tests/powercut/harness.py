@@ -16,8 +16,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from tests.powercut.disk import ROOT
 from tests.powercut.workload import expected_digests
+
+ROOT = Path(__file__).parents[2]
 
 STEPS_MAX = 160
 DIGESTS = expected_digests(STEPS_MAX)

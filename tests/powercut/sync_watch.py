@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.powercut.harness import Workload
-from tests.powercut.volume import SECTOR_BYTES, Node, Volume
+
+from nokv_campaign.powercut.volume import SECTOR_BYTES, Node, Volume
 
 _NUMBERS = {
     "x86_64": {"arch": 0xC000003E, "seccomp": 317, "pwrite": 18, "fsync": 74, "fdatasync": 75},

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.powercut.disk import PowerCutDisk, why_unusable
-from tests.powercut.volume import SECTOR_BYTES, Volume
+
+from nokv_campaign.powercut.disk import PowerCutDisk, why_unusable
+from nokv_campaign.powercut.volume import SECTOR_BYTES, Volume
 
 OLD, NEW = b"o" * 4096, b"n" * 4096
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from tests.powercut.disk import PowerCutDisk, why_unusable
 
 from nokv.backup.create import FileSink
 from nokv.errors import DataDirectoryError, ObjectStoreError
 from nokv.objects.stores.local import LocalStore
 from nokv.server.datadir import IDENTITY_FILE, lock, write_durably
+from nokv_campaign.powercut.disk import PowerCutDisk, why_unusable
 from nokv_replication import DiskFailed, GroupConfig, Identity, Skip, StartRefused
 from nokv_replication.storage import skipped_entries
 from nokv_replication.storage.disk import OsDisk

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from tests.powercut.disk import PowerCutDisk, why_unusable
 from tests.powercut.harness import (
     DIGESTS,
     Acknowledged,
@@ -15,6 +14,8 @@ from tests.powercut.harness import (
     first_problem,
     run_steps,
 )
+
+from nokv_campaign.powercut.disk import PowerCutDisk, why_unusable
 
 pytestmark = [
     pytest.mark.fuse,

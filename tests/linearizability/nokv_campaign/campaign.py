@@ -8,24 +8,25 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import nokv
-from nokv.client.fs import AsyncClient
 from nokv.errors import ConfigError, NokvError, NoSpace
 from nokv.testing.evidence import compare_digests
-from nokv_campaign import cluster
+from nokv_campaign import cluster, environments
 from nokv_campaign.clients import DEADLINES_S, PATIENT, Clients, start_mounts, use
 from nokv_campaign.cluster import Cluster
-from nokv_campaign.disks import small_disks
+from nokv_campaign.disks import NEED_DISKS, hide_mounts
 from nokv_campaign.histories import HistoryError
 from nokv_campaign.junit import write_junit
 from nokv_campaign.mounts import check_mounts
-from nokv_campaign.nemeses import NEMESES, Planned, plan_all
+from nokv_campaign.nemeses import GAP_S, NEMESES, Planned, plan_all
 from nokv_campaign.page import write_page
-from nokv_campaign.record import PROCESSES, Client, Recorder
+from nokv_campaign.powercut.disk import why_unusable
+from nokv_campaign.record import PROCESSES, Client, Connect, Recorder
 from nokv_campaign.runs import Fault, Outcome, Run, Verdict
 from nokv_campaign.workloads import WORKLOADS
 from nokv_campaign.workloads.workload import Finding, Unknown, Workload
@@ -33,19 +34,12 @@ from nokv_campaign.workloads.workload import Finding, Unknown, Workload
 T = TypeVar("T")
 
 
-class Connect(Protocol):
-    """Connects a client, like `nokv.connect`."""
-
-    def __call__(
-        self, cluster: str, /, *, config: nokv.ClientConfig
-    ) -> AbstractAsyncContextManager[AsyncClient]:
-        """Return the client for an `async with` block."""
-
-
 COMMAND_S: Final = 5.0
 """After the faults have ended, a majority must take a command within this time."""
 DIGEST_S: Final = 60.0
 """And all nodes must reach one state within this time."""
+ATTEMPTS: Final = 20
+"""Further attempts at a kind of fault that other faults have kept from acting."""
 
 
 def run_campaign(run: Run) -> Verdict:
@@ -53,31 +47,37 @@ def run_campaign(run: Run) -> Verdict:
     options = run.options
     if WORKLOADS[options.workload].mounts:
         check_mounts()
+    on_disks = sorted(NEED_DISKS.intersection(options.nemesis))
+    if on_disks and os.geteuid():
+        message = f"{on_disks[0]} gives each node a file system of its own, which needs root"
+        raise ConfigError(message, hint=f"run nokv-campaign as root, or leave out {on_disks[0]}")
+    if "power" in on_disks and (reason := why_unusable()):
+        raise ConfigError(reason, hint="leave out power")
     with run.running():
+        environments.prepare(run)
         if options.hosts == "containers":
             from nokv_campaign import containers
 
             containers.run_inside(run)
         else:
-            with ExitStack() as stack:
-                if "full-disk" in options.nemesis:
-                    data = [run.cluster / f"node-{n + 1}" / "data" for n in range(options.nodes)]
-                    stack.enter_context(small_disks(data))
-                harm_cluster(run, stack.enter_context(cluster.running(run.cluster, options.nodes)))
+            if on_disks:
+                hide_mounts()
+            with cluster.running(run) as nodes:
+                harm_cluster(run, nodes)
     return judge(run)
 
 
 def harm_cluster(run: Run, nodes: Cluster) -> None:
     """Harm a cluster while clients use it, and save what happened in the folder of the run."""
+    token = nodes.local.folder.token
     if run.options.shards > 1:
-        token = nodes.local.folder.token
         with nokv.connect_sync(nodes.addresses, config=PATIENT, token=token) as fs:
             fs.shards.mkdir(WORKLOADS[run.options.workload].top, fs.shards.add())
     with ExitStack() as stack:
         recorder = Recorder(run.history)
         stack.callback(recorder.close)
         nodes.mounts = start_mounts(run, nodes.addresses, recorder, stack)
-        nodes.clients = Clients(run, nodes.addresses, recorder, nodes.mounts)
+        nodes.clients = Clients(run, nodes.addresses, recorder, nodes.mounts, token)
         stack.callback(nodes.clients.close)
         recovery = asyncio.run(_run(run, nodes, recorder))
     run.save("recovery.json", [*recovery, *_alarms(run)])
@@ -131,6 +131,8 @@ def _was_answered(history: Path) -> bool:
 async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
     options = run.options
     planned = plan_all(options.nemesis, options.nodes, options.time_s, random.Random(options.seed))
+    # With the few default threads of a small machine, the groups would wait for each other.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(NEMESES)))
     faults: list[Fault] = []
     found: list[Finding] = []
 
@@ -160,6 +162,7 @@ async def play(
     seed: int,
     meanwhile: Callable[[Client], Awaitable[T]],
     connect: Connect = nokv.connect,
+    secret: str = "",
 ) -> T:
     """Let clients do their work in this process until `meanwhile` returns, and return its result.
 
@@ -170,9 +173,9 @@ async def play(
         clients = []
         for number, deadline_s in enumerate((60.0, *DEADLINES_S)):
             config = nokv.ClientConfig(deadline_s=deadline_s, agent=f"campaign-{number}")
-            fs = await stack.enter_async_context(connect(addresses, config=config))
+            fs = await stack.enter_async_context(connect(addresses, config=config, token=secret))
             own = random.Random(rng.getrandbits(64))
-            clients.append(Client(f"c{number}", addresses, fs, own, recorder))
+            clients.append(Client(f"c{number}", addresses, fs, own, recorder, connect=connect))
         first, *others = clients
         await workload.begin(first)
         stop = asyncio.Event()
@@ -196,26 +199,43 @@ async def harm(
     note: Callable[[Fault], None],
     found: list[Finding],
 ) -> None:
-    """Let the faults of one group happen, one after the other. None begins after `end_s`."""
-    begun_s = recorder.now_s()
-    for one in planned:
-        await asyncio.sleep(begun_s + one.at_s - recorder.now_s())
-        if recorder.now_s() > end_s:  # On a slow machine, the faults before it took longer.
-            return
-        node = one.node or await asyncio.to_thread(nodes.leader_or, 1)
-        nemesis = NEMESES[one.name](nodes, node)
-        harmed = nemesis.harms.format(nemesis.node)
-        from_s = recorder.now_s()
+    """Let the faults of one group happen, one after the other.
+
+    On a slow machine they take longer than planned. After `end_s`, only those begin whose kind has
+    not acted yet.
+    """
+    missing = {one.name: one for one in planned}
+
+    async def act(one: Planned) -> None:
+        kind, node = NEMESES[one.name], one.node
+        if not node:
+            node = await asyncio.to_thread(nodes.leader_or, nodes.nodes[0])
+        elif "node" in kind.harms:
+            node = nodes.nodes[node - 1]
+        nemesis, from_s = kind(nodes, node), recorder.now_s()
         try:
             await asyncio.to_thread(nemesis.begin)
             await asyncio.sleep(one.lasts_s)
             await asyncio.to_thread(nemesis.end)
         except NokvError as error:  # For example, a node did not start again.
-            found.append(Finding(f"{one.name} of {harmed}: {error}"))
+            found.append(Finding(f"{one.name} of {nemesis.harms.format(nemesis.node)}: {error}"))
         finally:
-            note(Fault(one.name, harmed, round(from_s, 3), round(recorder.now_s(), 3)))
-        # On a slow machine it took longer. The clients have their time until the next one.
-        begun_s = max(begun_s, recorder.now_s() - one.at_s - one.lasts_s)
+            if nemesis.has_acted:
+                missing.pop(one.name, None)
+                times = round(from_s, 3), round(recorder.now_s(), 3)
+                note(Fault(one.name, nemesis.harms.format(nemesis.node), *times, nemesis.effect))
+
+    planned_s = 0.0
+    for one in planned:
+        gap_s, planned_s = one.at_s - planned_s, one.at_s + one.lasts_s
+        if recorder.now_s() + gap_s <= end_s or one.name in missing:
+            await asyncio.sleep(gap_s)
+            await act(one)
+    for one in list(missing.values()) * ATTEMPTS:
+        if one.name in missing:
+            await asyncio.sleep(GAP_S[1])
+            await act(one)
+    found.extend(Finding(f"{name} did not succeed in {ATTEMPTS} attempts.") for name in missing)
 
 
 # ---------------------------------------------------------------- after the faults
@@ -237,7 +257,7 @@ async def _recover(nodes: Cluster, client: Client) -> list[Finding]:
         found.append(Finding(text))
     try:
         async with asyncio.timeout(DIGEST_S):
-            await asyncio.to_thread(nodes.local.wait_ready, None, DIGEST_S)
+            await asyncio.to_thread(nodes.local.wait_ready, nodes.nodes, DIGEST_S)
             leader = await asyncio.to_thread(nodes.local.leader, DIGEST_S)
             addresses = {one.node: one.rpc_address for one in nodes.local.members}
             replies = await compare_digests(addresses[leader], addresses)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import os
 import random
 import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +22,8 @@ import msgspec
 
 import nokv
 from nokv.errors import NokvError
-from nokv_campaign.mounts import Mount, mounted
+from nokv_campaign.environments import of_machine
+from nokv_campaign.mounts import Mount
 from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_campaign.runs import Run
 from nokv_campaign.workloads import WORKLOADS
@@ -34,6 +37,8 @@ SESSION_S: Final = 8.0
 PAUSE_S: Final = 0.01
 """Between two operations of a client, so that the machine has time for the nodes."""
 STOP_S: Final = 60.0
+SECRET: Final = "CAMPAIGN_SECRET"
+"""The variable that passes the admin secret to a client, if its workload needs it."""
 PR_SET_PDEATHSIG: Final = 1
 
 
@@ -63,9 +68,15 @@ def start_mounts(run: Run, cluster: str, recorder: Recorder, stack: ExitStack) -
         if type(workload).before_mount is not Workload.before_mount:  # Others need no connection.
             asyncio.run(before_mount())
 
-    folders = [run.cluster / f"mount-{number + 1}" for number in range(workload.mounts)]
-    options = workload.mount_options
-    return [stack.enter_context(mounted(folder, cluster, options, prepare)) for folder in folders]
+    found, started = [], partial(workload.after_mount, recorder)
+    for number in range(workload.mounts):
+        folder = run.cluster / f"mount-{number + 1}"
+        environ = of_machine(run, folder.name)
+        mount = Mount(folder, cluster, workload.mount_options, prepare, started, environ)
+        stack.callback(mount.close)
+        mount.start()
+        found.append(mount)
+    return found
 
 
 class Clients:
@@ -77,9 +88,11 @@ class Clients:
         cluster: str,
         recorder: Recorder,
         mounts: Sequence[Mount],
+        secret: str = "",
     ) -> None:
         self.numbers: Final = tuple(range(1, len(DEADLINES_S) + 1))
-        self._folder = run.cluster
+        self._run = run
+        self._secret = secret if WORKLOADS[run.options.workload].needs_secret else ""
         self._options = run.options
         self._cluster = cluster
         self._recorder = recorder
@@ -93,7 +106,7 @@ class Clients:
         Return what did not work when everything was read at the end.
         """
         workload = WORKLOADS[self._options.workload]()
-        async with nokv.connect(self._cluster, config=PATIENT) as fs:
+        async with nokv.connect(self._cluster, config=PATIENT, token=self._secret) as fs:
             rng = random.Random(self._options.seed)
             client = Client("c0", self._cluster, fs, rng, self._recorder)
             await workload.begin(client)
@@ -122,7 +135,7 @@ class Clients:
             mount=str(mount.directory) if mount else "",
         )
         command = [sys.executable, "-m", __name__, msgspec.json.encode(spec).decode()]
-        folder = self._folder / f"client-{number}"
+        folder = self._run.cluster / f"client-{number}"
         folder.mkdir(exist_ok=True)
         with (folder / "log").open("ab") as log:
             self._processes[number] = subprocess.Popen(
@@ -130,6 +143,7 @@ class Clients:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
+                env=os.environ | of_machine(self._run, folder.name) | {SECRET: self._secret},
                 start_new_session=True,
             )
 
@@ -197,7 +211,8 @@ async def _work(spec: Spec) -> None:
     while not stop.is_set():
         async with AsyncExitStack() as stack:
             try:
-                fs = await stack.enter_async_context(nokv.connect(spec.cluster, config=config))
+                connecting = nokv.connect(spec.cluster, config=config, token=os.environ[SECRET])
+                fs = await stack.enter_async_context(connecting)
             except NokvError:  # The cluster does not answer at the moment.
                 continue
             mount = Path(spec.mount) if spec.mount else None

@@ -3,28 +3,42 @@
 Nemeses use only the methods here. Each pair of nodes is connected through proxies, one for each
 direction in which a connection can be made.
 
+A node runs at a *place*, which has the addresses and proxies. If members are replaced, there is one
+place more than nodes, and each new node takes the free one.
+
 `running` starts the nodes as processes on loopback; `containers.running` gives each a container.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+import pickle
 import random
+import shutil
+import subprocess
+import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import permutations
+from functools import partial
+from itertools import cycle, permutations
 from pathlib import Path
 from typing import Final
 
-from nokv.local.cluster import LocalCluster
+from nokv.errors import ConfigError, NokvError
+from nokv.local.cluster import READY_S, LocalCluster
 from nokv.local.folder import HOST, ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports, release_ports
 from nokv.objects.stores.local import TEMPORARY
-from nokv_campaign import disks
+from nokv.server.datadir import MemberAddress
+from nokv_campaign import environments, members
 from nokv_campaign.clients import Clients
+from nokv_campaign.disks import NEED_DISKS, SmallDisk, move_to_disk
 from nokv_campaign.mounts import Mount
+from nokv_campaign.powercut.disk import PowerCutDisk
 from nokv_campaign.proxy import Proxies
+from nokv_campaign.runs import Run
 
 SETTINGS: Final = {
     # A node that was away for some seconds needs a state image.
@@ -38,31 +52,103 @@ SETTINGS: Final = {
     "worker.sweep_interval_ms": 2_000,
 }
 POLL_S: Final = 0.02
+ADMIN_S: Final = 10.0
+"""After this time, the operator repeats a request."""
+CALL: Final = "import pickle, sys; pickle.load(sys.stdin.buffer)()"
 UPLOADS: Final = ".uploads"
 
 
 class Cluster:
-    """A running cluster. All methods block, and may be called from any thread."""
+    """A cluster. All methods block, and may be called from any thread.
 
-    def __init__(self, local: LocalCluster, proxies: Proxies) -> None:
+    Args:
+        run: the run that it belongs to.
+        local: its nodes, which are not started yet.
+        places: the addresses of each place.
+        proxies: between the places.
+        reached: the address of each proxy.
+        settings: for the `node.toml` of a new member.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        local: LocalCluster,
+        places: Sequence[NodePorts],
+        proxies: Proxies,
+        reached: Mapping[str, str],
+        settings: Mapping[str, str | int],
+    ) -> None:
+        self.run: Final = run
         self.local = local
-        self.nodes: Final = local.nodes
         self.addresses: Final = local.addresses
         self.clients: Clients
         """Set while clients work."""
         self.mounts: Sequence[Mount] = ()
+        self.disks: Final[dict[int, SmallDisk | PowerCutDisk]] = {}
+        self.blackouts: Final = cycle((True, False))
+        """Whether the next power cut spreads to all nodes."""
+        self._places = places
         self._proxies: Final = proxies
-        self._pairs: Final = name_pairs(self.nodes)
+        self._reached = reached
+        self._settings = settings
+        self._tearing = random.Random(run.options.seed)
+        self._released = set(local.nodes if "upgrade" in run.options.nemesis else ())
+        """The nodes that run the released build."""
         self._store = local.folder.path / "store"
         self._store_away = local.folder.path / "store-away"
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        """The members, the oldest first."""
+        return self.local.nodes
+
+    @contextmanager
+    def started(self) -> Iterator[None]:
+        """Start the nodes, and end them after the block."""
+        try:
+            for node in self.nodes:
+                self._install(node)
+            self.start(*self.nodes)
+            self.local.wait_ready()
+            self.local.wait_upgraded()
+            yield
+        finally:
+            self.local.close()
+            for disk in self.disks.values():
+                disk.close()
+
+    def _install(self, node: int) -> None:
+        """Give a new node its disk, and proxies to all nodes that will be members beside it."""
+        path, options = self.local.folder.node_path(node), self.run.options
+        last = node + options.nodes if "members" in options.nemesis else options.nodes
+        with (path / "node.toml").open("a", encoding="utf-8") as file:
+            for other in range(self.nodes[0], last + 1):
+                if other != node:
+                    peer = self._reached[self._proxy(node, other)]
+                    file.write(f'\n[members.{other}]\npeer = "{peer}"\n')
+                    file.write(f'rpc = "{self._place(other).rpc_address}"\n')
+        if NEED_DISKS.intersection(options.nemesis):
+            self.disks[node] = move_to_disk(path / "data", loses_power="power" in options.nemesis)
+
+    def _place(self, node: int) -> NodePorts:
+        return self._places[(node - 1) % len(self._places)]
+
+    def _proxy(self, node: int, other: int) -> str:
+        return f"{self._place(node).node}>{self._place(other).node}"
 
     def leader_or(self, node: int) -> int:
         """Return the leader that a node knows now, or `node`."""
         for one in self.nodes:
-            status = self.local.status(one, 0.5) if self.local.is_running(one) else None
-            if status is not None and status["leader"]:
-                return int(status["leader"])
+            with suppress(ConfigError):  # It was replaced meanwhile.
+                status = self.local.status(one, 0.5) if self.local.is_running(one) else None
+                if status is not None and status["leader"] in self.nodes:
+                    return int(status["leader"])
         return node
+
+    def state_format(self) -> int:
+        """Return the newest state format that is in force at a node; 0 if none answers."""
+        return max((one["format"] for one in map(self.local.status, self.nodes) if one), default=0)
 
     # ------------------------------------------------------------ processes
 
@@ -74,7 +160,10 @@ class Cluster:
         """Start nodes that do not run, and wait until their processes answer."""
         for node in nodes:
             if not self.local.is_running(node):
-                self.local.start_node(node)
+                environ = environments.of_machine(self.run, f"node-{node}")
+                if node in self._released:
+                    environ = environments.released(self.run, environ)
+                self.local.start_node(node, environ)
         for node in nodes:
             while self.local.is_running(node) and self.local.status(node, 1.0) is None:
                 time.sleep(POLL_S)
@@ -91,38 +180,88 @@ class Cluster:
         """Continue a suspended node."""
         self.local.resume(node)
 
-    def signal_worker(self, node: int, number: int) -> None:
-        """Send a signal to the worker of a node, if it is running."""
+    def signal_worker(self, node: int, number: int) -> bool:
+        """Send a signal to the worker of a node. Return False if it is not running."""
         pid = self.local.folder.pid(node)
         with suppress(FileNotFoundError, ProcessLookupError):  # The node was killed.
             for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
                 if b"nokv.server.worker" in Path(f"/proc/{child}/cmdline").read_bytes():
                     os.kill(int(child), number)
+                    return True
+        return False
 
-    def fill_disk(self, node: int) -> None:
-        """Leave no space on the disk of a node, which must be one of `small_disks`."""
-        disks.fill(self.local.folder.node_path(node) / "data")
+    def cut_power(self, *nodes: int) -> int:
+        """Kill nodes, and lose or tear what they have not synced. Return its number of sectors."""
+        for node in nodes:
+            self.kill(node)
+        sectors = 0
+        for node in nodes:
+            self.local.folder.wait_gone(node)
+            disk = self.disks[node]
+            assert isinstance(disk, PowerCutDisk)
+            sectors += disk.cut(self._tearing.choice((None, self._tearing.getrandbits(32))))
+        return sectors
 
-    def clear_disk(self, node: int) -> None:
-        """Free the disk of a node again."""
-        disks.clear(self.local.folder.node_path(node) / "data")
+    def upgrade(self, node: int) -> None:
+        """Restart a node of the released build with this one, and wait until it is ready."""
+        self.stop(node)
+        self._released.discard(node)
+        self.start(node)
+        self.local.wait_ready([node])
+
+    # ------------------------------------------------------------ members
+
+    def replace_oldest(self) -> list[int]:
+        """Add a new node, and remove the oldest one. Return the voters that the leader reports."""
+        old, folder = self.nodes[0], self.local.folder
+        if len(self.nodes) > self.run.options.nodes:
+            raise ConfigError("an earlier replacement has failed, so no place is free")
+        new = self.nodes[-1] + 1
+        place = self._place(new)
+        incarnation = folder.add(place._replace(node=new), self._settings)
+        self._install(new)
+        self.start(new)
+        address = MemberAddress(new, place.peer_address, place.rpc_address)
+
+        async def replace() -> list[int]:
+            end_s = time.monotonic() + 2 * READY_S
+            while True:
+                try:
+                    async with self.local.admin(ADMIN_S) as admin:
+                        await members.replace(admin, old, address, incarnation, ADMIN_S)
+                        return [one.node for one in (await admin.status()).members if one.voter]
+                except NokvError:  # Other faults happen meanwhile.
+                    if time.monotonic() > end_s:
+                        raise
+                    await asyncio.sleep(0.2)
+
+        voters = asyncio.run(replace())
+        self.kill(old)
+        folder.wait_gone(old)
+        folder.drop(old)
+        if old in self.disks:
+            self.disks.pop(old).close()
+        for data in folder.node_path(old).glob("*/"):
+            shutil.rmtree(data)
+        return voters
 
     # ------------------------------------------------------------ network
 
     def cut(self, sender: int, receiver: int) -> None:
         """Deliver nothing from one node to another until `heal`."""
-        self._proxies.block(f"{sender}>{receiver}", "up")
-        self._proxies.block(f"{receiver}>{sender}", "down")
+        if self._place(sender) != self._place(receiver):  # One may have replaced the other.
+            self._proxies.block(self._proxy(sender, receiver), "up")
+            self._proxies.block(self._proxy(receiver, sender), "down")
 
     def slow(self, node: int, delay_s: float) -> None:
         """Delay everything that a node sends or receives until `heal`."""
-        for name, pair in self._pairs.items():
-            if node in pair:
+        for name, pair in name_pairs(self._places).items():
+            if self._place(node) in pair:
                 self._proxies.delay(name, delay_s)
 
     def heal(self) -> None:
         """Let all nodes reach each other again."""
-        for name in self._pairs:
+        for name in self._reached:
             self._proxies.heal(name)
 
     # ------------------------------------------------------------ object store
@@ -152,46 +291,42 @@ def _link_uploads(store: Path, target: str) -> None:
 
 
 @contextmanager
-def running(path: Path, nodes: int) -> Iterator[Cluster]:
-    """Start a cluster in a new folder, and end it after the block."""
-    pairs = name_pairs(range(1, nodes + 1))
-    ports = free_ports(3 * nodes + len(pairs), random.Random())
-    members = [NodePorts(n + 1, *ports[3 * n : 3 * n + 3]) for n in range(nodes)]
-    folder = create(path, members, settings=SETTINGS)
-    listens = {name: f"{HOST}:{port}" for name, port in zip(pairs, ports[3 * nodes :], strict=True)}
-    connect_through(folder, listens)
-    (path / "store" / UPLOADS).mkdir(parents=True)
-    _link_uploads(path / "store", UPLOADS)
-    local = LocalCluster(folder)
+def running(run: Run) -> Iterator[Cluster]:
+    """Start the nodes of a run as processes, and end them after the block."""
+    count = run.options.places
+    ports = free_ports(3 * count + count * (count - 1), random.Random())
+    places = [NodePorts(n + 1, *ports[3 * n : 3 * n + 3]) for n in range(count)]
+    with_first_build(
+        run, partial(create, run.cluster, places[: run.options.nodes], settings=SETTINGS)
+    )
+    pairs = zip(name_pairs(places), ports[3 * count :], strict=True)
+    listens = {name: f"{HOST}:{port}" for name, port in pairs}
+    (run.cluster / "store" / UPLOADS).mkdir(parents=True)
+    _link_uploads(run.cluster / "store", UPLOADS)
     try:
-        with Proxies(between(folder, listens)) as proxies:
-            for node in local.nodes:
-                local.start_node(node)
-            local.wait_ready()
-            local.wait_upgraded()
-            yield Cluster(local, proxies)
+        with Proxies(between(places, listens)) as proxies:
+            local = LocalCluster(ClusterFolder(run.cluster))
+            cluster = Cluster(run, local, places, proxies, listens, SETTINGS)
+            with cluster.started():
+                yield cluster
     finally:
-        local.close()
         release_ports(ports)
 
 
-def name_pairs(nodes: Iterable[int]) -> dict[str, tuple[int, int]]:
-    """Return the proxies between nodes: each name with who connects, and to whom."""
-    return {f"{a}>{b}": (a, b) for a, b in permutations(nodes, 2)}
+def with_first_build(run: Run, create_files: Callable[[], object]) -> None:
+    """Let the build with which the nodes begin create their files."""
+    if "upgrade" in run.options.nemesis:
+        environ, call = os.environ | environments.released(run, {}), pickle.dumps(create_files)
+        subprocess.run([sys.executable, "-c", CALL], input=call, env=environ, check=True)
+    else:
+        create_files()
 
 
-def between(folder: ClusterFolder, listens: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+def name_pairs(places: Iterable[NodePorts]) -> dict[str, tuple[NodePorts, NodePorts]]:
+    """Return the proxies between places: each name with who connects, and to whom."""
+    return {f"{a.node}>{b.node}": (a, b) for a, b in permutations(places, 2)}
+
+
+def between(places: Iterable[NodePorts], listens: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Return for each proxy where it listens and where it connects to."""
-    pairs = name_pairs(member.node for member in folder.members)
-    return {
-        name: (address, folder.member(pairs[name][1]).peer_address)
-        for name, address in listens.items()
-    }
-
-
-def connect_through(folder: ClusterFolder, reached: Mapping[str, str]) -> None:
-    """Let the nodes reach each other at the addresses of these proxies."""
-    for name, (node, other) in name_pairs(member.node for member in folder.members).items():
-        with (folder.node_path(node) / "node.toml").open("a", encoding="utf-8") as file:
-            file.write(f'\n[members.{other}]\npeer = "{reached[name]}"\n')
-            file.write(f'rpc = "{folder.member(other).rpc_address}"\n')
+    return {name: (listens[name], b.peer_address) for name, (_, b) in name_pairs(places).items()}

@@ -30,6 +30,7 @@ from testcontainers.core.docker_client import DockerClient
 from testcontainers.core.network import Network
 
 from nokv.errors import ConfigError, Unavailable
+from nokv_campaign.disks import NEED_DISKS
 from nokv_campaign.runs import Run
 
 # Ryuk would remove containers after their program has ended. A campaign does that itself.
@@ -129,6 +130,12 @@ def _empty_image() -> bytes:
     return data.getvalue()
 
 
+def _weed() -> str | None:
+    """Return this machine's S3 server, without links, whose targets a container would not see."""
+    program = shutil.which(WEED)
+    return program and os.path.realpath(program)
+
+
 def _store(run: Run, keys: Mapping[str, str]) -> DockerContainer:
     """Describe the S3 server."""
     data = run.cluster / "objects"
@@ -136,7 +143,7 @@ def _store(run: Run, keys: Mapping[str, str]) -> DockerContainer:
     options = ["server", f"-dir={data}", "-ip.bind=0.0.0.0", "-s3", f"-s3.port={S3}"]
     options += ["-volume.max=0", "-master.volumeSizeLimitMB=1024"]
     environ = {**keys, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
-    program = shutil.which(WEED)
+    program = _weed()
     image = EMPTY if program else STORE_IMAGE
     return describe(run, STORE, image, [program or WEED, *options], environ)
 
@@ -158,6 +165,8 @@ def _campaign(run: Run, keys: Mapping[str, str]) -> DockerContainer:
         cap_add=["SYS_ADMIN"],
         security_opt=["apparmor=unconfined", "label=disable"],
     )
+    if NEED_DISKS.intersection(run.options.nemesis):  # The nodes must see the disks that it mounts.
+        container.with_volume_mapping(run.path, str(run.path), "rw,rshared")
     return container.with_volume_mapping(socket, str(socket), "rw")
 
 
@@ -186,7 +195,7 @@ def describe(
 def _machine_folders() -> list[Path]:
     """Return the folders with this Python, this NoKV, and what programs of the system need."""
     wanted = {*SYSTEM, sys.prefix, sys.base_prefix, *filter(None, sys.path)}
-    if program := shutil.which(WEED):
+    if program := _weed():
         wanted.add(str(Path(program).parent))
     found = {path.absolute() for path in map(Path, wanted) if path.exists()}
     found.discard(Path("/"))  # The working directory in a container.

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Final
 
 from nokv.local import folder
-from nokv.local.folder import ClusterFolder, NodePorts, Store
+from nokv.local.folder import NodePorts, Store
 
 PEER, RPC, HTTP = 7201, 7101, 7301
 """Ports, the same in each container."""
+LISTENS: Final = {"peer.listen": f"0.0.0.0:{PEER}", "rpc.listen": f"0.0.0.0:{RPC}"}
 BUCKET: Final = "nokv"
 
 
@@ -37,16 +38,11 @@ class Member(NodePorts):
         return f"node-{self.node}:{self.rpc}"
 
 
-def create(
-    path: Path, nodes: int, endpoint: str, settings: Mapping[str, str | int | bool]
-) -> ClusterFolder:
+def create(path: Path, nodes: int, endpoint: str, settings: Mapping[str, str | int | bool]) -> None:
     """Create the files of a cluster with TLS, whose S3 server is at `endpoint`."""
     members = [Member(number, PEER, RPC, HTTP) for number in range(1, nodes + 1)]
-    listens = {"peer.listen": f"0.0.0.0:{PEER}", "rpc.listen": f"0.0.0.0:{RPC}"}
     store = Store("s3", BUCKET, endpoint)
-    made = folder.create(path, members, store=store, settings={**listens, **settings}, tls=True)
-    made.members = tuple(members)
-    return made
+    folder.create(path, members, store=store, settings={**LISTENS, **settings}, tls=True)
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -30,7 +31,7 @@ from nokv_campaign.containers import (
     describe,
     remove_containers,
 )
-from nokv_campaign.create import HTTP, create
+from nokv_campaign.create import HTTP, LISTENS, PEER, RPC, Member, create
 from nokv_campaign.proxy import Proxies
 from nokv_campaign.runs import Run
 
@@ -50,8 +51,11 @@ sys.exit(answer.status != 200)
 """
 SIGNAL_WORKER: Final = """
 for process in /proc/[0-9]*; do
-    if grep -q 'nokv[.]server[.]worker' $process/cmdline; then kill -$0 ${process#/proc/}; fi
+    if grep -q 'nokv[.]server[.]worker' $process/cmdline; then
+        kill -$0 ${process#/proc/} && exit
+    fi
 done
+exit 1
 """
 _starting: Final = threading.Lock()
 """Held while a container is started, and from the time when all are removed."""
@@ -60,7 +64,8 @@ _starting: Final = threading.Lock()
 class _Program:
     """The program of a container, with the part of `subprocess.Popen` that `LocalCluster` uses."""
 
-    def __init__(self, container: Container) -> None:
+    def __init__(self, container: Container, environ: Mapping[str, str]) -> None:
+        self.environ: Final = environ
         self.container: Final = container
 
     def poll(self) -> int | None:
@@ -90,20 +95,25 @@ class ContainerNodes(LocalCluster):
         return cast("_Program", self._processes[node]).container
 
     def start_node(self, node: int, environ: Mapping[str, str] | None = None) -> None:
-        """Start a node, the first time in a new container."""
+        """Start a node, in a new container if it has none with these variables."""
         with _starting:
             self._start(node, environ or {})
 
     def _start(self, node: int, environ: Mapping[str, str]) -> None:
         if node in self._processes:
-            self.container(node).start()
-            return
+            if cast("_Program", self._processes[node]).environ == environ:
+                self.container(node).start()
+                return
+            self.container(node).rename(f"{self.container(node).name}-released")
         command = [sys.executable, "-m", "nokv.cli", "serve", "--config"]
         command.append(str(self.folder.node_path(node) / "node.toml"))
         keys = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
         image = self._run.options.image or EMPTY
         made = describe(self._run, f"node-{node}", image, command, {**keys, **environ})
-        program = _Program(made.start().get_wrapped_container())
+        made.with_network_aliases(
+            f"node-{node}", f"node-{(node - 1) % self._run.options.places + 1}"
+        )
+        program = _Program(made.start().get_wrapped_container(), environ)
         self._processes[node] = cast("subprocess.Popen[bytes]", program)
 
     def kill(self, node: int, number: int = signal.SIGKILL) -> None:
@@ -143,10 +153,14 @@ class ContainerCluster(cluster.Cluster):
 
     local: ContainerNodes
 
-    def signal_worker(self, node: int, number: int) -> None:
-        """Send a signal to the worker of a node, if it is running."""
+    def signal_worker(self, node: int, number: int) -> bool:
+        """Send a signal to the worker of a node. Return False if it is not running."""
+        command = ["/bin/sh", "-c", SIGNAL_WORKER, str(int(number))]
         with suppress(APIError):  # The node was killed.
-            self.local.container(node).exec_run(["/bin/sh", "-c", SIGNAL_WORKER, str(int(number))])
+            return (
+                self.local.is_running(node) and not self.local.container(node).exec_run(command)[0]
+            )
+        return False
 
     def take_store(self) -> None:
         """Let each access to the object store fail until `give_store`."""
@@ -164,20 +178,23 @@ class ContainerCluster(cluster.Cluster):
 def running(run: Run) -> Iterator[ContainerCluster]:
     """Start the nodes of a run in containers, and end them after the block."""
     endpoint = f"http://{CAMPAIGN}:{S3}"
-    folder = create(run.cluster, run.options.nodes, endpoint, cluster.SETTINGS)
-    pairs = cluster.name_pairs(member.node for member in folder.members)
-    ports = {name: PROXIES + number for number, name in enumerate(pairs)}
-    cluster.connect_through(folder, {one: f"{CAMPAIGN}:{port}" for one, port in ports.items()})
+    count = run.options.nodes
+    settings: dict[str, str | int] = {**LISTENS, **cluster.SETTINGS}
+    cluster.with_first_build(run, partial(create, run.cluster, count, endpoint, cluster.SETTINGS))
+    places = [Member(number + 1, PEER, RPC, HTTP) for number in range(run.options.places)]
+    folder = ClusterFolder(run.cluster)
+    folder.members = tuple(places[:count])
+    ports = {name: PROXIES + number for number, name in enumerate(cluster.name_pairs(places))}
+    reached = {one: f"{CAMPAIGN}:{port}" for one, port in ports.items()}
     listens = {one: f"0.0.0.0:{port}" for one, port in ports.items()}
-    addresses = {**cluster.between(folder, listens), STORE: (f"0.0.0.0:{S3}", f"{STORE}:{S3}")}
+    addresses = {**cluster.between(places, listens), STORE: (f"0.0.0.0:{S3}", f"{STORE}:{S3}")}
     os.environ.update(folder.environment)  # For the certificate of the clients.
-    nodes = ContainerNodes(run, folder)
     with Proxies(addresses) as proxies:
-        for node in nodes.nodes:
-            nodes.start_node(node)
-        nodes.wait_ready()
-        nodes.wait_upgraded()
-        yield ContainerCluster(nodes, proxies)
+        nodes = ContainerCluster(
+            run, ContainerNodes(run, folder), places, proxies, reached, settings
+        )
+        with nodes.started():
+            yield nodes
 
 
 def _remove_abandoned(run: Run) -> None:
@@ -185,8 +202,9 @@ def _remove_abandoned(run: Run) -> None:
     with (run.path / "running").open() as file:
         fcntl.flock(file, fcntl.LOCK_SH)
     with _starting, closing(connect()) as client:
-        for name in (*(f"node-{node + 1}" for node in range(run.options.nodes)), STORE):
+        for name in ("node-", STORE):
             remove_containers(client, run.name, f"{run.name}-{name}")
+        run.unmount_disks()
         network = client.networks.get(run.name)
         network.disconnect(f"{run.name}-{CAMPAIGN}", force=True)
         network.remove()

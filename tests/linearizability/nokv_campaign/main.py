@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import random
 import shutil
 import signal
 import sys
 import traceback
-from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final
@@ -68,8 +68,10 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     run = commands.add_parser("run", help="start a cluster, harm it, and judge what clients saw")
     run.set_defaults(run=_run)
-    run.add_argument("--workload", default="registers", help="what clients do (%(default)s)")
-    run.add_argument("--nemesis", default="", help="kinds of faults, separated by commas")
+    run.add_argument(
+        "--workload", default="registers", help="what clients do; all: a run of each (%(default)s)"
+    )
+    run.add_argument("--nemesis", default="", help="kinds of faults, separated by commas, or all")
     run.add_argument("--time", type=float, default=60.0, help="seconds of faults (%(default)g)")
     run.add_argument("--seed", type=int, help="chooses faults and operations")
     run.add_argument("--nodes", type=int, choices=(3, 5), default=3)
@@ -90,6 +92,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     listing = commands.add_parser("list", help="list the runs, and what a run can do")
     listing.set_defaults(run=_list)
+    matrix = commands.add_parser("matrix", help="print runs that cover everything, as JSON for CI")
+    matrix.set_defaults(run=_matrix)
     for name, function, text in (
         ("show", _show, "print the verdict of a run"),
         ("judge", _judge, "check the history of a run again"),
@@ -100,20 +104,36 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _matrix(_: argparse.Namespace) -> int:
+    from nokv_campaign.nemeses import matrix
+
+    print(json.dumps(matrix()))
+    return 0
+
+
 def _run(given: argparse.Namespace) -> int:
+    from nokv_campaign.workloads import WORKLOADS
+
+    names = WORKLOADS if given.workload == "all" else [given.workload]
+    codes = [_run_one(argparse.Namespace(**vars(given) | {"workload": name})) for name in names]
+    return min(filter(None, codes), default=0)  # A violation has the lowest code.
+
+
+def _run_one(given: argparse.Namespace) -> int:
     from nokv.errors import ConfigError
     from nokv_campaign import runs
     from nokv_campaign.campaign import run_campaign
-    from nokv_campaign.nemeses import NEMESES, plan_all
+    from nokv_campaign.nemeses import NEMESES, applying, plan_all
     from nokv_campaign.workloads import WORKLOADS
 
     nemesis = tuple(name for name in given.nemesis.split(",") if name)
+    if nemesis == ("all",):
+        nemesis = tuple(applying(given.workload)) if given.workload in WORKLOADS else ()
     unknown = [name for name in nemesis if name not in NEMESES]
     if unknown or given.workload not in WORKLOADS or not 0 < given.time < TIME_MAX_S:
         _complain(given, unknown, sorted(WORKLOADS), sorted(NEMESES))
         return EXIT_USAGE
-    groups = {NEMESES[name].group for name in nemesis}
-    if "mounts" in groups and not WORKLOADS[given.workload].mounts:
+    if not set(nemesis) <= set(applying(given.workload)):
         on_mounts = ", ".join(name for name, kind in WORKLOADS.items() if kind.mounts)
         text = f"{given.workload} uses no mounts; faults of mounts need one of: {on_mounts}"
         print(f"nokv-campaign: {text}", file=sys.stderr)
@@ -127,7 +147,9 @@ def _run(given: argparse.Namespace) -> int:
     # Refuse a time that is too short for the faults before anything starts.
     plan_all(nemesis, given.nodes, given.time, random.Random(seed))
     if given.hosts == "containers":
-        _check_engine(nemesis)
+        from nokv_campaign import containers
+
+        containers.connect().close()
     elif given.image:
         raise ConfigError("--image needs containers", hint="leave out --hosts processes")
     options = runs.Options(
@@ -149,16 +171,6 @@ def _run(given: argparse.Namespace) -> int:
             shutil.rmtree(run.path)
         raise
     return _report(run)
-
-
-def _check_engine(nemesis: Sequence[str]) -> None:
-    """Raise ConfigError if no Docker engine answers, or if a nemesis harms no containers."""
-    from nokv.errors import ConfigError
-    from nokv_campaign import containers
-
-    if "full-disk" in nemesis:
-        raise ConfigError("full-disk harms no containers", hint="add --hosts processes")
-    containers.connect().close()
 
 
 def _complain(
@@ -229,7 +241,7 @@ def _report(run: Run) -> int:
     print(f"{verdict.outcome.value}: {run.path / 'index.html'}")
     missing = set(run.options.nemesis) - {fault.name for fault in run.faults}
     if missing:
-        print(f"there was no time for {', '.join(sorted(missing))}")
+        print(f"these did not act: {', '.join(sorted(missing))}")
     for finding in verdict.all_findings:
         print(f"\n{finding.text}")
         if finding.operations:

@@ -6,13 +6,13 @@ and what is mounted in them disappear.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -45,14 +45,19 @@ class Mount:
         cluster: str,
         options: Sequence[str] = (),
         prepare: Callable[[], None] = lambda: None,
+        started: Callable[[str], None] = lambda _: None,
+        environ: Mapping[str, str] | None = None,
     ) -> None:
-        """`prepare` runs before each start."""
+        """`prepare` runs before each start, and `started` after it, with what the mount logged."""
         self.directory: Final = folder / "mount"
         self.directory.mkdir(parents=True)
         self._log = folder / "log"
+        self._log.touch()
         self._cluster = cluster
         self._options = ["--wait", str(WAIT_S), *options]
         self._prepare = prepare
+        self._started = started
+        self._environ = {**os.environ, **(environ or {})}
         self._process: subprocess.Popen[bytes] | None = None
         self._keeper = subprocess.Popen(
             [*TIED, "unshare", "--mount", "sh", "-c", "echo ready; exec cat"],
@@ -67,6 +72,7 @@ class Mount:
             raise ConfigError(message, hint="start the container with --cap-add SYS_ADMIN")
         self.enter: Final = ("nsenter", f"--mount=/proc/{self._keeper.pid}/ns/mnt")
         """The beginning of a command that runs where the mount is visible."""
+        self._from_outside = f"/proc/{self._keeper.pid}/root{self.directory}"
 
     def start(self) -> None:
         """Mount the directory, and wait until programs can use it.
@@ -75,7 +81,7 @@ class Mount:
             Unavailable: this did not succeed in time.
         """
         self._prepare()
-        end_s = time.monotonic() + START_S
+        end_s, logged = time.monotonic() + START_S, self._log.stat().st_size
         command = [sys.executable, "-m", "nokv", "mount", self._cluster, str(self.directory)]
         while time.monotonic() < end_s:
             with self._log.open("ab") as log:
@@ -84,10 +90,12 @@ class Mount:
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     stderr=log,
+                    env=self._environ,
                     start_new_session=True,
                 )
             assert self._process.stdout is not None
             if self._process.stdout.readline():
+                self._started(self._log.read_bytes()[logged:].decode(errors="replace"))
                 return
             self._wait()  # The cluster or the store did not answer.
         message = f"the directory was not mounted within {START_S:g} s"
@@ -104,6 +112,45 @@ class Mount:
         assert self._process is not None
         self._process.kill()
         self._wait()
+
+    def crash(self) -> str:
+        """Kill the serving process, and return which one took over.
+
+        Return an empty string if the cluster was away for so long that the mount ended.
+
+        Raises:
+            Unavailable: the mount ended earlier.
+        """
+        before, begun_s = self._server(), time.monotonic()
+        os.kill(before, signal.SIGKILL)
+        try:
+            while (after := self._server()) == before:
+                time.sleep(0.05)
+        except Unavailable:
+            waited_s = time.monotonic() - begun_s
+            self.kill()
+            self.start()
+            if waited_s < WAIT_S:
+                raise
+            return ""
+        return f"process {after} took over from {before}"
+
+    def reload(self) -> str:
+        """Reload the mount, and return which process took over; empty if the old one continues."""
+        before = self._server()
+        command = [sys.executable, "-m", "nokv", "mount", "--reload", str(self.directory)]
+        with self._log.open("ab") as log:
+            subprocess.run([*self.enter, *TIED, *command], stdout=log, stderr=log, check=False)
+        after = self._server()
+        return f"process {after} took over from {before}" if after != before else ""
+
+    def _server(self) -> int:
+        """Return the id of the serving process. Raise Unavailable if the mount has ended."""
+        try:
+            return int(json.loads(os.getxattr(self._from_outside, mounts.STATS_XATTR))["process"])
+        except OSError as error:
+            message = f"no process serves the mount: {error.strerror}"
+            raise Unavailable(message, hint=self._log.read_text(errors="replace")[-1000:]) from None
 
     def _wait(self, timeout_s: float | None = None) -> None:
         assert self._process is not None
@@ -128,16 +175,3 @@ class Mount:
         if self._process is not None:
             self.kill()
         self._keeper.communicate()
-
-
-@contextmanager
-def mounted(
-    folder: Path, cluster: str, options: Sequence[str], prepare: Callable[[], None]
-) -> Iterator[Mount]:
-    """Mount a cluster, and end everything on the mount after the block."""
-    mount = Mount(folder, cluster, options, prepare)
-    try:
-        mount.start()
-        yield mount
-    finally:
-        mount.close()

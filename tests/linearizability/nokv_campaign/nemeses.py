@@ -10,7 +10,9 @@ from collections.abc import Sequence
 from typing import ClassVar, Final, NamedTuple
 
 from nokv.errors import ConfigError
+from nokv_campaign import environments
 from nokv_campaign.cluster import Cluster
+from nokv_campaign.workloads import WORKLOADS
 
 FIRST_S: Final = 2.0
 """Clients work undisturbed before the first fault."""
@@ -29,8 +31,14 @@ class Nemesis(ABC):
 
     group: ClassVar[str]
     lasts_s: ClassVar[tuple[float, float]]
-    harms: ClassVar[str] = "node {}"
+    is_first: ClassVar[bool] = False
+    """Whether it happens only once, before the others of its group."""
+    harms = "node {}"
     """What it harms; {} is replaced by `node`."""
+    has_acted = True
+    """False if another fault was in its way."""
+    effect = ""
+    """What was seen of it."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
         self.cluster: Final = cluster
@@ -103,6 +111,74 @@ class RollingRestart(Nemesis):
         pass
 
 
+class Upgrade(RollingRestart):
+    """Begin with the latest release, and restart one node after the other with this build."""
+
+    is_first = True
+
+    def begin(self) -> None:
+        before = self.cluster.state_format()
+        for node in self.cluster.nodes:
+            time.sleep(FIRST_S)  # Clients work with each mixture of builds.
+            self.cluster.upgrade(node)
+        self.cluster.local.wait_upgraded()
+        self.effect = f"state format {before} became {self.cluster.state_format()}"
+
+
+class ReplaceMember(Nemesis):
+    """Add a new node, and remove the oldest one, which is sometimes dead by then."""
+
+    group = "processes"
+    lasts_s = (1.0, 3.0)
+
+    def __init__(self, cluster: Cluster, node: int) -> None:
+        super().__init__(cluster, cluster.nodes[0])
+        self._is_lost = node % 2 == 0
+
+    def begin(self) -> None:
+        if self._is_lost:
+            self.cluster.kill(self.node)
+
+    def end(self) -> None:
+        self.effect = f"the voters are {self.cluster.replace_oldest()}"
+
+
+class PowerCut(Nemesis):
+    """Cut the power of a node, and every other time then of all. Unsynced data is lost or torn."""
+
+    group = "processes"
+    lasts_s = (0.2, 4.0)
+
+    def begin(self) -> None:
+        self._sectors = self.cluster.cut_power(self.node)
+
+    def end(self) -> None:
+        if next(self.cluster.blackouts):
+            self.harms = "node {}, then all nodes"
+            self._sectors += self.cluster.cut_power(*self.cluster.nodes)
+        self.effect = f"{self._sectors} sectors were not synced"
+        self.cluster.start(*self.cluster.nodes)
+
+
+class JumpClocks(Nemesis):
+    """Let the clocks of nodes, clients and mounts drift, and jump by up to eleven days."""
+
+    group = "clocks"
+    lasts_s = (1.0, 8.0)
+    harms = "all clocks"
+
+    def begin(self) -> None:
+        rng, clocks = random.Random(self.node), environments.clocks(self.cluster.run)
+        jumps_s = [rng.choice((-1, 0, 1)) * 10 ** rng.uniform(0, 6) for _ in clocks]
+        for clock, jump_s in zip(clocks, jumps_s, strict=True):
+            environments.set_clock(clock, jump_s)
+        self.effect = f"jumps from {min(jumps_s):+.0f} s to {max(jumps_s):+.0f} s"
+
+    def end(self) -> None:
+        for clock in environments.clocks(self.cluster.run):
+            environments.set_clock(clock, 0)
+
+
 class FullDisk(Nemesis):
     """Leave no space on the disk of a node. If it ends, start it again when there is space."""
 
@@ -110,10 +186,10 @@ class FullDisk(Nemesis):
     lasts_s = (1.0, 6.0)
 
     def begin(self) -> None:
-        self.cluster.fill_disk(self.node)
+        self.cluster.disks[self.node].fill()
 
     def end(self) -> None:
-        self.cluster.clear_disk(self.node)
+        self.cluster.disks[self.node].clear()
         self.cluster.start(self.node)
 
 
@@ -192,7 +268,7 @@ class KillWorker(Nemesis):
     lasts_s = (1.0, 6.0)
 
     def begin(self) -> None:
-        self.cluster.signal_worker(self.node, signal.SIGKILL)
+        self.has_acted = self.cluster.signal_worker(self.node, signal.SIGKILL)
 
     def end(self) -> None:
         pass
@@ -202,7 +278,7 @@ class PauseWorker(KillWorker):
     """Suspend a node's worker in the middle of its work."""
 
     def begin(self) -> None:
-        self.cluster.signal_worker(self.node, signal.SIGSTOP)
+        self.has_acted = self.cluster.signal_worker(self.node, signal.SIGSTOP)
 
     def end(self) -> None:
         self.cluster.signal_worker(self.node, signal.SIGCONT)
@@ -262,6 +338,27 @@ class RestartMount(KillMount):
         self.mount.stop()
 
 
+class CrashMount(KillMount):
+    """Kill only the serving process of a mount, so that a successor takes over."""
+
+    lasts_s = (15.0, 15.0)  # A mount ends at its fifth crash within a minute.
+
+    def begin(self) -> None:
+        self.effect = self.mount.crash()
+
+    def end(self) -> None:
+        self.has_acted = bool(self.effect)
+
+
+class ReloadMount(CrashMount):
+    """Let a mount hand its open files and locks to a new process, as for an upgrade."""
+
+    lasts_s = (0.0, 2.0)
+
+    def begin(self) -> None:
+        self.effect = self.mount.reload()
+
+
 class PauseMount(KillMount):
     """Suspend the process of a mount."""
 
@@ -292,6 +389,10 @@ NEMESES: Final[dict[str, type[Nemesis]]] = {
     "restart": RestartAll,
     "rolling": RollingRestart,
     "full-disk": FullDisk,
+    "power": PowerCut,
+    "members": ReplaceMember,
+    "upgrade": Upgrade,
+    "clock": JumpClocks,
     "worker-kill": KillWorker,
     "worker-pause": PauseWorker,
     "client-kill": KillClient,
@@ -300,7 +401,27 @@ NEMESES: Final[dict[str, type[Nemesis]]] = {
     "mount-restart": RestartMount,
     "mount-pause": PauseMount,
     "mount-freeze": FreezeMount,
+    "mount-crash": CrashMount,
+    "mount-reload": ReloadMount,
 }
+
+
+def applying(workload: str) -> list[str]:
+    """Return the nemeses that apply to a workload."""
+    has_mounts = WORKLOADS[workload].mounts
+    return [name for name, kind in NEMESES.items() if has_mounts or kind.group != "mounts"]
+
+
+def matrix() -> list[dict[str, str]]:
+    """Return runs of each workload: one with each group of nemeses, and one with all groups."""
+    found = []
+    for workload in WORKLOADS:
+        groups: dict[str, list[str]] = {}
+        for name in applying(workload):
+            groups.setdefault(NEMESES[name].group, []).append(name)
+        choices = (*map(",".join, groups.values()), "all")
+        found += [{"workload": workload, "nemesis": nemesis} for nemesis in choices]
+    return found
 
 
 class Planned(NamedTuple):
@@ -308,7 +429,7 @@ class Planned(NamedTuple):
 
     name: str
     node: int
-    """0: the leader at that time."""
+    """The position among the members, from 1; 0: the leader at that time."""
     at_s: float
     lasts_s: float
 
@@ -338,9 +459,10 @@ def plan(names: Sequence[str], nodes: int, time_s: float, rng: random.Random) ->
     planned: list[Planned] = []
     for group in sorted({NEMESES[name].group for name in names}):
         own = [name for name in names if NEMESES[name].group == group]
-        deck: list[str] = []
+        deck = [name for name in own if NEMESES[name].is_first]
+        own = [name for name in own if name not in deck]
         at_s = FIRST_S
-        while True:
+        while deck or own:
             at_s += rng.uniform(*GAP_S)
             if not deck:  # No kind is left out for long.
                 deck = rng.sample(own, len(own))

@@ -212,10 +212,10 @@ def _fault_table(faults: Sequence[Fault]) -> str:
         return "<p>There were no faults.</p>"
     rows = "".join(
         f"<tr><td>{one.begun_s:.1f} s<td>{one.ended_s:.1f} s"
-        f"<td>{escape(one.name)}<td>{escape(one.harmed)}"
+        f"<td>{escape(one.name)}<td>{escape(one.harmed)}<td>{escape(one.effect)}"
         for one in faults
     )
-    return f"<table><tr><th>from<th>to<th>fault<th>of{rows}</table>"
+    return f"<table><tr><th>from<th>to<th>fault<th>of<th>effect{rows}</table>"
 
 
 # ---------------------------------------------------------------- violations

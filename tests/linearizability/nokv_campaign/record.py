@@ -6,9 +6,11 @@ import json
 import random
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
+import nokv
 from nokv.client.fs import AsyncClient
 from nokv.errors import (
     DeadlineExceeded,
@@ -31,6 +33,15 @@ PROCESSES: Final = 10_000
 """Each client writes its operations under so many numbers of processes."""
 
 
+class Connect(Protocol):
+    """Connects a client, like `nokv.connect`."""
+
+    def __call__(
+        self, cluster: str, /, *, config: nokv.ClientConfig, token: str
+    ) -> AbstractAsyncContextManager[AsyncClient]:
+        """Return the client for an `async with` block."""
+
+
 class Recorder:
     """The history of a run: a JSON line for each request and each answer.
 
@@ -39,7 +50,7 @@ class Recorder:
 
     Args:
         path: the file.
-        clock_ns: returns the time.
+        clock_ns: returns the time. All processes share the default, which no nemesis fakes.
         begun_ns: the time of the beginning; default: now.
         processes: how many numbers of processes are in use already.
     """
@@ -47,7 +58,7 @@ class Recorder:
     def __init__(
         self,
         path: Path,
-        clock_ns: Callable[[], int] = time.monotonic_ns,
+        clock_ns: Callable[[], int] = time.perf_counter_ns,
         begun_ns: int | None = None,
         processes: int = 0,
     ) -> None:
@@ -96,6 +107,7 @@ class Client:
         rng: random.Random,
         recorder: Recorder,
         mount: Path | None = None,
+        connect: Connect = nokv.connect,
     ) -> None:
         self.name: Final = name
         self.cluster: Final = cluster
@@ -105,9 +117,14 @@ class Client:
         self.mount: Final = mount
         """Where this client sees the namespace as files, if the workload uses mounts."""
         self._process = recorder.new_process()
+        self._connect = connect
         self._count = 0
         self.errors: list[str] = []
         """Of operations without a result."""
+
+    def connect_as(self, token: str) -> AbstractAsyncContextManager[AsyncClient]:
+        """Return a further connection, which uses an access token."""
+        return self._connect(self.cluster, config=self.fs.core.config, token=token)
 
     def new_value(self) -> str:
         """Return a value that no client has written."""

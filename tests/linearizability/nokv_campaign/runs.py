@@ -30,6 +30,8 @@ import msgspec
 from nokv.default_cluster import is_locked
 from nokv.errors import ConfigError
 from nokv.local.folder import ClusterFolder
+from nokv_campaign.disks import NEED_DISKS
+from nokv_campaign.powercut.server import unmount
 from nokv_campaign.workloads.workload import Finding
 
 T = TypeVar("T")
@@ -48,6 +50,11 @@ class Options(msgspec.Struct, frozen=True):
     """The image that nodes and clients run; empty: the NoKV of this machine."""
     shards: int = 1
     """With 2, all that clients use lies on the second shard."""
+
+    @property
+    def places(self) -> int:
+        """The most nodes that run at the same time."""
+        return self.nodes + ("members" in self.nemesis)
 
     @property
     def command(self) -> str:
@@ -69,6 +76,8 @@ class Fault(msgspec.Struct, frozen=True):
     """For example `node 2`."""
     begun_s: float
     ended_s: float
+    effect: str = ""
+    """What was seen of it, for example `state format 18 became 20`."""
 
 
 class Outcome(Enum):
@@ -177,11 +186,18 @@ class Run:
             for member in folder.members:
                 folder.signal(member.node, signal.SIGKILL)
                 folder.wait_gone(member.node)
+        self.unmount_disks()
         for log in self.cluster.glob("*/log"):
             (self.path / "logs").mkdir(exist_ok=True)
             log.replace(self.path / "logs" / f"{log.parent.name}.log")
         shutil.rmtree(self.cluster, ignore_errors=True)
         (self.path / "running").unlink(missing_ok=True)
+
+    def unmount_disks(self) -> None:
+        """Unmount what a killed container of the campaign has mounted for the nodes."""
+        if NEED_DISKS.intersection(self.options.nemesis):
+            for node in self.cluster.glob("node-*"):
+                unmount(node / "data")
 
 
 def create(folder: Path, options: Options) -> Run:

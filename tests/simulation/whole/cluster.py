@@ -349,7 +349,7 @@ class Cluster:
 
     @asynccontextmanager
     async def connect(
-        self, cluster: str, /, *, config: nokv.ClientConfig
+        self, cluster: str, /, *, config: nokv.ClientConfig, token: str = ""
     ) -> AsyncIterator[AsyncClient]:
         """Connect a client, like `nokv.connect`. Each one is a process on its own machine."""
         process = CURRENT.get()
@@ -360,7 +360,7 @@ class Cluster:
             session_ttl_s=min(config.session_ttl_s, self.session_ttl_s),
             cache_bytes=self.cache_bytes,
         )
-        core = self.make_core(cluster, config)
+        core = self.make_core(cluster, config, token)
         fs = AsyncClient(core, Options(config.deadline_s))
         self.clients[fs] = process
         try:

@@ -21,6 +21,7 @@ from nokv.errors import NokvError
 from nokv.objects.stores.memory import MemoryStore
 from nokv.server.datadir import MemberAddress
 from nokv.types.commands import EndBackup
+from nokv_campaign import members
 
 FINISH_S = 60.0
 """How long a job may need after the faults."""
@@ -94,13 +95,7 @@ class Operator:
 
     async def _replace(self, old: int, new: MemberAddress) -> None:
         async with self._admin() as admin:
-            await admin.add(new.node, new.node, new.peer, new.rpc)
-            await admin.wait_and_promote(new.node, FINISH_S)
-            for shard in await admin.shards():
-                await admin.join(new.node, shard.number, FINISH_S)
-            for number in await admin.shards_on(old):
-                await admin.leave(old, number)
-            await admin.remove(old)
+            await members.replace(admin, old, new, new.node, FINISH_S)
 
     async def _back_up(self) -> None:
         """Create a backup, check it and delete it."""

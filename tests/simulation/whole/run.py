@@ -22,16 +22,21 @@ from nokv.errors import NokvError
 from nokv.kv.digest import combine, digest
 from nokv.server.shard.machine import MachinePort
 from nokv.state.check.invariants import check as check_invariants
+from nokv.types.formats import STATE_FORMAT
 from nokv_campaign.campaign import COMMAND_S, harm, play
+from nokv_campaign.clients import PATIENT
 from nokv_campaign.nemeses import NEMESES, plan
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.runs import Fault
 from nokv_campaign.workloads.bank import Bank
 from nokv_campaign.workloads.collector import Collector
+from nokv_campaign.workloads.merges import Merges
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.snapshots import Snapshots
-from nokv_campaign.workloads.workload import Finding, Workload, check
+from nokv_campaign.workloads.tokens import Tokens
+from nokv_campaign.workloads.watches import Watches
+from nokv_campaign.workloads.workload import Finding, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
     "registers": Registers,
@@ -39,6 +44,9 @@ WORKLOADS: dict[str, type[Workload]] = {
     "bank": Bank,
     "snapshots": Snapshots,
     "collector": Collector,
+    "merges": Merges,
+    "tokens": Tokens,
+    "watches": Watches,
     "counter": SharedCounter,
 }
 FAULTS = ("kill", "pause", "partition", "one-way", "slow", "store-outage", "restart")
@@ -104,8 +112,7 @@ def run(seed: int, workload: str, folder: Path, *, trace: bool = False) -> Resul
     work = loop.create_task(_run(seed, workload, cluster, recorder))
     faults, found, answers = loop.run_until_complete(work)
     recorder.close()
-    promise = WORKLOADS[workload].__doc__ or ""
-    findings = [_text(one) for one in check(history, promise)] + found
+    findings = [_text(one) for one in WORKLOADS[workload].check(history)] + found
     return Result(
         seed,
         workload,
@@ -157,6 +164,12 @@ async def _run(
     if name == "counter":
         cluster.session_ttl_s = 30.0
     cluster.start(*cluster.nodes)
+    if name in {"merges", "tokens"}:  # The first state format lacks them.
+        cluster.is_old = False
+        async with cluster.connect(cluster.addresses, config=PATIENT) as fs:
+            while not await fs.core.speaks(STATE_FORMAT):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        del cluster.clients[fs]
     workload: Workload = Collector(cluster.die) if name == "collector" else WORKLOADS[name]()
     if not cluster.is_old and random.Random(f"{seed} shards").random() < SECOND_SHARD:
         await cluster.place(workload.top)
@@ -167,6 +180,7 @@ async def _run(
         seed,
         disturb,
         cluster.connect,
+        cluster.identity.worker_token if workload.needs_secret else "",
     )
     texts = [one.text for one in found]
     texts += [f"At the end, an operation failed: {error}" for error in client.errors]

@@ -8,10 +8,13 @@ from nokv_campaign.workloads.appends import Appends
 from nokv_campaign.workloads.bank import Bank
 from nokv_campaign.workloads.collector import Collector
 from nokv_campaign.workloads.locks import Locks
+from nokv_campaign.workloads.merges import Merges
 from nokv_campaign.workloads.opens import Opens
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.snapshots import Snapshots
+from nokv_campaign.workloads.tokens import Tokens
+from nokv_campaign.workloads.watches import Watches
 from nokv_campaign.workloads.workload import Workload
 from nokv_campaign.workloads.write_back import WriteBack
 
@@ -21,6 +24,9 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "bank": Bank,
     "snapshots": Snapshots,
     "collector": Collector,
+    "merges": Merges,
+    "tokens": Tokens,
+    "watches": Watches,
     "locks": Locks,
     "appends": Appends,
     "opens": Opens,

@@ -2,12 +2,13 @@
 
 Each workload is recorded as reads and writes of registers, so one checker judges all of them, and
 so does `nokv-check --object kv`. For example, a reader of many files records which generation it
-saw. If it saw a mixture, it records that, and no write explains it. Only `write-back` may lose
-acknowledged writes, so it has a checker of its own.
+saw. If it saw a mixture, it records that, and no write explains it. `write-back` may lose
+acknowledged writes, and `watches` compares sequences, so they have checkers of their own.
 """
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar
@@ -16,7 +17,7 @@ import msgspec
 
 from nokv_campaign import histories
 from nokv_campaign.judging import judge, show
-from nokv_campaign.record import Client
+from nokv_campaign.record import PROCESSES, Client, Recorder
 from nokv_model.linearizability.checkers import Verdict
 from nokv_model.linearizability.history import Operation
 
@@ -47,9 +48,14 @@ class Workload(ABC):
     """How many mounts a campaign starts for it. Most clients then have `client.mount`."""
     mount_options: ClassVar[tuple[str, ...]] = ()
     """Of `nokv mount`."""
+    needs_secret: ClassVar[bool] = False
+    """Whether its clients connect with the admin secret."""
 
     async def before_mount(self, client: Client) -> None:  # noqa: B027  most need nothing
         """Prepare the start of a mount, also after a fault."""
+
+    def after_mount(self, recorder: Recorder, log: str) -> None:  # noqa: B027
+        """Record what a mount has reported during its start."""
 
     @abstractmethod
     async def begin(self, client: Client) -> None:
@@ -73,6 +79,13 @@ class Workload(ABC):
         """Return whether a run has hardly used what the workload is meant to test."""
         del history
         return False
+
+
+def was_read(history: Path, key: str) -> bool:
+    """Return whether a client's process got an answer when it read a key."""
+    with history.open(encoding="utf-8") as lines:
+        records = (one for one in map(json.loads, lines) if one["process"] > PROCESSES)
+        return any((one["type"], one["f"], one["key"]) == ("ok", "read", key) for one in records)
 
 
 def check(history: Path, promise: str) -> list[Finding]:

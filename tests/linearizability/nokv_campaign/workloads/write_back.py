@@ -14,7 +14,7 @@ from nokv.client.fs import AsyncClient
 from nokv.errors import AlreadyExists, NokvError, ObjectStoreError, OutcomeUnknown, SessionExpired
 from nokv.mounts import STATS_XATTR
 from nokv_campaign import histories
-from nokv_campaign.record import Client
+from nokv_campaign.record import Client, Recorder
 from nokv_campaign.workloads import losses
 from nokv_campaign.workloads.files import call
 from nokv_campaign.workloads.losses import DAMAGED, MARK, REFUSED, SDK, SYNC
@@ -58,6 +58,13 @@ class WriteBack(Workload):
             for name in (FILES, CLAIMS):
                 await fs.mkdir(f"{WORKSPACE}/{name}")
         await client.do("read", None, _is_incomplete(fs), key=MARK, shown=int)
+
+    def after_mount(self, recorder: Recorder, log: str) -> None:
+        """Record a mark that the other mount has caused while this one was starting."""
+        if "was incomplete" in log:
+            process = recorder.new_process()
+            for kind in ("invoke", "ok"):
+                recorder.add(process, kind, "read", 1, key=MARK, note=True)
 
     async def begin(self, client: Client) -> None:
         """Do nothing: the mounts needed the workspace already."""

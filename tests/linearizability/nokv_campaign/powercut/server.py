@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.powercut.volume import Node, Volume
+from nokv_campaign.powercut.volume import Node, Volume
 
 MS_NOSUID, MS_NODEV, MNT_DETACH = 2, 4, 2
 MAX_WRITE_BYTES = 1 << 17
@@ -85,6 +85,7 @@ class Server:
         self.failing_sync = -1
         self.cut_at = -1
         self.is_off = False
+        self.is_full = False
         self.images: Path | None = None
         self.image_seeds: list[int] = []
         self.handles: dict[int, tuple[Node, int]] = {}
@@ -95,6 +96,7 @@ class Server:
             1: self.lookup,
             3: self.getattr,
             4: self.setattr,
+            8: self.mknod,
             9: self.mkdir,
             10: self.unlink,
             11: self.rmdir,
@@ -118,6 +120,7 @@ class Server:
         }
         self.commands: dict[str, Callable[..., Any]] = {
             "cut": self.cut,
+            "set_full": lambda is_full: setattr(self, "is_full", is_full),
             "events": lambda: self.events,
             "syncs": lambda: self.syncs,
             "ignore_syncs": lambda first, end: setattr(self, "ignored_syncs", range(first, end)),
@@ -141,10 +144,17 @@ class Server:
         os.close(self.fuse_fd)
         unmount(self.mountpoint)
 
-    def cut(self, seed: int | None) -> None:
+    def cut(self, seed: int | None) -> int:
         self.power_off()
+        unsynced = sum(len(node.past) for node in self.volume.files())
         self.volume.cut(None if seed is None else random.Random(seed))
+        self.volume.free_unnamed()
         self.power_on()
+        return unsynced
+
+    def need_space(self, node: Node, size: int) -> None:
+        if self.is_full and size > node.size:
+            raise OSError(errno.ENOSPC, "the disk is full")
 
     def take_images(self, directory: str, seeds: list[int]) -> None:
         self.images, self.image_seeds = Path(directory), seeds
@@ -156,7 +166,7 @@ class Server:
         if self.is_off:
             raise PowerIsOffError
         self.take_image()
-        self.events.append(f"{what} {node.name}")
+        self.events.append(sys.intern(f"{what} {node.name}"))
 
     def take_image(self) -> None:
         if self.images is not None:
@@ -276,6 +286,10 @@ class Server:
         self.event("name " + os.fsdecode(name) + " in", parent)
         return self.volume.create(parent, name, mode)
 
+    def mknod(self, ino: int, body: bytes) -> bytes:
+        mode, _, umask, _ = struct.unpack_from("<IIII", body)
+        return self.entry(self.new(ino, body[16:].rstrip(b"\0"), mode & ~umask))
+
     def mkdir(self, ino: int, body: bytes) -> bytes:
         mode, umask = struct.unpack_from("<II", body)
         name = body[8:].rstrip(b"\0")
@@ -350,6 +364,7 @@ class Server:
     def write(self, ino: int, body: bytes) -> bytes:
         number, offset, size, write_flags = _WRITE.unpack_from(body)[:4]
         node = self.volume.nodes[ino]
+        self.need_space(node, offset + size)
         if not write_flags & _WRITE_CACHE:
             self.event("write", node)
         self.volume.write(node, offset, body[_WRITE.size : _WRITE.size + size])
@@ -386,6 +401,7 @@ class Server:
         if mode & ~_FALLOC_KEEP_SIZE:
             raise OSError(errno.EOPNOTSUPP, "fallocate mode")
         if mode == 0 and offset + length > node.size:
+            self.need_space(node, offset + length)
             self.event("allocate", node)
             self.volume.truncate(node, offset + length)
 
@@ -403,8 +419,9 @@ class Server:
 
     def statfs(self, _ino: int, _body: bytes) -> bytes:
         blocks = 1 << 28
+        free = 0 if self.is_full else blocks
         return struct.pack(
-            "<QQQQQIIII", blocks, blocks, blocks, 1 << 20, 1 << 20, 4096, 255, 4096, 0
+            "<QQQQQIIII", blocks, free, free, 1 << 20, 1 << 20, 4096, 255, 4096, 0
         ) + bytes(24)
 
 

@@ -12,9 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tests.powercut.server import mount, unmount
-
-ROOT = Path(__file__).parents[2]
+from nokv_campaign.powercut.server import mount, unmount
 
 
 @functools.cache
@@ -53,10 +51,10 @@ class PowerCutDisk:
     def __init__(self, mountpoint: Path, backing: Path) -> None:
         self.mountpoint = mountpoint
         self._server = subprocess.Popen(
-            [sys.executable, "-m", "tests.powercut.server", str(mountpoint), str(backing)],
+            [sys.executable, "-m", "nokv_campaign.powercut.server", str(mountpoint), str(backing)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            cwd=ROOT,
+            start_new_session=True,  # Ctrl-C must not end it before the programs on it.
         )
         try:
             assert self._answer() == "ready"
@@ -76,13 +74,22 @@ class PowerCutDisk:
         self._server.stdin.flush()
         return self._answer()
 
-    def cut(self, seed: int | None) -> None:
+    def cut(self, seed: int | None) -> int:
         """Cut the power now (or where `cut_at` did), and turn it on again.
 
         With a seed a part of what was not synced is kept, torn at sectors; with None nothing is.
         Whatever ran on the disk gets errors: kill it first. Returns with the survivor mounted.
+        The result is the number of sectors that were not synced.
         """
-        self._call("cut", seed)
+        return int(self._call("cut", seed))
+
+    def fill(self) -> None:
+        """Report no free space, and let no file grow until `clear`."""
+        self._call("set_full", True)
+
+    def clear(self) -> None:
+        """Let files grow again."""
+        self._call("set_full", False)
 
     def cut_at(self, event: int) -> None:
         """Turn the power off just before that event, or now if it has already happened.

@@ -199,6 +199,12 @@ class Volume:
                 node.lost.clear()
                 self.sync(node)
 
+    def free_unnamed(self) -> None:
+        """Empty the files that have no name. After a cut, nothing can bring them back."""
+        named = {one for node in self.nodes.values() for one in node.entries.values()}
+        for node in set(self.files()) - named:
+            os.ftruncate(node.fd, 0)
+
     def export(self, target: Path, rng: random.Random | None) -> None:
         """Write the tree as a cut at this moment would leave it into the new folder `target`."""
         names = self.surviving_names(rng)

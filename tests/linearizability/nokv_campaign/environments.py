@@ -1,0 +1,76 @@
+"""Environments that give a process a faked clock, or a released build of NoKV."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import random
+import shutil
+import struct
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from nokv.errors import ConfigError
+from nokv.types.formats import RELEASED_FORMATS
+from nokv_campaign import faked_time
+from nokv_campaign.runs import Run
+
+CLOCKS: Final = "clocks"
+RELEASED: Final = "released"
+ARCHIVE: Final = f"fixtures/packages-format-{RELEASED_FORMATS[-1]}.tar.xz"
+
+
+def prepare(run: Run) -> None:
+    """Write the files that the environments of a run refer to.
+
+    Raises:
+        ConfigError: the run needs the released build, which is not here.
+    """
+    if "clock" in run.options.nemesis:
+        (run.cluster / CLOCKS).mkdir(parents=True)
+        shutil.copy(faked_time.__file__, run.cluster / CLOCKS / "sitecustomize.py")
+    if "upgrade" in run.options.nemesis:
+        places = (Path(__file__).parents[2] / ARCHIVE, Path("tests", ARCHIVE))
+        found = next(filter(Path.exists, places), None)
+        if found is None:
+            message = f"upgrade starts the released build in tests/{ARCHIVE}, which is not here"
+            raise ConfigError(message, hint="run nokv-campaign at the top of a clone of NoKV")
+        with tarfile.open(found) as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
+            archive.extractall(run.cluster / RELEASED)
+
+
+def of_machine(run: Run, name: str) -> dict[str, str]:
+    """Return the additional variables of a node, client or mount, which has a clock of its own."""
+    if "clock" not in run.options.nemesis:
+        return {}
+    clock = run.cluster / CLOCKS / f"{name}.clock"
+    if not clock.exists():
+        phase_ns = random.Random(f"{run.options.seed} {name}").randrange(2 * faked_time.TURN_NS)
+        new = clock.with_suffix(".new")
+        new.write_bytes(struct.pack("qq", 0, phase_ns))
+        new.rename(clock)
+    return _importing({faked_time.VARIABLE: str(clock)}, clock.parent)
+
+
+def released(run: Run, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return these variables, changed so that a process runs the released build."""
+    return _importing(environ, *(run.cluster / RELEASED).iterdir())
+
+
+def _importing(environ: Mapping[str, str], *first: Path) -> dict[str, str]:
+    others = {**os.environ, **environ}.get("PYTHONPATH")
+    return {**environ, "PYTHONPATH": os.pathsep.join(filter(None, [*map(str, first), others]))}
+
+
+def clocks(run: Run) -> list[Path]:
+    """Return the clocks of all machines."""
+    return sorted((run.cluster / CLOCKS).glob("*.clock"))
+
+
+def set_clock(clock: Path, jump_s: float) -> None:
+    """Let a wall clock be so far ahead of the real one, at once in all its processes."""
+    with clock.open("r+b") as file, mmap.mmap(file.fileno(), 0) as shared:
+        memoryview(shared).cast("q")[0] = int(jump_s * 1e9)
