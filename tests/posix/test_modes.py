@@ -48,9 +48,9 @@ END
     sync ."""
 
 CRASH: Final = f"""{sys.executable} -S - <<'END'
-import os, select
+import ctypes, os, select
 server = int(os.getxattr(os.environ["M"], {mounts.PROCESS_XATTR!r}))
-ended = os.pidfd_open(server)
+ended = ctypes.CDLL(None).syscall(434, server, 0)  # pidfd_open(2), which conda's Python lacks
 os.kill(server, 9)
 select.select([ended], [], [])
 END"""
@@ -132,7 +132,7 @@ def test_a_new_process_takes_over_from_linux_6_9(namespace: Namespace, allow_log
     reload = namespace.run(*NOKV, "mount", "--reload", str(namespace.directory))
     assert (reload.returncode == 0) == (RELEASE >= (6, 9)), reload.stderr
     namespace.shell(READ)
-    allow_logs("SIGKILL")
+    allow_logs("crashed with signal 9")
     namespace.shell(CRASH)
     if RELEASE < (6, 9):
         assert namespace.run("ls", f"{namespace.directory}/old").returncode
