@@ -13,13 +13,16 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Final, Literal, NamedTuple
 
 from nokv.agent.index.conditions import Both, Condition, Not, Test, quoted
+from nokv.agent.index.fields.formats import MLFLOW, STEP, TENSORBOARD
+from nokv.agent.index.fields.series import MEASURES
 from nokv.agent.index.fields.values import Value
 from nokv.agent.index.index import Tree
+from nokv.agent.index.sequences import deciding, sequence_of
 from nokv.agent.index.store import DIRECTORY, REGULAR
 from nokv.client.inner import decode_name, encode_name
 from nokv.errors import InvalidArgument, UnknownField
@@ -73,7 +76,12 @@ WITH RECURSIVE below(row, id, node, path, file) AS (
   UNION ALL
   SELECT row, n.id, n.node, CAST(iif(path=x'', n.name, path || x'2f' || n.name) AS BLOB), n.file
     FROM below CROSS JOIN names n ON n.parent=below.node)
-SELECT row, path, s.shape, below.id FROM below CROSS JOIN sets s ON s.id=file ORDER BY row, path
+SELECT row, path, s.shape, s.kind, below.id FROM below CROSS JOIN sets s ON s.id=file
+  ORDER BY row, path
+"""
+_VALUES: Final = """
+SELECT n.id, f.value FROM json_each(?) j CROSS JOIN names n ON n.id=j.value
+  CROSS JOIN fields f ON f.file=n.file AND f.label=?
 """
 _FILES: Final = """
 SELECT x'', labels, count(*) FROM names n CROSS JOIN nodes i ON i.id=n.node
@@ -93,6 +101,8 @@ class Column(NamedTuple):
     attribute: str = ""
     hidden: tuple[int, ...] = ()
     """Names of the files that do not count, because their row prefers another file."""
+    merged: frozenset[int] = frozenset()
+    """Those of them that are part of a value, as each file of a sequence is part of its minimum."""
 
     @property
     def not_hidden(self) -> str:
@@ -107,6 +117,10 @@ class _Rivals(NamedTuple):
     """The name of one of these rows."""
     names: dict[str, Sequence[int]]
     """The path of each file, and its names in all these rows."""
+    formats: dict[str, str]
+    """By path."""
+    sequences: dict[str, list[str]]
+    """The paths in each sequence. Any other file is a sequence of its own."""
 
 
 Sql = tuple[str, list[object]]
@@ -121,7 +135,7 @@ class Columns:
         self._tree = tree
         self.rows = rows
         self._known: Counter[tuple[str, int]] | None = None
-        self._several: dict[int, list[_Rivals]] | None = None
+        self._having: dict[int, list[_Rivals]] | None = None
         self._found: dict[str, Column] = {}
         self._hiding: set[str] = set()
 
@@ -190,8 +204,9 @@ class Columns:
                 # A row may have it itself and in a file.
                 yield quoted(name), min(count, known["", 0]), column
                 named = hidden
-            for file in named:
-                yield quoted(f"{file}:{name}"), known[file, label], Column(file, label)
+            for file in dict.fromkeys(map(sequence_of, named)):
+                column, count = self._in_file(name, label, file)
+                yield quoted(f"{file}:{name}"), count, column
 
     def find(self, name: str) -> Column:
         """Return the field or attribute of a name.
@@ -224,8 +239,8 @@ class Columns:
             return column
         if colon and self.rows == "directories":
             label = self._label(field)
-            if label and (file, label) in self.known():
-                return Column(file, label)
+            if label and any(file in {one, sequence_of(one)} for one in self.files_with(label)):
+                return self._in_file(field, label, file)[0]
         if colon and self.rows == "files":
             message = f"{name} names a file, but each row is a file"
             raise InvalidArgument(message, hint=f"use {field}, or rows=directories")
@@ -235,60 +250,105 @@ class Columns:
         """Return the paths below the rows that have a field; an empty one for the row itself."""
         return [file for file, one in self.known() if one == label]
 
-    def _choose(self, name: str, label: int, files: list[str]) -> tuple[Column, list[str]]:
-        """Return the column of a field that is named without a file, and the files that it hides.
+    def _in_file(self, name: str, label: int, file: str) -> tuple[Column, int]:
+        """Return the column of a field in a file or sequence, and how many rows have it."""
+        if (file, label) in self.known():
+            return Column(file, label), self.known()[file, label]
+        hidden: list[int] = []
+        count = 0
+        for rivals in self._rivals()[label]:
+            chosen = self._deciding(name, label, rivals, file)
+            hidden += [one for some in rivals.names.values() for one in some if one not in chosen]
+            count += len(chosen)
+        return Column(ANY, label, hidden=tuple(hidden)), count
 
-        If a row has the field in several files, those drop out that at most half as many rows have
-        as the most common one. Of the others, the nearest counts.
+    def _choose(self, name: str, label: int, files: list[str]) -> tuple[Column, list[str]]:
+        """Return the column of a field that is named without a file, and the files that it ignores.
 
         Raises:
-            InvalidArgument: two files are equally near.
+            InvalidArgument: a row has no file that `_preferred` prefers to all others.
         """
         if len(files) == 1:
             return Column(files[0], label), []
-        known = self.known()
-        hidden: dict[str, list[int]] = {}
-        for row, names in self._rivals().get(label, ()):
-            most = max(known[file, label] for file in names)
-            common = [file for file in names if 2 * known[file, label] > most]
-            depth = min(file.count("/") for file in common)
-            nearest = [file for file in common if file.count("/") == depth]
-            if len(nearest) > 1 and "" in files:
+        hidden: dict[str, set[int]] = {}
+        merged: set[int] = set()
+        for rivals in self._rivals().get(label, ()):
+            if len(rivals.names) == 1:
+                continue
+            best = self._preferred(name, label, rivals)
+            if len(best) > 1 and "" in files:
                 return Column("", label), [file for file in files if file]
-            if len(nearest) > 1:
-                message = f"several files in {row} have the field {name}"
-                choice = ", ".join(quoted(f"{file}:{name}") for file in nearest[:5])
+            if len(best) > 1:
+                message = f"several files in {rivals.row} have the field {name}"
+                choice = ", ".join(quoted(f"{file}:{name}") for file in best[:5])
                 raise InvalidArgument(message, hint=f"choose one: {choice}")
-            for file in names.keys() - nearest:
-                hidden.setdefault(file, []).extend(names[file])
+            chosen = {one: self._deciding(name, label, rivals, one) for one in rivals.sequences}
+            for file, names in rivals.names.items():
+                hidden.setdefault(file, set()).update(set(names) - chosen[best[0]])
+                if _is_measure(name):
+                    merged |= set(names) - chosen[sequence_of(file)]
+        known = self.known()
         used = [file for file in files if len(hidden.get(file, ())) < known[file, label]]
+        ignored = [file for file, some in hidden.items() if some - merged]
         if len(used) == 1:
-            return Column(used[0], label), list(hidden)
+            return Column(used[0], label, merged=frozenset(merged)), ignored
         numbers = tuple(number for some in hidden.values() for number in some)
-        return Column(OWN_OR_ANY if "" in files else ANY, label, hidden=numbers), list(hidden)
+        file = OWN_OR_ANY if "" in files else ANY
+        return Column(file, label, hidden=numbers, merged=frozenset(merged)), ignored
+
+    def _preferred(self, name: str, label: int, rivals: _Rivals) -> list[str]:
+        """Return the files or sequences that a short name may mean.
+
+        Only those with the best format count. Of these, the files drop out that at most half as
+        many rows have as the most common one. Of the others, the nearest remain.
+        """
+        known = self.known()
+        ranks = {file: _rank(name, rivals.formats[file]) for file in rivals.names}
+        first = min(ranks.values())
+        files = [file for file, rank in ranks.items() if rank == first]
+        most = max(known[file, label] for file in files)
+        common = [file for file in files if 2 * known[file, label] > most]
+        depth = min(file.count("/") for file in common)
+        return list(dict.fromkeys(sequence_of(one) for one in common if one.count("/") == depth))
+
+    def _deciding(self, name: str, label: int, rivals: _Rivals, sequence: str) -> set[int]:
+        """Return, for each row, the name of the file that has the value of a sequence."""
+        files = rivals.sequences.get(sequence, [])
+        names = [rivals.names[file] for file in files]
+        if len(files) < 2:
+            return set(*names)
+        values = dict(self.db.execute(_VALUES, (json.dumps([*chain(*names)]), label)))
+        rows = (dict(zip(files, row, strict=True)) for row in zip(*names, strict=True))
+        return {row[deciding(name, {file: values[row[file]] for file in row})] for row in rows}
 
     def _rivals(self) -> dict[int, list[_Rivals]]:
-        """Return, by field, where several files below one row have it."""
-        if self._several is not None:
-            return self._several
+        """Return, by field, the files below the rows that have it."""
+        if self._having is not None:
+            return self._having
         # Most rows have the same files with the same fields, so each layout is examined once.
-        layouts: dict[tuple[tuple[bytes, int], ...], tuple[bytes, list[tuple[int, ...]]]] = {}
-        for row, files in groupby(self.db.execute(_WITH_FIELDS, (self._tree.node,)), itemgetter(0)):
-            _, paths, shapes, numbers = zip(*files, strict=True)
-            layouts.setdefault(tuple(zip(paths, shapes, strict=True)), (row, []))[1].append(numbers)
+        layouts: dict[tuple[tuple[bytes, int, str], ...], tuple[bytes, list[list[int]]]] = {}
+        for row, some in groupby(self.db.execute(_WITH_FIELDS, (self._tree.node,)), itemgetter(0)):
+            files = list(some)
+            layout = tuple(file[1:4] for file in files)
+            layouts.setdefault(layout, (row, []))[1].append([file[4] for file in files])
         found = self.db.execute("SELECT id, labels FROM shapes")
         labels = {shape: json.loads(text) for shape, text in found}
-        self._several = {}
+        self._having = {}
         for layout, (row, rows) in layouts.items():
-            having: dict[int, dict[str, Sequence[int]]] = {}
-            for (path, shape), names in zip(layout, zip(*rows, strict=True), strict=True):
-                file = decode_name(path)
+            formats = {decode_name(path): kind for path, _, kind in layout}
+            names = dict(zip(formats, zip(*rows, strict=True), strict=True))
+            having: dict[int, list[str]] = {}
+            for file, (_, shape, _) in zip(formats, layout, strict=True):
                 for label in labels[shape]:
-                    having.setdefault(label, {})[file] = names
-            for label, rivals in having.items():
-                if len(rivals) > 1:
-                    self._several.setdefault(label, []).append(_Rivals(decode_name(row), rivals))
-        return self._several
+                    having.setdefault(label, []).append(file)
+            shared: dict[tuple[str, ...], _Rivals] = {}  # most fields are in the same files
+            for label, paths in having.items():
+                if (key := tuple(paths)) not in shared:
+                    shared[key] = _Rivals(decode_name(row), {f: names[f] for f in key}, formats, {})
+                    for file in key:
+                        shared[key].sequences.setdefault(sequence_of(file), []).append(file)
+                self._having.setdefault(label, []).append(shared[key])
+        return self._having
 
     def _label(self, name: str) -> int:
         """Return the number of a field that something has; otherwise 0."""
@@ -469,6 +529,20 @@ def down_to(file: str) -> tuple[list[str], str, list[object]]:
         where += f"p{number}.parent={parent} AND p{number}.name=? AND "
         parent = f"p{number}.node"
     return [*tables, "names n"], f"{where}n.parent={parent} AND n.name=?", [*above, last]
+
+
+def _is_measure(name: str) -> bool:
+    return "." in name and name.rpartition(".")[2] in MEASURES
+
+
+def _rank(name: str, kind: str) -> int:
+    """Return the place of a format among those in which a job may log the same field.
+
+    Events have only 32 bits of each number, and checkpoints remain of only some steps.
+    """
+    if kind == STEP and _is_measure(name):
+        return 3
+    return 2 if kind == TENSORBOARD else int(kind.startswith(MLFLOW))
 
 
 def _written(name: str) -> str:

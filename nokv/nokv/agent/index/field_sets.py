@@ -12,6 +12,8 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from nokv.agent.index.fields.documents import flatten
+from nokv.agent.index.fields.formats import STEP
+from nokv.agent.index.fields.series import MEASURES
 from nokv.agent.index.fields.values import Extracted, Fields, Value
 from nokv.agent.index.schema import ROWS, insert
 
@@ -91,7 +93,7 @@ class Sets:
         """
         fields: Fields = {}
         error, about = "", ()
-        if kind:
+        if kind and kind != STEP:
             row = self._of_file("id, error, about", inode, generation, kind)
             if row is None:
                 return 0
@@ -102,6 +104,9 @@ class Sets:
         added = Extracted({}, "the attribute user.fields is not a JSON object")
         if isinstance(document, dict):
             added = flatten(document)
+        if kind == STEP:
+            numbers = {n: v for n, v in added.fields.items() if not isinstance(v, str | bytes)}
+            fields = {f"{name}.{one}": value for name, value in numbers.items() for one in MEASURES}
         merged = added._replace(fields=fields | added.fields)
         if error:  # two errors affect all names
             merged = merged._replace(error=error, about=() if added.error else about)

@@ -28,9 +28,11 @@ from nokv.agent.index.columns import (
     kind_name,
 )
 from nokv.agent.index.conditions import Both, Condition, Not, Parser, Test, quoted
+from nokv.agent.index.fields.formats import NUMBERED
 from nokv.agent.index.fields.series import MEASURES, number_in
 from nokv.agent.index.fields.values import Value, shown
 from nokv.agent.index.index import Tree
+from nokv.agent.index.sequences import sequence_of
 from nokv.agent.index.store import DIRECTORY, REGULAR, SYMLINK
 from nokv.client.inner import decode_name, encode_name
 from nokv.errors import InvalidArgument, UnknownField
@@ -83,10 +85,10 @@ WITH RECURSIVE u(having_name, value, id, parent, name, path) AS (
   SELECT having_name, value, n.id, n.parent, n.name,
       iif(path=x'', u.name, u.name || x'2f' || path)
     FROM u CROSS JOIN names n ON n.node=u.parent)
-SELECT having_name, u.value, CAST(u.path AS BLOB) FROM u CROSS JOIN names r ON r.id=u.id
-  CROSS JOIN nodes t ON t.id=r.node
+SELECT having_name, u.value, CAST(u.path AS BLOB), {} AS counted
+  FROM u CROSS JOIN names r ON r.id=u.id CROSS JOIN nodes t ON t.id=r.node
 """
-"""Each name that has a field, with its value and its path in the row `r`."""
+"""Each name that has a field, with its value, its path in the row `r`, and the value of `r`."""
 
 _MEASURE: Final = re.compile(r"(?is)(count)(?:\(\*\))?|(min|max|avg|sum)\(\s*(\S.*)\)")
 
@@ -176,11 +178,13 @@ def _ignored(
         rows, first = columns.where()
         holds = [columns.condition(one) for one in certain]
         where = " AND ".join([rows, f"{own} IS NULL", *(sql for sql, _ in holds)])
-        for number, other, file in tree.db.execute(
-            f"{_HAVING} WHERE {where} AND u.value IS NOT {value} ORDER BY r.name, u.path",
-            [column.label, *first, *(arg for _, more in holds for arg in more), *args],
+        for number, other, file, counted in tree.db.execute(
+            f"{_HAVING.format(value)} WHERE {where} AND u.value IS NOT counted"
+            " ORDER BY r.name, u.path",
+            [column.label, *args, *first, *(arg for _, more in holds for arg in more)],
         ):
-            found.setdefault(number, (name, other, file))
+            if number not in column.merged and not _is_rounded(other, counted):
+                found.setdefault(number, (name, other, file))
     if not found:
         return ""
     files = [
@@ -189,8 +193,21 @@ def _ignored(
     ]
     more = f" and {len(found) - len(files)} more" if len(found) > len(files) else ""
     name, _, file = next(iter(found.values()))
-    example = quoted(f"{decode_name(file)}:{name}")
-    return f"ignored files with other values: {', '.join(files)}{more}; name one as in {example}"
+    advice = f"name one as in {quoted(f'{decode_name(file)}:{name}')}"
+    if NUMBERED.fullmatch(decode_name(file).rpartition("/")[2]):
+        with suppress(InvalidArgument):
+            columns.find(f"{name}.min")
+            advice = f"{quoted(f'{name}.min')} and {quoted(f'{name}.max')} cover all steps"
+    return f"ignored files with other values: {', '.join(files)}{more}; {advice}"
+
+
+def _is_rounded(one: Value, other: Value) -> bool:
+    """Return whether two fractions differ only beyond the 32 bits of an event file."""
+    return (
+        isinstance(one, float)
+        and isinstance(other, float)
+        and math.isclose(one, other, rel_tol=2**-23)
+    )
 
 
 def _links(tree: Tree, path: str) -> str:
@@ -388,8 +405,9 @@ def _in_doubt(columns: Columns, fields: Iterable[Column]) -> Sql:
             parts.append("u.about = '[]'")
         else:
             value, more = columns.value(field)
-            files = [encode_name(one).hex().upper() for one in columns.files_with(field.label)]
-            is_usual = "hex(u.path) IN (SELECT value FROM json_each(?))"
+            usual = set(map(sequence_of, columns.files_with(field.label)))
+            files = [encode_name(one).hex().upper() for one in usual]
+            is_usual = "hex(sequence(CAST(u.path AS BLOB))) IN (SELECT value FROM json_each(?))"
             parts.append(f"(u.about = '[]' AND ({value} IS NULL OR {is_usual}))")
             args += [*more, json.dumps(files)]
     return f"({' OR '.join(parts)})", args

@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from nokv.agent.index.sequences import sequence_of
+from nokv.client.inner import decode_name, encode_name
 from nokv.types.values import FileType
 
-SCHEMA_VERSION: Final = 10
+SCHEMA_VERSION: Final = 11
 """A database with another one is deleted."""
 
 DATABASE_BYTES_MAX: Final = 16 * 1024**3
@@ -62,6 +64,7 @@ def connect(path: Path) -> sqlite3.Connection:
     """
     db = sqlite3.connect(path, isolation_level=None, cached_statements=512, check_same_thread=False)
     try:
+        db.create_function("sequence", 1, lambda path: encode_name(sequence_of(decode_name(path))))
         db.executescript(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA cache_size=-65536;"
             f" PRAGMA max_page_count={DATABASE_BYTES_MAX // _PAGE_BYTES};"

@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from nokv.agent.index.field_sets import Sets
-from nokv.agent.index.fields.formats import Rules, format_of
+from nokv.agent.index.fields.formats import MLFLOW, STEP, Rules, format_of
 from nokv.agent.index.fields.values import Extracted
 from nokv.agent.index.schema import ROWS, connect, insert
 from nokv.errors import ResultTooLarge
@@ -125,6 +125,27 @@ class Store:
             self.db.execute("DELETE FROM rules")
             self.db.executemany("INSERT INTO rules VALUES(?, ?)", self.rules)
             self.db.execute(changed)
+            metrics = self.db.execute("SELECT node FROM names WHERE kind=?", (MLFLOW,)).fetchall()
+            for (node,) in metrics:
+                self._pass_format_down(node)
+
+    def _format(self, directory: int) -> str:
+        row = self.db.execute("SELECT kind FROM names WHERE node=?", (directory,)).fetchone()
+        return row[0] if row else ""
+
+    def _pass_format_down(self, top: int) -> None:
+        """Correct the formats below a node that has a new name: those of MLflow depend on it."""
+        waiting, seen = [top], set()
+        while waiting:
+            if (parent := waiting.pop()) in seen:
+                continue  # listings of different times can form a circle
+            seen.add(parent)
+            above = self._format(parent)
+            below = "SELECT id, name, node, kind FROM names WHERE parent=?"
+            for number, name, node, old in self.db.execute(below, (parent,)).fetchall():
+                if (kind := format_of(name, self.rules, above)) != old:
+                    self.db.execute("UPDATE names SET kind=?, file=NULL WHERE id=?", (kind, number))
+                    waiting.append(node)
 
     def _forget(self) -> None:
         """Forget what a transaction found that was rolled back."""
@@ -391,7 +412,7 @@ class Store:
             db.execute(new, (node, tree, *place))
         if row is None:
             new = "INSERT INTO names(parent, name, node, kind) VALUES(?, ?, ?, ?)"
-            db.execute(new, (parent, name, node, format_of(name, self.rules)))
+            db.execute(new, (parent, name, node, format_of(name, self.rules, self._format(parent))))
         else:
             db.execute("UPDATE names SET node=?, file=NULL WHERE id=?", (node, row[0]))
             self._loose.append(row[1])
@@ -402,13 +423,19 @@ class Store:
         there = self._listed(tree, event.view, event.to_chain)
         if not (here and there):
             return False
-        kind = format_of(event.to_name, self.rules)
-        new = "parent=?, name=?, kind=?"
-        if kind != format_of(event.name, self.rules):
-            new += ", file=NULL"
-        moved = f"UPDATE OR IGNORE names SET {new} WHERE parent=? AND name=? AND node=?"
-        args = there, event.to_name, kind, here, event.name, node
-        return self.db.execute(moved, args).rowcount == 1
+        kind = format_of(event.to_name, self.rules, self._format(there))
+        moved = (
+            "UPDATE OR IGNORE names SET parent=?1, name=?2, kind=?3, file=iif(kind=?3, file, NULL)"
+            " WHERE parent=?4 AND name=?5 AND node=?6"
+        )
+        before = self._format(node)
+        if not self.db.execute(
+            moved, (there, event.to_name, kind, here, event.name, node)
+        ).rowcount:
+            return False
+        if kind != before:
+            self._pass_format_down(node)
+        return True
 
     def _unname(self, parent: int, name: bytes) -> None:
         row = self.db.execute(
@@ -430,6 +457,7 @@ class Store:
         while self._loose:
             node = self._loose.pop()
             if db.execute("SELECT 1 FROM names WHERE node=? LIMIT 1", (node,)).fetchone():
+                self._pass_format_down(node)
                 continue
             if db.execute("SELECT 1 FROM trees WHERE node=?", (node,)).fetchone():
                 continue
@@ -562,9 +590,9 @@ class Store:
         new = {(one.view, one.inode): one for one in entries if (one.view, one.inode) not in nodes}
         first = self._add_nodes(tree, list(new.values()))
         nodes |= {place: first + number for number, place in enumerate(new)}
-        rows = []
+        rows, above = [], self._format(parent)
         for entry in entries:
-            form = format_of(entry.name, self.rules)
+            form = format_of(entry.name, self.rules, above)
             has_fields = entry.access & R and (
                 entry.xattr_bytes or (form and entry.file_type == REGULAR)
             )
@@ -601,13 +629,14 @@ class Store:
 
     def missing(self, tree: int, limit: int) -> Missing:
         """Give names the fields that are known, and return what has to be read for the others."""
+        form = f"iif(i.type=iif(n.kind='{STEP}', {DIRECTORY:d}, {REGULAR:d}), n.kind, '')"
         rows = self.db.execute(
             "SELECT n.id, i.id, i.view, i.inode, i.generation, i.size, i.open,"
-            " iif(i.type=?1, n.kind, ''), i.own, i.base, i.kept, s.id"
+            f" {form}, i.own, i.base, i.kept, s.id"
             " FROM names n CROSS JOIN nodes i ON i.id=n.node LEFT JOIN sets s ON s.inode=i.inode"
-            " AND s.generation=i.generation AND s.kind=iif(i.type=?1, n.kind, '') AND s.own=i.own"
-            " WHERE n.file IS NULL AND i.tree=?2 LIMIT ?3",
-            (REGULAR, tree, limit),
+            f" AND s.generation=i.generation AND s.kind={form} AND s.own=i.own"
+            " WHERE n.file IS NULL AND i.tree=? LIMIT ?",
+            (tree, limit),
         ).fetchall()
         own: dict[int, tuple[int, int, int]] = {}
         files: dict[tuple[int, int, str], tuple[Wanted, list[int]]] = {}
@@ -617,7 +646,7 @@ class Store:
         with self._write():
             for name, node, view, inode, generation, size, is_open, kind, text, *rest in rows:
                 base, kept, found = rest
-                if not is_open or (not kind and text == ""):
+                if not is_open or (kind in {"", STEP} and text == ""):
                     known.append((0, name))
                 elif text is None:
                     own[node] = node, view, inode

@@ -21,8 +21,8 @@ def add_index(parser: argparse.ArgumentParser) -> None:
     add_flag(parser, "--wait", "bring the index up to date, however long it takes")
     parser.add_argument(
         "--rule", action="append", default=[], metavar="PATTERN=FORMAT",
-        help="read files whose names match as json, yaml, toml, jsonl, csv, safetensors or parquet,"
-        " or not at all (none); without FORMAT, delete the rule",
+        help="read files whose names match as json, long-json, yaml, toml, jsonl, csv, safetensors,"
+        " parquet or tensorboard, or not at all (none); without FORMAT, delete the rule",
     )  # fmt: skip
     add_flag(parser, "--json", "print one JSON object")
     add_at(parser)

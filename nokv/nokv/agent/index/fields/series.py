@@ -69,6 +69,8 @@ class State(msgspec.Struct, array_like=True):
     """Of CSV."""
     decimal: str = ""
     """Of CSV: the sign before the fractions so far."""
+    latest: tuple[int, int] = (0, 0)
+    """Of MLflow: the step and time of the last value."""
     problem: str = ""
     """The first reason why any field may be incomplete or wrong."""
 
