@@ -30,7 +30,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.client.admin import Admin
-from nokv.client.cluster.core import ClientConfig
 from nokv.client.cluster.node_routing import parse_cluster
 from nokv.errors import GenerationMismatch, NokvError
 from nokv.local.cluster import LocalCluster
@@ -319,7 +318,7 @@ async def _transfer(cluster: LocalCluster, node: int) -> None:
 
 async def fill(stop: asyncio.Event) -> None:
     """Make the log grow, and the state large enough for an image to take its time."""
-    config = ClientConfig(agent="chaos-filler", deadline_s=1.0)
+    config = replace(PATIENT, agent="chaos-filler")
     number = 0
     async with harness(os.environ["NOKV_CLUSTER"], config=config) as client:
         with contextlib.suppress(NokvError):
@@ -328,7 +327,7 @@ async def fill(stop: asyncio.Event) -> None:
             number += 4
             paths = [f"/filler/{(number + i) % FILES}" for i in range(4)]
             body = b"%08d" % number * (INLINE_BYTES_MAX // 8)
-            writes = [client.fs.write_bytes(path, body) for path in paths]
+            writes = [client.fs.within(1.0).write_bytes(path, body) for path in paths]
             for outcome in await asyncio.gather(*writes, return_exceptions=True):
                 if isinstance(outcome, BaseException) and not isinstance(outcome, NokvError):
                     raise outcome
