@@ -21,6 +21,7 @@ import msgspec
 
 from nokv.errors import ConfigError, InvalidArgument
 from nokv.types import units
+from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.wire.address import is_loopback, parse_address
 
 ENV_PREFIX: Final = "NOKV_NODE_"
@@ -198,6 +199,8 @@ class AuthConfig(_Section, frozen=True, kw_only=True):
     upload_bytes_max: Annotated[int, msgspec.Meta(ge=16 * MIB, le=1 << 62)] = 1 << 40
     """Bytes that one token may have stored through this node and not published. This also limits
     the size of its files."""
+    clients_max: Annotated[int, msgspec.Meta(ge=1, le=16_384)] = SESSIONS_PER_TOKEN_MAX
+    """Clients of one token. Each rank of a job counts, and each worker of its data loaders."""
 
 
 class BackupConfig(_Section, frozen=True, kw_only=True):

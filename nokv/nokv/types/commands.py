@@ -12,7 +12,13 @@ from typing import Annotated, ClassVar
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.encryption import SetKmsKey
-from nokv.types.formats import CTIME_FORMAT, MERGE_FORMAT, WRITE_BACK_FORMAT, since
+from nokv.types.formats import (
+    CTIME_FORMAT,
+    MERGE_FORMAT,
+    TOKEN_CLIENTS_FORMAT,
+    WRITE_BACK_FORMAT,
+    since,
+)
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.shards import (
@@ -404,6 +410,8 @@ class OpenSession(Strict, frozen=True, tag=35):
     nonce: bytes
     """16 random bytes."""
     ttl_ns: int
+    sessions_max: Annotated[int, since(TOKEN_CLIENTS_FORMAT)] = 0
+    """The limit for the caller's token, which the leader sets; 0: SESSIONS_PER_TOKEN_MAX."""
 
 
 class ExpireSession(Strict, frozen=True, tag=36):

@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 19
+STATE_FORMAT: Final = 20
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -72,6 +72,9 @@ INHERITING_FORMAT: Final = 19
 
 CTIME_FORMAT: Final = 19
 """From this format on, a mount can store the ctime that its programs have seen."""
+
+TOKEN_CLIENTS_FORMAT: Final = 20
+"""From this format on, the operator sets how many sessions a token may have."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from nokv.errors import NokvError, NotReady, Overloaded, TokenRefused
-from nokv.types.limits import TOKENS_A_PAGE
+from nokv.types.limits import SESSIONS_PER_TOKEN_MAX, TOKENS_A_PAGE
 from nokv.types.tokens import Token, TokensReply, hash_secret, id_of
 from nokv.types.values import Caller, Grant
 
@@ -29,9 +29,6 @@ TRUST_S: Final = 1.8
 
 RETRY_S: Final = 0.05
 """Pause after a question that failed."""
-
-CONNECTIONS_PER_TOKEN_MAX: Final = 128
-"""Connections of one token to one process."""
 
 Ask = Callable[[tuple[int, ...]], Awaitable[TokensReply]]
 """Reads the tokens with these ids from shard 0, linearizably. Raises NokvError."""
@@ -70,7 +67,10 @@ def unconfirmed() -> NotReady:
 class Tokens:
     """The tokens in use at one process. Without any, it has neither tasks nor timers."""
 
-    def __init__(self, ask: Ask, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, ask: Ask, now_s: Callable[[], float], clients_max: int = SESSIONS_PER_TOKEN_MAX
+    ) -> None:
+        self.clients_max = clients_max
         self._ask = ask
         self._now_s = now_s
         self._uses: dict[int, Use] = {}
@@ -154,9 +154,11 @@ class Tokens:
     def _admit(self, holder: Holder, token: Token, first: Token, until_s: float) -> None:
         use = self._uses.setdefault(id_of(token.digest), Use(token, until_s))
         use.token, use.until_s = token, max(use.until_s, until_s)
-        if len(use.holders) >= CONNECTIONS_PER_TOKEN_MAX:
+        if len(use.holders) >= self.clients_max:
             message = f"token {token.name!r} has {len(use.holders)} connections to this node"
-            holder.dismiss(Overloaded(message, hint="close some clients, or use more tokens"))
+            holder.dismiss(
+                Overloaded(message, hint="close some clients, or raise auth.clients_max")
+            )
             return
         use.holders.add(holder)
         holder.admit(use, _caller(token, first))

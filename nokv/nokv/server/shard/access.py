@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from nokv.errors import Forbidden, TooLarge
 from nokv.server.shard.membership import for_operators
-from nokv.types.commands import Command
+from nokv.types.commands import Command, OpenSession
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import OPERATOR_READS
 from nokv.types.values import Caller
@@ -99,9 +99,11 @@ def check_stated(caller: Caller) -> None:
         raise Forbidden("only nodes may put a token's grant into a request")
 
 
-def as_token(command: Command, caller: Caller) -> tuple[Command, bytes]:
-    """Return a command with the caller of a token, and its bytes. Raises TooLarge."""
+def as_token(command: Command, caller: Caller, sessions_max: int = 0) -> tuple[Command, bytes]:
+    """Return a command with the caller and limit of a token, and its bytes. Raises TooLarge."""
     command = replace(command, caller=caller)
+    if isinstance(command.op, OpenSession):
+        command = replace(command, op=replace(command.op, sessions_max=sessions_max))
     data = command_codec.encode(command)
     if len(data) > COMMAND_BYTES_MAX:
         message = f"with its token, the command has {len(data)} bytes"

@@ -17,7 +17,8 @@ from nokv.server.shard.error_mapping import proposal_error
 from nokv.state.machine import StateMachine
 from nokv.types.commands import Command, DelegateWrites
 from nokv.types.delegations import Delegate
-from nokv.types.formats import STATE_FORMAT
+from nokv.types.formats import STATE_FORMAT, TOKEN_CLIENTS_FORMAT
+from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.values import Caller
 from nokv.wire.codec import decode_command, encode_command, result_codec
 from nokv.wire.rpc import Outcome as WireOutcome
@@ -54,6 +55,7 @@ class Proposals:
         now_s: the monotonic clock.
         leader_address: returns where clients should go if this node does not lead.
         wait_s: returns how long the answer to an applied command must wait (`WayChanges`).
+        clients_max: how many sessions one token may have.
     """
 
     def __init__(
@@ -64,7 +66,9 @@ class Proposals:
         now_s: Callable[[], float],
         leader_address: Callable[[], str],
         wait_s: Callable[[Command], float],
+        clients_max: int = SESSIONS_PER_TOKEN_MAX,
     ) -> None:
+        self.clients_max = clients_max
         self.machine: Final = machine
         self.recalls = recalls
         self.propose: Final = propose
@@ -114,7 +118,8 @@ class Proposals:
                 if caller is None:
                     check_stated(command.caller)
                 else:
-                    command, payload = as_token(command, caller)
+                    limit = self.clients_max if self.machine.format >= TOKEN_CLIENTS_FORMAT else 0
+                    command, payload = as_token(command, caller, limit)
                 check(command)
                 if is_grant := type(command.op) in _GRANTS:
                     recalls.check(command.op)

@@ -56,7 +56,7 @@ from nokv.types.commands import (
     is_shrinking,
 )
 from nokv.types.formats import READER_FORMAT, STATE_FORMAT, needed_format
-from nokv.types.limits import BATCH_MAX, LEASES_MAX, UINT63_MAX
+from nokv.types.limits import BATCH_MAX, LEASES_MAX, SESSIONS_PER_TOKEN_MAX, UINT63_MAX
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
@@ -176,6 +176,7 @@ class Service:
         now_s: Callable[[], float],
         wall_ns: Callable[[], int],
         shard: int = 0,
+        clients_max: int = SESSIONS_PER_TOKEN_MAX,
     ) -> None:
         self._shard = shard
         self._sealer = Sealer(identity.cluster.worker_token)
@@ -197,9 +198,15 @@ class Service:
         self._now_s = now_s
         self._wall_ns = wall_ns
         self.freshness = Freshness(now_s)
-        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s)
+        self.recalls: Final = Recalls(port.machine, duties.end_recalls, now_s, clients_max)
         self.proposals: Final = Proposals(
-            port.machine, self.recalls, group.propose, now_s, self.leader_address, self._wait_s
+            port.machine,
+            self.recalls,
+            group.propose,
+            now_s,
+            self.leader_address,
+            self._wait_s,
+            clients_max,
         )
         self.shares: Final = Shares(now_s, _later, lambda: port.between_entries)
         self.lock_waits: Final = LockWaits()

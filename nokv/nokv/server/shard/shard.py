@@ -252,7 +252,7 @@ class Shard:
             config.rpc.listen, self.identity, lambda: self.tls and self.tls.client, "nokv shard"
         )
         ask = self._own_node.tokens if shard else partial(read_here, self.group, self.port)
-        self.tokens = Tokens(ask, self.now_s)
+        self.tokens = Tokens(ask, self.now_s, config.auth.clients_max)
         server = RpcServer(config.rpc, self.service, self.tls, self.now_s, shard, self.tokens)
         server.shares = self.port.shares = self.watches.shares = self.service.shares
         server.requires_auth = config.auth.required
@@ -291,6 +291,7 @@ class Shard:
             watches=self.watches,
             gc=GcRequests(self.config.worker.grace_ms * 1_000_000, self.now_s),
             shard=self.number,
+            clients_max=self.config.auth.clients_max,
             build=build_version(),
             now_s=self.now_s,
             wall_ns=self._clock.wall_ns,

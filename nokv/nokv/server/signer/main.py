@@ -52,7 +52,7 @@ async def _serve(config: NodeConfig, identity: NodeFile, tls: CurrentTls) -> Non
     ask = partial(node.read, 0, GetVolume(), VolumeReply)
     plain = open_plain(volume, kms_key=identity.cluster.kms_key or "", ask=ask)
     store = SignerStore(plain, volume.volume, config.worker.grace_ms / 1000)
-    tokens = Tokens(node.tokens, time.monotonic)
+    tokens = Tokens(node.tokens, time.monotonic, config.auth.clients_max)
     service = SignerService(config, identity, store, node)
     server = RpcServer(config.rpc, service, tls.tls, time.monotonic, SIGNER, tokens)
     taking: set[asyncio.Task[None]] = set()

@@ -104,7 +104,7 @@ def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     ttl_ns = op.ttl_ns
     if token:
         ttl_ns = min(ttl_ns, TOKEN_SESSION_TTL_NS_MAX)
-        _list_by_token(ctx.txn, token, session_id)
+        _list_by_token(ctx.txn, token, session_id, op.sessions_max or SESSIONS_PER_TOKEN_MAX)
     session = Session(op.nonce, ttl_ns, ctx.version, floor=ctx.version, token=token)
     ctx.txn.set_row(Family.SESSION, keys.session(session_id), ctx.txn.encode(session))
     ctx.txn.set_row(Family.SESSION, keys.nonce(op.nonce), keys.pack(session_id))
@@ -113,11 +113,11 @@ def open_session(ctx: Context, op: OpenSession) -> SessionOpened:
     return SessionOpened(session_id, ttl_ns, ctx.version)
 
 
-def _list_by_token(txn: Txn, token: int, session_id: int) -> None:
+def _list_by_token(txn: Txn, token: int, session_id: int, limit: int) -> None:
     """Count a new session for its token. Raises ResultTooLarge."""
     others = txn.scan(Family.META, keys.token_session(token, 0), keys.token_session(token + 1, 0))
-    if sum(1 for _ in others) >= SESSIONS_PER_TOKEN_MAX:
-        message = f"this token has {SESSIONS_PER_TOKEN_MAX} sessions"
+    if sum(1 for _ in others) >= limit:
+        message = f"this token has {limit} sessions"
         raise ResultTooLarge(message, hint="close some of its clients, or use more tokens")
     txn.set_row(Family.META, keys.token_session(token, session_id), b"")
 

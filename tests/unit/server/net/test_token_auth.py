@@ -28,8 +28,8 @@ from nokv.errors import (
     UnknownSession,
 )
 from nokv.server.net import token_auth
-from nokv.server.shard import access, delegation_recalls
-from nokv.types.commands import Command, Mkdir, Symlink
+from nokv.server.shard import access
+from nokv.types.commands import Command, Mkdir, OpenSession, Symlink
 from nokv.types.delegations import Delegate
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.reads import GetAttr
@@ -133,6 +133,12 @@ def test_a_command_must_fit_with_its_grant() -> None:
         access.as_token(command(COMMAND_BYTES_MAX - rest), GRANTED)
 
 
+@pytest.mark.parametrize("limit", [0, 256])
+def test_a_token_cannot_choose_its_number_of_sessions(limit: int) -> None:
+    command = Command(1, 0, 0, 0, Caller(), OpenSession(bytes(16), 10**9, 9999))
+    assert access.as_token(command, GRANTED, limit)[0].op == OpenSession(bytes(16), 10**9, limit)
+
+
 @in_loop
 async def test_the_node_replaces_the_caller() -> None:
     async with with_token() as (running, operator, secret), running.connect(token=secret) as fs:
@@ -152,9 +158,9 @@ async def test_the_node_replaces_the_caller() -> None:
 
 
 @in_loop
-async def test_recalls_name_only_what_the_token_covers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delegation_recalls, "HOLDERS_PER_TOKEN_MAX", 1)
+async def test_recalls_name_only_what_the_token_covers() -> None:
     async with with_token() as (running, operator, secret):
+        running.recalls.clients_max = 1
         connection, other = await greeted(running, secret), await greeted(running, "")
         for number, path in enumerate(("/a/w", "/a/hidden")):
             attr = await operator.stat(path)
@@ -204,9 +210,9 @@ async def test_a_node_may_require_a_token() -> None:
 
 
 @in_loop
-async def test_a_token_has_a_limited_number_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token_auth, "CONNECTIONS_PER_TOKEN_MAX", 1)
+async def test_a_token_has_a_limited_number_of_connections() -> None:
     async with with_token() as (running, _, secret), running.connect(token=secret):
+        running.nodes[0].tokens.clients_max = 1
         with pytest.raises(Overloaded):
             await running.connect(token=secret)
 
