@@ -28,6 +28,7 @@ from nokv.cli import main as cli
 from nokv.client import shard_placement, tokens, trash, watch
 from nokv.client.buckets import copy_into_volume, find_foreign, importing, sources
 from nokv.client.files import file_objects, foreign_origins, locks, publish, upload
+from nokv.client.training import checkpoints, drafts
 from nokv.client.versions import clones_workspaces, diff, file_history, private_copies, snapshots
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
@@ -159,6 +160,8 @@ HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
     ("Workspaces", "fs.workspaces", clones_workspaces.Workspaces),
     ("Trash", "fs.trash", trash.TrashCan),
     ("Private copies", "fs.runs", private_copies.Runs),
+    ("Drafts", "fs.drafts", drafts.Drafts),
+    ("Checkpoints", "fs.checkpoints", checkpoints.Checkpoints),
     ("Shards", "fs.shards", shard_placement.ShardSet),
     ("Sources", "fs.sources", sources.Sources),
     ("Tokens", "fs.tokens", tokens.Tokens),
@@ -186,6 +189,7 @@ VALUES: tuple[type[Any], ...] = (
         private_copies.Run,
     ),
     *(client.Outcome, client.MergeResult, client.Conflict),
+    *(client.Draft, client.Held),
     *(client.ExportResult, client.Exported),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),

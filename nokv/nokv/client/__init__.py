@@ -16,6 +16,8 @@ from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
 from nokv.client.readonly import PinnedView, SnapshotView
+from nokv.client.training.checkpoints import Held
+from nokv.client.training.drafts import Draft
 from nokv.client.trees.outcomes import Outcome
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.file_history import Generation
@@ -34,11 +36,13 @@ __all__ = [
     "ClientConfig",
     "Conflict",
     "Difference",
+    "Draft",
     "Entry",
     "ExportResult",
     "Exported",
     "FileInfo",
     "Generation",
+    "Held",
     "Lineage",
     "Log",
     "LogEntry",

@@ -69,6 +69,9 @@ Names: TypeAlias = str | Sequence[str]
 Places: TypeAlias = "AnyPath | Sequence[AnyPath]"
 """A path, or any number of them."""
 
+Fields: TypeAlias = Mapping[str, object]
+"""Values for `nokv find`, by their names."""
+
 Size: TypeAlias = int | str
 """A number of bytes, or a text such as `100GiB`."""
 
@@ -216,10 +219,13 @@ RULES: Final[Mapping[str, Rule]] = {
     "Caller": Rule(_caller, "a nokv.types.values.Caller of whole numbers, with groups in a tuple"),
     "ClientConfig": Rule(lambda value: hasattr(value, "session_ttl_s"), "a nokv.ClientConfig"),
     "Device": Rule(_whole(0, 2**64 - 1), "a device number of 64 bits"),
+    "Draft": Rule(lambda value: hasattr(value, "workspace"), "the result of begin"),
     "Encoding": Rule(_encoding, "the name of a text encoding, such as utf-8"),
     "Entry": Rule(_entry, "an entry returned by trash.put or trash.list"),
     "FaultPoint": Rule(callable, "a coroutine function that takes a str"),
+    "Fields": Rule(lambda value: isinstance(value, Mapping), "a dict of names and values"),
     "Globs": Rule(lambda value: isinstance(value, str) or _words(value), "a pattern, or a list"),
+    "Held": Rule(lambda value: hasattr(value, "step"), "the result of hold"),
     "Iterable[AnyPath]": Rule(_several, "an iterable of paths, such as a list"),
     "Iterable[Entry]": Rule(_several, "entries returned by trash.list"),
     "Iterable[str | bytes]": Rule(_several, "an iterable of names, such as a list"),

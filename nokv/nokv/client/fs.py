@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import (
     AsyncIterator,
@@ -27,6 +26,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.copying import copy_file, move_between_views
 from nokv.client.entries import file_type
+from nokv.client.fields import FIELDS, decode_fields, encode_fields
 from nokv.client.files import local_tree, segmented_upload
 from nokv.client.files.compaction import append_or_create, propose_part
 from nokv.client.files.file_objects import AsyncWriter
@@ -64,6 +64,8 @@ from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.shard_placement import ShardSet
 from nokv.client.tokens import Tokens
+from nokv.client.training.checkpoints import Checkpoints
+from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.trees.copy_tree import CopyTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
@@ -151,9 +153,6 @@ LASTING: Final = (bytes, bytearray, memoryview, os.PathLike)
 
 PIN_BELOW_FORMAT: Final = 4
 """First state format in which one pin covers the views below."""
-
-FIELDS: Final = "user.fields"
-"""The extended attribute with the fields that `set_fields` adds."""
 
 NOW: Final = TIME_NOW
 """A time argument of `utime`: the cluster's clock at the moment when the command is applied."""
@@ -449,18 +448,10 @@ class AsyncClient(ReadHandle):
             attr = await self.stat(path)
             flags, unchanged = XattrFlag.EITHER, [VersionIs(where, attr.version)]
             try:
-                found = json.loads(await self.getxattr(path, FIELDS))
+                found = decode_fields(await self.getxattr(path, FIELDS))
             except NoAttribute:  # other changes of the file then do not matter
                 found, flags, unchanged = {}, XattrFlag.CREATE, []
-            except ValueError:
-                found = {}
-            changed = (found if isinstance(found, dict) else {}) | fields
-            kept = {name: value for name, value in changed.items() if value is not None}
-            try:
-                data = json.dumps(kept, default=_to_list).encode()
-            except (TypeError, ValueError, RecursionError) as error:
-                message = f"the fields cannot be written as JSON: {error}"
-                raise InvalidArgument(message) from None
+            data = encode_fields(found | fields)
             with suppress(PredicateFailed, AlreadyExists):  # another program changed it meanwhile
                 await self._do(SetXattr(where, FIELDS.encode(), data, int(flags)), tuple(unchanged))
                 return
@@ -974,6 +965,7 @@ class AsyncClient(ReadHandle):
         *,
         progress: Progress | None = None,
         trash: bool = False,
+        reuse: bool = True,
     ) -> PublishedSet:
         """Publish a directory of files in one atomic change.
 
@@ -989,12 +981,14 @@ class AsyncClient(ReadHandle):
             progress: called with the number of bytes of each stored block.
             trash: with "replace", move the old contents to the trash (`Published.replaced`) instead
                 of deleting them.
+            reuse: with "replace", do not upload files whose SHA-256 the directory has already,
+                if their objects exist. Pass False to repair objects that are damaged.
 
         Raises:
             UploadFailed, SourceChanged: nothing was published, and uploaded objects are deleted.
         """
         plan = await asyncio.to_thread(plan_files, files, FILE_MODE, DIRECTORY_MODE)
-        return await self._publish_plan(path, plan, mode, progress, trash=trash)
+        return await self._publish_plan(path, plan, mode, progress, trash=trash, reuse=reuse)
 
     async def publish_tree(
         self,
@@ -1005,6 +999,7 @@ class AsyncClient(ReadHandle):
         skip_special: bool = False,
         progress: Progress | None = None,
         trash: bool = False,
+        reuse: bool = True,
     ) -> PublishedSet:
         """Publish a local directory in one atomic change.
 
@@ -1013,7 +1008,7 @@ class AsyncClient(ReadHandle):
         Args:
             local: the local directory.
             path: the directory to publish.
-            mode, trash: as in `publish`.
+            mode, trash, reuse: as in `publish`.
             skip_special: skip FIFOs, sockets and devices; otherwise raise NotSupported.
             progress: called with the number of bytes of each stored block.
 
@@ -1022,15 +1017,24 @@ class AsyncClient(ReadHandle):
             NotSupported: the tree contains a FIFO, socket or device.
         """
         plan = await asyncio.to_thread(local_tree.scan, os.fspath(local), skip_special=skip_special)
-        return await self._publish_plan(path, plan, mode, progress, trash=trash)
+        return await self._publish_plan(path, plan, mode, progress, trash=trash, reuse=reuse)
 
     @on_its_shard(first=True)
     async def _publish_plan(
-        self, path: AnyPath, plan: Plan, mode: Mode, progress: Progress | None, *, trash: bool
+        self,
+        path: AnyPath,
+        plan: Plan,
+        mode: Mode,
+        progress: Progress | None,
+        *,
+        trash: bool,
+        reuse: bool,
     ) -> PublishedSet:
         return await self._in_one_session(
             [file.source for file in plan.files],
-            lambda: run(self._core, self._options, path, plan, mode, progress, trash=trash),
+            lambda: run(
+                self._core, self._options, path, plan, mode, progress, trash=trash, reuse=reuse
+            ),
         )
 
     # ------------------------------------------------------------ quotas
@@ -1072,6 +1076,16 @@ class AsyncClient(ReadHandle):
     def runs(self) -> Runs:
         """Private copies of directories: start, list, diff, accept, discard."""
         return Runs(self._core, self._options)
+
+    @property
+    def drafts(self) -> Drafts:
+        """Publishes by many processes: begin, commit, discard."""
+        return Drafts(self._core, self._options)
+
+    @property
+    def checkpoints(self) -> Checkpoints:
+        """The steps of training runs: begin, commit, steps, best, hold."""
+        return Checkpoints(self._core, self._options, self._make_parents)
 
     @property
     def shards(self) -> ShardSet:
@@ -1394,10 +1408,3 @@ def _publish_mode(if_generation: int | None, *, if_absent: bool) -> PublishMode:
             raise InvalidArgument(message)
         return PublishMode.CREATE
     return PublishMode.REPLACE if if_generation is None else PublishMode.REPLACE_GENERATION
-
-
-def _to_list(value: object) -> object:
-    """Return a number or array of NumPy or PyTorch as one of Python. Raises TypeError."""
-    if not hasattr(value, "tolist"):
-        raise TypeError(f"got a {type(value).__name__}")
-    return value.tolist()

@@ -1,4 +1,4 @@
-"""Everything beyond the SDK that the mount, the agents and fsspec may use of the client.
+"""Everything beyond the SDK that the mount, the agents, fsspec and torch may use of the client.
 
 They import `nokv.client` for public names, this module, and no other one of the client. None of
 these names is promised to programs outside this repository.
@@ -57,7 +57,8 @@ from nokv.client.files.segmented_upload import SEGMENT_BYTES
 from nokv.client.files.upload import BodyUpload, propose_uploads, uploading
 
 # Handles, and their constants.
-from nokv.client.fs import DIRECTORY_MODE, FIELDS, NOW
+from nokv.client.fs import DIRECTORY_MODE, NOW
+from nokv.client.fields import FIELDS
 from nokv.client.reads import BELOW_FORMAT, ReadHandle, report_skipped
 from nokv.client.versions.private_copies import Run
 from nokv.client.versions.snapshots import Snapshots
@@ -67,3 +68,12 @@ from nokv.client.watch import Watch
 from nokv.client.sync import Client, Connection, run_with
 from nokv.client.sync_files import READ_BUFFER_BYTES, BufferedFile, ReaderFile, open_file
 from nokv.client.sync_files import PublishingFile, TextWriterFile, WriterFile
+
+# Training.
+from nokv.client.arguments import Fields
+from nokv.client.fields import decode_fields, encode_fields
+from nokv.client.pieces.read import Piece, read_pieces
+from nokv.client.pieces.write import write_pieces
+from nokv.client.sync import own_client
+from nokv.client.training import leases
+from nokv.client.training.checkpoints import check_retention, step_path

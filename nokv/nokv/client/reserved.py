@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Final
 
@@ -26,6 +27,9 @@ NAME: Final = b".nokv"
 
 RUN: Final = b"run"
 """The use of the directories that have private copies."""
+
+DRAFT: Final = re.compile(r"nokv\.draft\.[0-9a-f]{32}")
+"""The name of a draft. It is valid for a private copy too, because older clients list it as one."""
 
 OWNER: Final = r"[0-9a-f]{12}|0|[1-9][0-9]{0,9}"
 """The pattern of `owner_of`."""
@@ -69,6 +73,11 @@ async def view_of(core: Core) -> int:
 def snapshot_of(owner: str | int, name: str) -> str:
     """Return the name of the snapshot with what a private copy began with."""
     return f"run-{owner}-{name}"
+
+
+def new_draft() -> str:
+    """Return a name for a new draft."""
+    return f"nokv.draft.{os.urandom(16).hex()}"
 
 
 def copy_at(path: bytes) -> tuple[str, str] | None:

@@ -47,6 +47,8 @@ from nokv.client.sync_files import (
     open_file,
 )
 from nokv.client.tokens import Tokens
+from nokv.client.training.checkpoints import Checkpoints
+from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
 from nokv.client.versions.private_copies import Runs
@@ -657,6 +659,26 @@ class SyncRuns(Facade[Runs]):
     discard = _sync(Runs.discard)
 
 
+class SyncDrafts(Facade[Drafts]):
+    """Publishes by many processes; see `AsyncClient.drafts`."""
+
+    begin = _sync(Drafts.begin)
+    commit = _sync(Drafts.commit)
+    discard = _sync(Drafts.discard)
+
+
+class SyncCheckpoints(Facade[Checkpoints]):
+    """The steps of training runs; see `AsyncClient.checkpoints`."""
+
+    steps = _sync(Checkpoints.steps)
+    fields = _sync(Checkpoints.fields)
+    best = _sync(Checkpoints.best)
+    begin = _sync(Checkpoints.begin)
+    commit = _sync(Checkpoints.commit)
+    hold = _sync(Checkpoints.hold)
+    release = _sync(Checkpoints.release)
+
+
 class SyncShardSet(Facade[ShardSet]):
     """The shards of a volume; see `nokv.client.shard_placement.ShardSet`."""
 
@@ -775,6 +797,16 @@ class Client(SyncReadHandle[AsyncClient]):
         return SyncRuns(self._owner, self._then(attrgetter("runs")))
 
     @property
+    def drafts(self) -> SyncDrafts:
+        """Publishes by many processes: begin, commit, discard."""
+        return SyncDrafts(self._owner, self._then(attrgetter("drafts")))
+
+    @property
+    def checkpoints(self) -> SyncCheckpoints:
+        """The steps of training runs: begin, commit, steps, best, hold."""
+        return SyncCheckpoints(self._owner, self._then(attrgetter("checkpoints")))
+
+    @property
     def shards(self) -> SyncShardSet:
         """The shards: list, add, remove, and the directories that are placed on them."""
         return SyncShardSet(self._owner, self._then(attrgetter("shards")))
@@ -856,6 +888,13 @@ def connect_sync(
     owner = Owner(functools.partial(connect, addresses, **how))
     owner.client()
     return Client(owner, _itself)
+
+
+def own_client() -> Client:
+    """Return a client of the default cluster for an object that nobody closes; see `Connection`."""
+    addresses, cluster_id = find_cluster(None, "")
+    connecting = functools.partial(connect, addresses, cluster_id=cluster_id, token=find_token())
+    return Client(Connection(connecting), _itself)
 
 
 __all__ = ["Client", "ReaderFile", "TextWriterFile", "WriterFile", "connect_sync"]

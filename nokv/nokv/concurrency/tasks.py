@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def retrieve_error(task: asyncio.Future[Any]) -> None:
@@ -23,3 +25,18 @@ async def all_or_none() -> AsyncIterator[asyncio.TaskGroup]:
     except BaseExceptionGroup as errors:
         first = errors.exceptions[0]
         raise first from first.__cause__
+
+
+async def in_parallel(
+    items: Sequence[T], work: Callable[[T], Awaitable[object]], parallel: int
+) -> None:
+    """Run `work` for all items, up to `parallel` at a time. The first failure cancels the rest."""
+    waiting = iter(items)
+
+    async def worker() -> None:
+        for item in waiting:
+            await work(item)
+
+    async with all_or_none() as workers:
+        for _ in range(min(parallel, len(items))):
+            workers.create_task(worker())

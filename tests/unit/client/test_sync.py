@@ -37,6 +37,8 @@ from nokv.client.reads import ReadHandle
 from nokv.client.shard_placement import ShardSet
 from nokv.client.sync import (
     Client,
+    SyncCheckpoints,
+    SyncDrafts,
     SyncPinnedView,
     SyncReadHandle,
     SyncRuns,
@@ -50,6 +52,8 @@ from nokv.client.sync import (
     connect_sync,
 )
 from nokv.client.tokens import Tokens
+from nokv.client.training.checkpoints import Checkpoints
+from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
 from nokv.client.versions.private_copies import Runs
@@ -127,10 +131,12 @@ def test_the_same_names() -> None:
     assert names(Tokens) == names(SyncTokens)
     assert names(Sources) == names(SyncSources)
     assert names(Runs) == names(SyncRuns)
+    assert names(Drafts) == names(SyncDrafts)
+    assert names(Checkpoints) == names(SyncCheckpoints)
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
     changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
-    assert changes - {"export_tree"} == set(CHANGES)
+    assert changes - {"export_tree", "drafts", "checkpoints"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
         "open",
@@ -147,6 +153,8 @@ def test_the_same_names() -> None:
         "tokens",
         "sources",
         "runs",
+        "drafts",
+        "checkpoints",
     }:
         one, other = getattr(AsyncClient, name), getattr(Client, name)
         assert inspect.signature(one).parameters == inspect.signature(other).parameters or (

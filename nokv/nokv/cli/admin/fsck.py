@@ -106,6 +106,8 @@ def _print_report(report: Report, *, deep: bool) -> None:
         print(f"{output.plural(report.repaired, 'leaked object')} deleted")
     if report.damaged and report.counts.keys() == {"leaked"}:
         print("leaked objects only take space: delete them with nokv fsck --deep --repair")
+    if report.counts.keys() & {"missing", "length", "corrupt"}:
+        print("write the files again with nokv put, or nokv publish --replace --no-reuse")
     if "imported" in report.counts:
         print("bring imported directories up to date with nokv import --refresh")
     undamaged = "incomplete" if report.unreachable else "repaired" if report.repaired else "clean"

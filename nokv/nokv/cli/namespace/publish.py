@@ -44,6 +44,7 @@ def add_publish(parser: argparse.ArgumentParser) -> None:
         " if the change does not fit into one log entry",
     )  # fmt: skip
     add_flag(parser, "--no-trash", "with --replace: delete the old contents immediately")
+    add_flag(parser, "--no-reuse", "upload unchanged files too, to replace damaged objects")
     add_flag(parser, "-p --parents", "create missing parents of PATH")
     add_flag(parser, "--skip-special", "skip FIFOs, sockets and devices")
     add_flag(parser, "--json", "print one JSON object")
@@ -78,6 +79,7 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
                 skip_special=options.skip_special,
                 progress=done,
                 trash=trash,
+                reuse=not options.no_reuse,
             )
     took_s = time.monotonic() - started_s
     n_bytes = sum(info.size for info in published.files.values())

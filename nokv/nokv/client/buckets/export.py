@@ -26,11 +26,10 @@ from nokv.client.buckets.s3_urls import own_place
 from nokv.client.buckets.scratch_tables import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.publish import in_parallel
 from nokv.client.paths import decode_name
 from nokv.client.trees.outcomes import concerns_all
 from nokv.client.trees.walk import OnStart
-from nokv.concurrency.tasks import all_or_none
+from nokv.concurrency.tasks import all_or_none, in_parallel
 from nokv.errors import (
     AlreadyExists,
     NokvError,

@@ -26,11 +26,11 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry, file_type
 from nokv.client.files import read_many
-from nokv.client.files.publish import in_parallel
 from nokv.client.files.read import EAGER_CHUNKS, fetch_map
 from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     FileTooLarge,
     InvalidArgument,

@@ -183,6 +183,8 @@ class Core:
         """The last opened session, which may have ended; None before the first one."""
         self.compacting: Final[dict[At, asyncio.Task[object]]] = {}
         """The files that are being compacted."""
+        self.renewing: Final[dict[str, asyncio.Task[None]]] = {}
+        """The snapshots that are renewed in the background, by name."""
         self.refused_writes: Final = asyncio.Semaphore(REFUSED_WRITES_MAX)
         self._reader: Reader | None = None
         self._uploader: Uploader | None = None

@@ -260,7 +260,12 @@ class AsyncWriter:
     """
 
     def __init__(
-        self, name: str, upload: BodyUpload, publish: Callable[[BodyUpload], Awaitable[FileInfo]]
+        self,
+        name: str,
+        upload: BodyUpload,
+        publish: Callable[[BodyUpload], Awaitable[FileInfo]],
+        *,
+        sha256: bool = True,
     ) -> None:
         self.name: Final = name
         """The path given to `open`."""
@@ -268,7 +273,8 @@ class AsyncWriter:
         """The result of the publish; None until the file is closed."""
         self._upload = upload
         self._publish = publish
-        self._buffer = bytearray()
+        self._sha256 = sha256
+        self._buffer: bytearray | bytes = bytearray()
         self._queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUED_BLOCKS)
         self._storing: asyncio.Task[None] | None = None
         self._writing = asyncio.Lock()
@@ -308,6 +314,10 @@ class AsyncWriter:
         rest = view = bytes_of(data)
         async with self._writing:
             self._check()
+            if isinstance(data, bytes) and len(data) == BLOCK_BYTES and not self._buffer:
+                self._buffer, rest = data, view[:0]  # a whole block needs no copy
+                self._position += BLOCK_BYTES
+                await self._put()
             while rest:  # a large write is never copied as a whole
                 part = rest[: BLOCK_BYTES - len(self._buffer)]
                 rest = rest[len(part) :]
@@ -321,14 +331,14 @@ class AsyncWriter:
         """Queue the buffer as a block. If this is cancelled first, the buffer keeps its bytes."""
         if self._storing is None:
             self._storing = asyncio.get_running_loop().create_task(
-                self._upload.upload(self._blocks())
+                self._upload.upload(self._blocks(), sha256=self._sha256)
             )
         putting = asyncio.ensure_future(self._queue.put(bytes(self._buffer)))
         try:
             await asyncio.wait([putting, self._storing], return_when=asyncio.FIRST_COMPLETED)
         finally:
             if not putting.cancel():
-                self._buffer.clear()
+                self._buffer = bytearray()
         if self._storing.done():
             self._closed = True
             await self._storing  # raises: without an error it would wait for the empty last block
@@ -358,7 +368,7 @@ class AsyncWriter:
                     await self._put()
                 await self._put()  # an empty block is the last one
                 await self._storing
-            self._buffer.clear()
+            self._buffer = bytearray()
             self.info = await self._publish(self._upload)
         finally:
             await self._give_up()
@@ -370,7 +380,7 @@ class AsyncWriter:
             await self._give_up()
 
     async def _give_up(self) -> None:
-        self._buffer.clear()
+        self._buffer = bytearray()
         try:
             if self._storing is not None:
                 self._storing.cancel()

@@ -15,7 +15,7 @@ import stat
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from nokv.client.cluster.calls import query, query_version
 from nokv.client.cluster.core import Core
@@ -33,11 +33,13 @@ from nokv.client.files.publish_plan import (
     finish_ops,
     link_ops,
 )
+from nokv.client.files.publish_reuse import Reuse
 from nokv.client.files.segmented_upload import segment_op
 from nokv.client.files.small_file_packs import Bundle
-from nokv.client.files.stage import staged
+from nokv.client.files.stage import Stage, staged
 from nokv.client.files.upload import BodyUpload, Carried, FileInfo, propose_uploads
 from nokv.client.paths import AnyPath, Components, decode_name, join, split
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,
@@ -74,8 +76,6 @@ from nokv.types.results import Published as PublishedValue
 from nokv.types.trash import Replaced
 from nokv.types.values import At, Attr, FileType
 from nokv.wire.codec import encode, expect, failure_of
-
-T = TypeVar("T")
 
 Mode = Literal["create", "replace", "merge"]
 
@@ -127,6 +127,7 @@ async def run(
     progress: Progress | None,
     *,
     trash: bool = False,
+    reuse: bool = True,
 ) -> Published:
     """Publish a plan; see `AsyncClient.publish` and `publish_tree`.
 
@@ -162,7 +163,7 @@ async def run(
     if mode == "create" and fits and plan.levels(len(parent) + 1) <= BATCH_LEVELS:
         return await job.atomic(session)
     kind = StageMode.CREATE if mode == "create" else StageMode.REPLACE
-    return await job.staged(session, kind, trash=trash)
+    return await job.staged(session, kind, trash=trash, reuse=reuse and mode == "replace")
 
 
 async def publish_files(
@@ -445,6 +446,7 @@ class _Job:
         stored: Sequence[Bundle] | None = None,
         *,
         trash: bool = False,
+        reuse: bool = False,
     ) -> Published:
         """Fill a hidden directory while files are uploaded, unless `stored`; then swap it in."""
         kind = stat.S_IFDIR | self._plan.root.mode | OWNER_ALL
@@ -459,6 +461,8 @@ class _Job:
             try:
                 for batch in batches(made):
                     await self._send(session, batch)
+                if reuse:
+                    await self._reuse(stage)
                 await self._fill(session, base, stored)
             except QuotaExceeded as error:
                 raise await self._over_quota() from error
@@ -469,6 +473,14 @@ class _Job:
         published = self._published(version)
         published.replaced = expect(values[-1], PublishedValue).replaced
         return published
+
+    async def _reuse(self, stage: Stage) -> None:
+        """Copy the unchanged files from the target, and leave only the others to upload."""
+        files, reuse = self._plan.files, Reuse(self._core, self._options, stage, self._progress)
+        copied = await reuse.run(self._target, files)
+        self._files |= {decode_name(b"/".join(path)): info for path, info in copied.items()}
+        left = [one for one in files if one.path not in copied]
+        self.groups = await small_file_packs.arrange(self._core, left)
 
     async def _over_quota(self) -> QuotaExceeded:
         """Return the error for a staged tree that outgrows the room at its target.
@@ -625,27 +637,3 @@ async def _release(stored: Iterable[Bundle]) -> None:
     endings = [ending for upload in _uploads(stored) if (ending := upload.give_up()) is not None]
     if endings:
         await asyncio.wait(endings)
-
-
-async def in_parallel(
-    items: Sequence[T], work: Callable[[T], Awaitable[None]], parallel: int
-) -> None:
-    """Run `work` for all items, up to `parallel` at a time. The first failure cancels the rest.
-
-    Uploads pass twice the number of PUTs in flight, so that files are read while others are stored.
-    """
-    waiting = iter(items)
-
-    async def worker() -> None:
-        for item in waiting:
-            await work(item)
-
-    try:
-        async with asyncio.TaskGroup() as workers:
-            for _ in range(min(parallel, len(items))):
-                workers.create_task(worker())
-    except BaseExceptionGroup as errors:
-        failure: BaseException = errors
-        while isinstance(failure, BaseExceptionGroup):
-            failure = failure.exceptions[0]
-        raise failure from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from nokv.client.cluster.calls import query, query_version
+from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
@@ -19,6 +19,7 @@ from nokv.client.paths import at as address
 from nokv.errors import (
     AlreadyExists,
     IsADirectory,
+    NokvError,
     NotADirectory,
     NotFound,
     PermissionDenied,
@@ -28,10 +29,8 @@ from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.reads import (
     AttrReply,
     GetAttr,
-    Read,
 )
 from nokv.types.values import At, FileType
-from nokv.wire.codec import expect
 
 ROOM_BYTES: Final = 16 * 1024 * 1024
 """Uploads of at least this size check their target and its quotas first."""
@@ -45,33 +44,39 @@ async def check_room(
 ) -> None:
     """Raise early if a path cannot get a body, or a quota above it has no room for one.
 
-    This saves a useless upload. The publish checks again, because all this may change. Some quotas
-    are not checked here: those deeper than EARLY_LEVELS, or above a symbolic link's target.
+    This saves a useless upload. The publish checks again, because all this may change.
     """
-    parts = components(path)
-    places = [At(0, 1, parts[:depth]) for depth in range(min(len(parts), EARLY_LEVELS))]
-    reads: list[Read] = [GetAttr(address(path)), *(GetQuota(place) for place in places)]
-    attr, *quotas = await asyncio.gather(
-        *(query_version(core, options, read) for read in reads), return_exceptions=True
-    )
-    freed = 0
-    if isinstance(attr, NotFound):
-        await query(core, options, GetAttr(At(0, 1, parts[:-1])), AttrReply)
-    elif isinstance(attr, (NotADirectory, PermissionDenied)):
-        raise attr
-    elif not isinstance(attr, BaseException):
-        there = expect(attr[1], AttrReply).attr
+    try:
+        there = (await query(core, options, GetAttr(address(path)), AttrReply)).attr
+    except NotFound:
+        await query(core, options, GetAttr(At(0, 1, components(path)[:-1])), AttrReply)
+    except (NotADirectory, PermissionDenied):
+        raise
+    except NokvError:
+        return
+    else:
         if is_new:
             raise AlreadyExists("{} already exists", shown_path(path))
         if file_type(there) == FileType.DIRECTORY:
             raise IsADirectory("{} is a directory", shown_path(path))
-        freed = there.size
-    for place, found in zip(places, quotas, strict=True):
-        if isinstance(found, BaseException):
+        n_bytes -= there.size
+    await check_quotas(core, options, path, n_bytes)
+
+
+async def check_quotas(core: Core, options: Options, path: AnyPath, n_bytes: int) -> None:
+    """Raise QuotaExceeded if a directory above a path cannot grow by so many bytes.
+
+    It misses quotas deeper than EARLY_LEVELS, above a symbolic link's target, and on other shards.
+    """
+    parts = components(path)
+    places = [At(0, 1, parts[:depth]) for depth in range(min(len(parts), EARLY_LEVELS))]
+    reads = [query(core, options, GetQuota(place), QuotaReply) for place in places]
+    quotas = await asyncio.gather(*reads, return_exceptions=True)
+    for place, quota in zip(places, quotas, strict=True):
+        if isinstance(quota, BaseException):
             continue
-        quota = expect(found[1], QuotaReply)
-        after = quota.size_bytes - freed + n_bytes
-        if quota.size_bytes_max and n_bytes > freed and after > quota.size_bytes_max:
+        after = quota.size_bytes + n_bytes
+        if n_bytes > 0 and 0 < quota.size_bytes_max < after:
             where = shown_path(join(place.path))
             message = "{} would hold {} bytes; its quota is {}"
             hint = f"delete files below {where}, or raise its quota"

@@ -156,7 +156,9 @@ async def read_at(
     raise Stale(message, hint=Remedy.READ_PINNED)
 
 
-async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int) -> Data:
+async def read_mapped(
+    core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int, *, cached: bool = True
+) -> Data:
     """Read an existing range. Without objects in it, this does not open the object store."""
     if n_bytes <= INLINE_BYTES_CAP and all(chunk.is_inline for chunk in chunks.values()):
         return read_inline(chunks, offset, n_bytes)
@@ -165,7 +167,7 @@ async def read_mapped(core: Core, attr: Attr, chunks: Chunks, offset: int, n_byt
     if packed is not None:
         (data,) = await reader.read_packed([packed])
         return data[offset : offset + n_bytes]
-    return await reader.view(chunks, offset, n_bytes)
+    return await (reader if cached else reader.uncached()).view(chunks, offset, n_bytes)
 
 
 def read_inline(chunks: Chunks, offset: int, n_bytes: int) -> Data:
@@ -348,8 +350,8 @@ class OpenBody:
         """
         return bytes(await self.view(offset, length))
 
-    async def view(self, offset: int, length: int) -> Data:
-        """Return what `read` returns, if possible without a copy."""
+    async def view(self, offset: int, length: int, *, cached: bool = True) -> Data:
+        """Return what `read` returns, if possible without a copy. See `Reader.uncached`."""
         check_range(offset, length)
         n_bytes = max(0, min(length, self.size - offset))
         if n_bytes == 0:
@@ -358,7 +360,9 @@ class OpenBody:
             return await self._with_map(
                 offset,
                 n_bytes,
-                lambda map_: read_mapped(self._core, self.attr, map_, offset, n_bytes),
+                lambda map_: read_mapped(
+                    self._core, self.attr, map_, offset, n_bytes, cached=cached
+                ),
             )
 
     async def _with_map(

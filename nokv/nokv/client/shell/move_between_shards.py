@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Final
 from nokv.client.cluster.calls import change
 from nokv.client.copying.move_between_views import move_tree
 from nokv.client.entries import file_type
-from nokv.client.files.publish import in_parallel
 from nokv.client.paths import at, encode_name, split
 from nokv.client.trees.attributes import copy_attributes
 from nokv.client.trees.namespace_target import refuse_own_target
 from nokv.client.trees.outcomes import Item
 from nokv.client.trees.walk import listed
 from nokv.client.versions.snapshots import create_temporary
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     AlreadyExists,
     CrossesShard,

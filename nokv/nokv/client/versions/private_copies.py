@@ -199,7 +199,8 @@ class Runs(Part):
 
     async def _names(self, directory: At) -> list[str]:
         pages = Pages(lambda after: self._ask(ReadDir(directory, after), DirPage), b"")
-        return [entry.name.decode() async for page in pages for entry in page.entries]
+        names = [entry.name.decode() async for page in pages for entry in page.entries]
+        return [name for name in names if not reserved.DRAFT.fullmatch(name)]
 
     async def list(self) -> tuple[Run, ...]:
         """Return the copies, ordered by name."""

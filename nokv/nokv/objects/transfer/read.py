@@ -16,13 +16,22 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, suppress
 from copy import copy as copy_of
 from functools import partial
 from typing import NamedTuple
 
-from nokv.errors import ObjectCorrupt, ResultTooLarge
+from nokv.concurrency.tasks import in_parallel
+from nokv.errors import ObjectCorrupt, ObjectMissing, ResultTooLarge
 from nokv.objects.cache.disk import Check, DiskCache
 from nokv.objects.cache.memory import BlockCache
 from nokv.objects.interface import OBJECT_BYTES_MAX, Data, ObjectStore
@@ -56,6 +65,9 @@ READ_BYTES_MAX = 1024 * 1024 * 1024
 
 PARALLEL_DEFAULT = 16
 """Gets in flight of all reads that share a `Reader`."""
+
+PROBES_PARALLEL = 64
+"""Tasks of one `check_stored`."""
 
 BUDGET_BYTES_DEFAULT = 128 * 1024 * 1024
 """Limit of the bytes in flight of all reads that share a `Reader`."""
@@ -355,6 +367,12 @@ class Reader:
         self._packs: dict[str, asyncio.Event] = {}
         """The packs that are being fetched whole. Each event is set at the end."""
 
+    def uncached(self) -> Reader:
+        """Return a reader for bytes that are needed once. The memory cache would copy them all."""
+        reader = copy_of(self)
+        reader.cache = None
+        return reader
+
     def name(self, found: StoredObject | Piece) -> str:
         """Return an object's name in the store and the caches."""
         if isinstance(found, Piece):
@@ -413,9 +431,7 @@ class Reader:
             The errors of `read` and of `lookup`, before any byte of the failed piece.
         """
         assert read_ahead >= 0
-        reader = copy_of(self)
-        if length > BLOCK_BYTES:
-            reader.cache = None  # it would copy every byte, and few files are streamed twice
+        reader = self.uncached() if length > BLOCK_BYTES else self
 
         async def fetch(offset: int, length: int) -> Data:
             return await reader.view(await lookup(offset, length), offset, length)
@@ -511,6 +527,22 @@ class Reader:
         """Raise the error that a read of a foreign extent would meet without the caches."""
         ((piece, offset, _),) = pieces_of(extent, 0, 1)
         await self._get_range(self.name(piece), Part(piece, offset, 1))
+
+    async def check_stored(self, plans: Iterable[Plan]) -> None:
+        """Raise ObjectStoreError unless the volume's store has all objects that reads would need.
+
+        It fetches the last needed byte of each one, past the caches. A token may do that too.
+        """
+        last: dict[str, Part] = {}
+        for plan in plans:
+            for copy in plan.copies:
+                fetch = plan.fetches[copy.fetch]
+                name, offset = self.name(fetch.object), fetch.offset + copy.start + copy.length - 1
+                if isinstance(fetch.object, Piece):
+                    raise ObjectMissing(f"{name} is in another bucket")
+                if name not in last or last[name].offset < offset:
+                    last[name] = Part(fetch.object, offset, 1, fetch.tickets)
+        await in_parallel(list(last), lambda one: self._get_range(one, last[one]), PROBES_PARALLEL)
 
     async def warm(self, fetch: Fetch, before_s: float) -> None:
         """Put a fetch into the disk cache, which may evict what was last used before `before_s`.

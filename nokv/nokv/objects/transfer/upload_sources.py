@@ -405,6 +405,11 @@ async def in_thread(threads: Executor | None, call: Callable[[], T]) -> T:
         raise
 
 
+def is_unchanged(path: os.PathLike[str], before: os.stat_result) -> bool:
+    """Return whether a local file still has an earlier status. Raises OSError."""
+    return _identity(os.stat(path)) == _identity(before)  # noqa: PTH116 - a Path costs as much
+
+
 def _identity(found: os.stat_result) -> tuple[int, int, int, int, int]:
     return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
 

@@ -4,6 +4,7 @@ A private copy (`nokv run`) expires with its snapshot, a week after its last use
 workspace expires a week after its token and that token's heirs. If it has only empty directories,
 it expires as soon as no client can use it any more. One with citations never expires.
 The snapshots that the token has made there expire after that week, even if they are held.
+A draft expires with its snapshot too.
 A listing expires with the directory that was imported from it.
 """
 
@@ -19,7 +20,7 @@ from nokv.client import AsyncClient
 from nokv.client.buckets.import_listings import listing_at
 from nokv.client.cluster.calls import ask, change
 from nokv.client.paths import at, decode_name
-from nokv.client.reserved import snapshot_of
+from nokv.client.reserved import DRAFT, snapshot_of
 from nokv.client.tokens import token_pages
 from nokv.client.versions.clones_workspaces import view_pages
 from nokv.errors import NokvError, NotADirectory, NotEmpty, NotFound, Stale
@@ -166,7 +167,9 @@ async def _copies(fs: AsyncClient, path: str, runs: DirEntry, prefix: str) -> As
     parent = At(runs.view, runs.inode)
     async for copy in _directories(fs, parent):
         name = decode_name(copy.name)
-        if copy.view == runs.view or not re.fullmatch(r"[\w.:-]{1,100}", prefix + name, re.ASCII):
+        # A late writer that creates its parents brings a draft back as a plain directory.
+        is_ours = copy.view != runs.view or DRAFT.fullmatch(name)
+        if not is_ours or not re.fullmatch(r"[\w.:-]{1,100}", prefix + name, re.ASCII):
             continue  # no copy, but something that the user put there
         try:
             await fs.snapshots.get(prefix + name)

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar, cast
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.publish import in_parallel
+from nokv.concurrency.tasks import in_parallel
 from nokv.paging import Pages
 from nokv.types.merges import (
     ChangesReply,

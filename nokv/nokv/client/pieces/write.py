@@ -1,0 +1,271 @@
+"""Write a file that shares its unchanged pieces with earlier files.
+
+A file ends with the index of its pieces, so no other file is needed to reuse them:
+
+    pieces | index as JSON | length of the index, modification time, MAGIC
+
+The time proves that the index is valid, because any later write gives the file another one.
+"""
+
+from __future__ import annotations
+
+import io
+import struct
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, BinaryIO, Final, NamedTuple, cast
+
+import msgspec
+
+from nokv.client.cluster.calls import change
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.files.compaction import propose_part
+from nokv.client.files.file_objects import AsyncWriter
+from nokv.client.files.read import OpenBody
+from nokv.client.files.upload import BodyUpload, FileInfo, begin_upload, file_info
+from nokv.client.fs import AsyncClient
+from nokv.client.paths import at
+from nokv.client.sync import Client, run_with
+from nokv.concurrency.tasks import all_or_none, in_parallel
+from nokv.errors import (
+    NotFound,
+    ObjectStoreError,
+    PermissionDenied,
+    PredicateFailed,
+    ResultTooLarge,
+    Stale,
+)
+from nokv.objects.transfer.read import plan_read
+from nokv.objects.transfer.upload_sources import bytes_of
+from nokv.types.commands import GenerationIs, PublishMode
+from nokv.types.copies import Copied, CopyRange
+from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX, SUM_BYTES
+from nokv.types.shards import shard_of
+from nokv.types.values import At, Attr
+from nokv.wire.codec import checked, expect
+
+MAGIC: Final = b"nokvpcs1"
+FOOTER: Final = struct.Struct(">QQ8s")
+
+SHARED_BYTES_MIN: Final = 2 * CHUNK_BYTES // EXTENTS_PER_CHUNK_MAX
+"""Shorter ranges are uploaded again. Each would need an extent, and retain a whole object."""
+
+APPEND_BYTES_MAX: Final = 128 * CHUNK_BYTES
+"""A longer file takes several uploads, because one command must hold the map of each."""
+
+Place = tuple[int, int]
+"""The offset and length of a piece."""
+
+Write = Callable[[BinaryIO], object]
+"""Writes one piece to a file."""
+
+_UNUSABLE: Final = (NotFound, ObjectStoreError, PermissionDenied, PredicateFailed, Stale)
+"""Errors of an earlier file that was pruned, replaced or damaged."""
+
+
+def write_pieces(
+    fs: Client, path: str, pieces: Mapping[str, Write], earlier: Sequence[str]
+) -> dict[str, Place]:
+    """Create a file, and return where each piece lies. It grows in steps, so put it in a draft.
+
+    Args:
+        fs: the client.
+        path: the new file.
+        pieces: how to write each piece, by a hash of its contents.
+        earlier: files of this kind. Pieces that they have are shared instead of written.
+    """
+    places, known = run_with(fs, lambda client: _share(client, path, pieces, earlier))
+    mtime_ns = time.time_ns()
+    file = _Appender(fs, path, sum(length for _, length in places.values()), mtime_ns)
+    try:
+        # Unchanged pieces come first, so that the next file can share them as one range.
+        for key in sorted(pieces, key=lambda key: key not in known):
+            if key not in places:
+                start = file.tell()
+                pieces[key](cast("BinaryIO", file))
+                file.check()
+                places[key] = start, file.tell() - start
+        index = msgspec.json.encode(places)
+        file.write(index + FOOTER.pack(len(index), mtime_ns, MAGIC))
+        file.finish()
+    except BaseException:
+        file.abort()
+        raise
+    return places
+
+
+# ---------------------------------------------------------------- shared pieces
+
+
+class _Range(NamedTuple):
+    """Adjacent pieces of an earlier file."""
+
+    body: OpenBody
+    offset: int
+    length: int
+    target: int
+    """Their offset in the new file."""
+
+
+async def _share(
+    fs: AsyncClient, path: str, keys: Iterable[str], earlier: Sequence[str]
+) -> tuple[dict[str, Place], set[str]]:
+    """Create the file with shared pieces. Return their places, and all keys of earlier files."""
+    made = await fs.create(path)
+    async with AsyncExitStack() as files:
+        async with all_or_none() as tasks:
+            opening = [tasks.create_task(_open(fs, one, files)) for one in earlier]
+        indexes = [found for task in opening if (found := task.result())]
+        ranges, places = _choose(indexes, set(keys))
+        try:
+            async with all_or_none() as tasks:
+                tasks.create_task(_check_stored(fs.core, ranges))
+                tasks.create_task(_copy_all(fs.core, ranges, made))
+        except (*_UNUSABLE, ResultTooLarge):
+            # A new inode, because a cancelled copy may still arrive at the first one.
+            await fs.unlink(path)
+            await fs.create(path)
+            places = {}
+    return places, {key for _, index in indexes for key in index}
+
+
+async def _open(
+    fs: AsyncClient, path: str, files: AsyncExitStack
+) -> tuple[OpenBody, dict[str, Place]] | None:
+    """Return a file and its index; None if it has no valid one."""
+    with suppress(*_UNUSABLE, struct.error, msgspec.DecodeError):
+        body = (await files.enter_async_context(fs.open(path))).body
+        tail = await body.read(max(0, body.size - SUM_BYTES), SUM_BYTES)
+        length, mtime_ns, magic = FOOTER.unpack(tail[-FOOTER.size :])
+        start = body.size - FOOTER.size - length
+        if (magic, mtime_ns) == (MAGIC, body.attr.mtime_ns) and start >= 0:
+            index = msgspec.json.decode(await body.read(start, length), type=dict[str, Place])
+            if all(0 <= first <= first + n_bytes <= start for first, n_bytes in index.values()):
+                return body, index
+    return None
+
+
+def _choose(
+    indexes: Sequence[tuple[OpenBody, dict[str, Place]]], keys: set[str]
+) -> tuple[list[_Range], dict[str, Place]]:
+    """Return the ranges to share, and the places that their pieces get."""
+    ranges: list[_Range] = []
+    places: dict[str, Place] = {}
+    end = 0
+    for body, index in indexes:
+        runs: list[list[str]] = []
+        for key in sorted(keys & index.keys() - places.keys(), key=index.__getitem__):
+            if not runs or sum(index[runs[-1][-1]]) != index[key][0]:
+                runs.append([])
+            runs[-1].append(key)
+        for run in runs:
+            offset = index[run[0]][0]
+            length = sum(index[run[-1]]) - offset
+            if length >= SHARED_BYTES_MIN:
+                places |= {key: (end + index[key][0] - offset, index[key][1]) for key in run}
+                ranges.append(_Range(body, offset, length, end))
+                end += length
+    return ranges, places
+
+
+async def _check_stored(core: Core, ranges: Sequence[_Range]) -> None:
+    if ranges:
+        plans = [
+            plan_read(await body.lookup(offset, length), offset, length)
+            for body, offset, length, _ in ranges
+        ]
+        there = await core.shards.core(shard_of(ranges[0].body.version))
+        await (await there.reader()).check_stored(plans)
+
+
+async def _copy_all(core: Core, ranges: Sequence[_Range], file: Attr) -> None:
+    target = At(file.view, file.inode)
+
+    async def copy(one: _Range) -> None:
+        attr, done = one.body.attr, 0
+        source = At(attr.view, attr.inode)
+        while done < one.length:
+            op = CopyRange(source, target, one.offset + done, one.target + done, one.length - done)
+            result = await change(core, core.options, op, (GenerationIs(source, attr.generation),))
+            copied = expect(result.value, Copied).copied_bytes
+            assert copied, "nothing was copied of a range inside the file"
+            done += copied
+
+    await in_parallel(ranges, copy, core.config.parallel)
+
+
+# ---------------------------------------------------------------- new pieces
+
+
+class _Appender(io.RawIOBase):
+    """Appends to a file. It copies each byte once, and computes no SHA-256."""
+
+    def __init__(self, fs: Client, path: str, size: int, mtime_ns: int) -> None:
+        self._fs = fs
+        self._path = path
+        self._size = size
+        self._mtime_ns = mtime_ns
+        self._parts: list[bytes] = []
+        self._room = BLOCK_BYTES
+        """Bytes that the parts lack to be a block."""
+        self._writer: AsyncWriter | None = None
+        self._error: BaseException | None = None
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._size
+
+    def write(self, data: Any, /) -> int:  # noqa: ANN401 - any bytes-like object
+        rest = view = bytes_of(data)
+        while len(rest) >= self._room and self._error is None:
+            block, rest = b"".join([*self._parts, rest[: self._room]]), rest[self._room :]
+            self._parts, self._room = [], BLOCK_BYTES
+            try:
+                run_with(self._fs, partial(self._send, block, is_last=False))
+            except BaseException as error:  # noqa: BLE001 - see `check`
+                self._error = error
+        if rest and self._error is None:
+            self._parts.append(bytes(rest))
+            self._room -= len(rest)
+        self._size += len(view)
+        return len(view)
+
+    def check(self) -> None:
+        """Raise the error of a write. Inside it, `torch.save` would replace that with its own."""
+        if self._error is not None:
+            raise self._error
+
+    def finish(self) -> None:
+        """Store the rest."""
+        self.check()
+        run_with(self._fs, partial(self._send, b"".join(self._parts), is_last=True))
+
+    def abort(self) -> None:
+        """Discard what is not stored yet."""
+        if (writer := self._writer) is not None:
+            with suppress(OSError):
+                run_with(self._fs, lambda _: writer.abort())
+
+    async def _send(self, block: bytes, fs: AsyncClient, *, is_last: bool) -> None:
+        if self._writer is None:
+            if not block:
+                return
+            core = fs.core
+            self._writer = await on_shard(core, core.options, at(self._path), self._open, ask=True)
+        await self._writer.write(block)
+        if is_last or self._writer.tell() >= APPEND_BYTES_MAX:
+            await self._writer.close()
+            self._writer = None
+
+    async def _open(self, core: Core) -> AsyncWriter:
+        async def append(upload: BodyUpload) -> FileInfo:
+            op = upload.op(at(self._path), b"", PublishMode.APPEND, mtime_ns=self._mtime_ns)
+            return file_info(upload, checked(await propose_part(core, core.options, upload, op)))
+
+        upload = await begin_upload(core, core.options.deadline_s)
+        return AsyncWriter(self._path, upload, append, sha256=False)
