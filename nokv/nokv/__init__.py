@@ -81,12 +81,12 @@ def __getattr__(name: str) -> object:
         from importlib.metadata import version
 
         return version("nokv")
-    if name not in _LAZY:
+    if name not in _LAZY and name != "torch":
         message = f"module 'nokv' has no attribute {name!r}"
         raise AttributeError(message)
     from importlib import import_module
 
-    module = import_module(_LAZY[name])
-    found = module if name == "types" else getattr(module, name)
+    module = import_module(_LAZY.get(name, "nokv.torch"))
+    found = module if name in {"types", "torch"} else getattr(module, name)
     globals()[name] = found
     return found

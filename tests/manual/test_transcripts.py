@@ -17,6 +17,7 @@ PAGES = {
     str(page.relative_to(ROOT)): text
     for page in sorted((ROOT / "docs").rglob("*.md"))
     if steps(text := page.read_text(encoding="utf-8"))
+    and "$ torchrun" not in text  # tests/libraries runs that
 }
 CASES = [(page, ALICE) for page in PAGES] + [(page, 0) for page in PAGES if "tutorials" in page]
 

@@ -83,6 +83,9 @@ def _preparation(text: str) -> str:
         tutorial = (ROOT / "docs/tutorials/bucket.md").read_text(encoding="utf-8")
         first = script(tutorial.partition("\n## Import")[0]).replace(SEPARATOR, "''")
         return f"{_preparation(tutorial)}{first}\n"
+    if "$ torchrun" in text:
+        clone = shlex.quote(str(ROOT))
+        return f"ln -s {clone}/docs {clone}/examples .; export GLOO_SOCKET_IFNAME=lo; nokv up\n"
     return "" if "$ nokv up" in text else "nokv up\n"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,8 @@ from nokv.errors import InvalidArgument
 if TYPE_CHECKING:
     from nokv.client.inner import Connection
     from nokv.fsspec.writer import Held, Writer
+
+log = logging.getLogger("nokv.fsspec")
 
 
 class HeldWrites:
@@ -53,7 +56,15 @@ class NokvTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
     def __exit__(self, *error: object) -> None:
         """End the transaction first, or after Ctrl-C later writes would be held back for ever."""
         self.fs.holding = None
-        super().__exit__(*error)
+        failure = error[1]
+        try:
+            super().__exit__(*error)
+        except PermissionError as refusal:
+            failure = refusal
+            raise
+        finally:
+            if isinstance(failure, PermissionError):  # Lightning discards these errors
+                log.warning("a transaction has stored nothing: %s", failure)
 
     def complete(self, commit: bool = True) -> None:
         """Publish the writes, or discard them.

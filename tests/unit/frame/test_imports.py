@@ -38,6 +38,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.user_folders"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
+    "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client"},
     "nokv.monitoring": {"nokv.wire"},
     # The mount table of this machine, for the command line and the mount.
     "nokv.mounts": {"nokv.errors"},

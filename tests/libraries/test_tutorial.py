@@ -1,0 +1,17 @@
+"""The tutorial on PyTorch works as it is written."""
+
+import re
+
+import pytest
+from tests.manual.transcripts import ROOT, compare, run_alone
+
+
+@pytest.mark.fuse
+def test_a_killed_job_resumes_on_three_ranks():
+    text = (ROOT / "docs/tutorials/pytorch.md").read_text(encoding="utf-8")
+    outputs = run_alone(text, 0)
+    compare(text, outputs)
+    first, second = re.findall(r"start after step (\d+), with (\d+) files", "".join(outputs))
+    assert (first[0], second) == ("0", ("20", first[1]))
+    losses = dict(re.findall(r"/(step-\d+), val_loss (\S+)", "".join(outputs)))
+    assert min(losses, key=lambda step: float(losses[step])) in outputs[-2]
