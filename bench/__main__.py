@@ -1,12 +1,13 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
-    python -m bench                            all groups except dlio
+    python -m bench                            all groups except checkpoints and dlio
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
+    python -m bench checkpoints                beside s3torchconnector; it installs torch
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -37,6 +38,7 @@ from bench.harness.comparison import Line
 from bench.harness.report import machine
 from bench.harness.run import Bench
 from bench.mounts import cached_reads, delegations, dlio, mount, programs, write_back
+from bench.training import checkpoints
 
 
 class Group(NamedTuple):
@@ -58,6 +60,7 @@ GROUPS: Final = {
     **{name: Group(partial(rust_workloads.bodies, name), 1.0) for name in rust_workloads.BODIES},
     "delegations": Group(delegations.run),
     "dlio": Group(dlio.run, 1.0, 1),
+    "checkpoints": Group(checkpoints.run, 1.0, 5),
     "trees": Group(features.published_trees),
     "fsspec": Group(features.through_fsspec),
     "agent": Group(features.asked),
@@ -136,7 +139,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
     _check(parser, given)
-    asked = given.groups or [name for name in GROUPS if name != "dlio"]
+    asked = given.groups or [name for name in GROUPS if name not in {"checkpoints", "dlio"}]
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
         groups.append("programs")

@@ -15,6 +15,7 @@ from bench.harness.comparison import Line
 from bench.harness.report import number, print_table
 from bench.mounts.cached_reads import LOCAL
 from bench.peers.juicefs import JUICEFS
+from bench.training.checkpoints import CONNECTOR
 
 AGAINST: Final = "--against"
 
@@ -81,6 +82,12 @@ GOALS: Final = (
     ),
     Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
+    Goal("checkpoint, save / load, time", CONNECTOR, "checkpoints", {"save": 1, "load": 1}),
+    Goal("the same at a distance", CONNECTOR, "checkpoints", {"far-save": 1, "far-load": 1}),
+    Goal(
+        "second save at a distance, 95 % frozen, time / bytes",
+        *(CONNECTOR, "checkpoints", {"far-frozen": 0.4, "frozen-bytes": 0.07}),
+    ),
 )
 
 

@@ -1,0 +1,32 @@
+"""A simulated distant bucket: `far.go` in front of an S3 server on loopback."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+from nokv.testing.programs import run_go
+
+DELAYS = "30 ms a request, 300 ms for every hundredth, 80 MB/s each"
+
+
+class Distant:
+    """The proxy, which ends with the stack. It is compiled into `folder`."""
+
+    def __init__(self, stack: ExitStack, folder: Path, endpoint: str) -> None:
+        program = folder / "far"
+        run_go("build", "-o", str(program), str(Path(__file__).with_name("far.go")))
+        command = [str(program), endpoint.rpartition(":")[2]]
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(process.kill)
+        assert process.stdout is not None
+        self.endpoint = f"http://{process.stdout.readline().strip()}"
+
+    def counts(self) -> dict[str, int]:
+        """Return the requests `gets` and `puts`, and the bytes `down` and `up`, since its start."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"{self.endpoint}/_far") as answer:
+            return dict(json.load(answer))
