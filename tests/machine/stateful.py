@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from random import Random
 from unittest.mock import patch
 
+import hypothesis
 from hypothesis import Phase, settings, stateful
 from hypothesis import strategies as st
 from tests.machine.rules import NamespaceMachine, Rule
@@ -103,10 +104,12 @@ def _adopt(name: str, run: Rule):
     return stateful.rule()(step)
 
 
-def drive(machine: type[NamespaceMachine], **options) -> None:
+def drive(machine: type[NamespaceMachine], seed: int | None = None, **options) -> None:
     """Run examples with the rules of `machine`. `options` are settings of Hypothesis."""
     rules = {name: _adopt(name, run) for name, run in machine.rules().items()}
     driver = type(machine.__name__, (Driver,), {"machine": machine, **rules})
+    if seed is not None:
+        driver = hypothesis.seed(seed)(driver)
     chosen = settings(
         stateful_step_count=STEPS,
         phases=(Phase.generate, Phase.shrink),
