@@ -114,6 +114,11 @@ def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
     run_shell(re.sub(r"/(agents|datasets)\b", r"/models/\1", operated))
 
 
+def test_the_example_of_a_draft(nokv_cluster: LocalCluster) -> None:
+    text = (ROOT / "docs/guides/training.md").read_text(encoding="utf-8")
+    run_python(text.replace("/team/", "/drafted/"), nokv_cluster)
+
+
 def test_the_guide_to_the_sdk(nokv_cluster: LocalCluster) -> None:
     run_python((ROOT / "docs/guides/sdk.md").read_text(encoding="utf-8"), nokv_cluster)
 
