@@ -285,7 +285,7 @@ class Merging(RuleBasedStateMachine):
             sent = count_merges(self.cluster) - sent
         after = await self.copy(target)
         for name, tree in {"base": base, "source": source, "target": before, "got": after}.items():
-            note(f"    # {name}: {_described(tree)}")
+            note(f"    # {name}: {described(tree)}")
         note(f"    # {sent} commands: {_summary(outcome)}")
 
         if dry is not None and before is planned:
@@ -296,7 +296,7 @@ class Merging(RuleBasedStateMachine):
         verdict = oracle.merge(*sides)
         if isinstance(outcome, Exception):
             assert after == before
-            _check_refusal(outcome, sides, verdict, how)
+            check_refusal(outcome, sides, verdict, how)
             return None, before
         assert how.ours or how.theirs or not outcome.resolved
         if is_disjoint and not outcome.is_replaced:
@@ -310,11 +310,11 @@ class Merging(RuleBasedStateMachine):
             first = oracle.merge(*sides._replace(target=planned))
             assert outcome.resolved or first.is_open or not first.conflicts
             return outcome, before
-        _check_result(outcome, sides, verdict, after)
+        check_result(outcome, sides, verdict, after)
         return outcome, before
 
 
-def _check_refusal(
+def check_refusal(
     error: Exception, sides: properties.Sides, verdict: oracle.Verdict, how: How
 ) -> None:
     if not isinstance(error, MergeConflict):
@@ -332,7 +332,7 @@ def _check_refusal(
         assert verdict.conflicts[0] in kinds
 
 
-def _check_result(
+def check_result(
     result: MergeResult, sides: properties.Sides, verdict: oracle.Verdict, after: Tree
 ) -> None:
     if result.resolved:
@@ -353,9 +353,9 @@ def _summary(outcome: MergeResult | Exception) -> object:
     return getattr(outcome, "conflicts", type(outcome))
 
 
-def _described(tree: Tree) -> str:
+def described(tree: Tree) -> str:
     marks = {stat.S_IFDIR: "/", stat.S_IFLNK: "@"}
     return ", ".join(
-        f"{path}{marks.get(one.kind, '')}={one.view}:{one.inode}{one.data[:8].decode()}"
+        f"{path}{marks.get(one.kind, '')}={one.view}:{one.inode}{one.data[:9].decode()}"
         for path, one in sorted(tree.items())
     )

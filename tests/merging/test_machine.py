@@ -22,18 +22,26 @@ EXAMPLES = 60
 SEEDS = 12
 
 
-def run(seed: int, **more: object) -> None:
-    how = hypothesis.settings(max_examples=EXAMPLES, stateful_step_count=8, **more)
+def run(seed: int, examples: int = EXAMPLES, **more: object) -> None:
+    how = hypothesis.settings(max_examples=examples, stateful_step_count=8, **more)
     run_state_machine_as_test(hypothesis.seed(seed)(partial(Merging)), settings=how)
 
 
-@pytest.mark.long(keep=1)
-@pytest.mark.seeds(SEEDS)
-def test_merges_agree_with_deep_copies(seed: int) -> None:
+def check(seed: int, examples: int) -> None:
     SEEN.clear()
-    run(seed)
+    run(seed, examples)
     wanted = "exact", "resolved", "with views", "replaced", "disjoint", "base restored"
     assert all(SEEN[outcome] for outcome in wanted), SEEN
+
+
+def test_a_few_merges_agree_with_deep_copies() -> None:
+    check(1, 24)
+
+
+@pytest.mark.long
+@pytest.mark.seeds(SEEDS)
+def test_merges_agree_with_deep_copies(seed: int) -> None:
+    check(seed, EXAMPLES)
 
 
 def hunt(seeds: range) -> None:
