@@ -49,9 +49,9 @@ from nokv.client.versions.snapshots import (
 )
 from nokv.errors import (
     AlreadyExists,
-    DeadlineExceeded,
     InvalidArgument,
     LockHeld,
+    NokvError,
     NotFound,
     NotPermitted,
     NotSupported,
@@ -59,7 +59,6 @@ from nokv.errors import (
     PredicateFailed,
     Remedy,
     Stale,
-    Unavailable,
     quoted,
 )
 from nokv.paging import Pages
@@ -314,7 +313,7 @@ class Runs(Part):
                 if not force and await self.is_incomplete(name):
                     error.hint = Remedy.FORCE_ACCEPT
                 raise
-            with suppress(DeadlineExceeded, NotFound, Unavailable):  # otherwise it expires
+            with suppress(NokvError):  # otherwise it expires
                 await self._remove(run)
         return undo
 
@@ -371,7 +370,7 @@ class Runs(Part):
                 since = now
         finally:
             for one in made:
-                with suppress(NotFound):
+                with suppress(NokvError):  # otherwise it expires
                     await snapshots.delete(one)
         return undo
 
@@ -417,7 +416,7 @@ class Runs(Part):
         async with nullcontext() if dry_run else self._idle(run):
             result = await merge(self._core, self._options, source, target, wishes)
         if not dry_run:
-            with suppress(DeadlineExceeded, NotFound, Unavailable):
+            with suppress(NokvError):
                 await self.renew(name)
         return result
 

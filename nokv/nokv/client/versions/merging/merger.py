@@ -42,7 +42,6 @@ from nokv.client.versions.merging.view_matching import SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
 from nokv.errors import (
     CopyTooLarge,
-    DeadlineExceeded,
     DryRunPassed,
     InvalidArgument,
     LockHeld,
@@ -54,7 +53,6 @@ from nokv.errors import (
     ResultTooLarge,
     Stale,
     TooLarge,
-    Unavailable,
     VersionNotPinned,
 )
 from nokv.types.commands import Merge, MergeSteps, Op, PublishMode, RemoveTree, StageBegin
@@ -223,7 +221,7 @@ class _Attempt(Part):
         return name
 
     async def _clean_up(self, core: Core, op: Op) -> None:
-        with suppress(DeadlineExceeded, NotFound, Unavailable):  # it became the base, or expires
+        with suppress(NokvError):  # it became the base, or expires
             await core.propose(op, (), self._options.deadline_s)
 
     def _send(self, op: Op) -> Awaitable[Result]:
