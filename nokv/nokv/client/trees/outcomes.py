@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
 from nokv.client.entries import file_type
+from nokv.concurrency.tasks import all_or_none
 from nokv.errors import (
     ForeignVolume,
     ObjectStoreDenied,
@@ -125,7 +125,7 @@ class Report:
                 except OSError as error:
                     self.fail(batch, error, subject(batch[0]) + " and others" * (len(batch) > 1))
 
-        async with asyncio.TaskGroup() as workers:
+        async with all_or_none() as workers:
             for _ in range(parallel):
                 workers.create_task(worker())
 

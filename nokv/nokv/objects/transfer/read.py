@@ -30,7 +30,7 @@ from copy import copy as copy_of
 from functools import partial
 from typing import NamedTuple
 
-from nokv.concurrency.tasks import in_parallel
+from nokv.concurrency.tasks import all_or_none, in_parallel
 from nokv.errors import ObjectCorrupt, ObjectMissing, ResultTooLarge
 from nokv.objects.cache.disk import Check, DiskCache
 from nokv.objects.cache.memory import BlockCache
@@ -457,15 +457,9 @@ class Reader:
         if len(plan.fetches) == 1:
             await self._fetch_into(plan.fetches[0], by_fetch[0], out)
             return
-        failure: BaseException | None = None
-        try:
-            async with asyncio.TaskGroup() as fetching:
-                for fetch, copies in zip(plan.fetches, by_fetch, strict=True):
-                    fetching.create_task(self._fetch_into(fetch, copies, out))
-        except BaseExceptionGroup as errors:
-            failure = errors.exceptions[0]
-        if failure is not None:
-            raise failure
+        async with all_or_none() as fetching:
+            for fetch, copies in zip(plan.fetches, by_fetch, strict=True):
+                fetching.create_task(self._fetch_into(fetch, copies, out))
 
     async def _fetch_into(self, fetch: Fetch, copies: list[Copy], out: memoryview) -> None:
         data = memoryview(await self._fetch(fetch))

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
+from nokv.concurrency.tasks import all_or_none
 from nokv.concurrency.threads import Threads
 from nokv.errors import FileTooLarge, ObjectStoreError, UploadFailed
 from nokv.objects.cache.disk import DiskCache
@@ -360,23 +361,17 @@ class _Body:
 
     async def _run_parallel(self, data: Data, n_bytes: int) -> None:
         """Store this block and all following ones in parallel."""
-        failure: BaseException | None = None
-        try:
-            async with asyncio.TaskGroup() as waiters:
-                while data:
-                    put = await self._store(data, n_bytes)
-                    if put is not None:
-                        waiters.create_task(self._wait(put, len(data)))
-                    if len(data) < n_bytes or self._source.remaining == 0:
-                        break
-                    data = b""  # free the memory together with the budget of its put
-                    n_bytes = self._next_bytes()
-                    data = await self._read(n_bytes)
-                await self._source.finish()
-        except BaseExceptionGroup as errors:
-            failure = _first(errors)
-        if failure is not None:
-            raise failure
+        async with all_or_none() as waiters:
+            while data:
+                put = await self._store(data, n_bytes)
+                if put is not None:
+                    waiters.create_task(self._wait(put, len(data)))
+                if len(data) < n_bytes or self._source.remaining == 0:
+                    break
+                data = b""  # free the memory together with the budget of its put
+                n_bytes = self._next_bytes()
+                data = await self._read(n_bytes)
+            await self._source.finish()
 
     async def _read(self, n_bytes: int) -> Data:
         """Read a block. Keep `n_bytes` of the budget for it unless the source is at its end."""
@@ -506,11 +501,3 @@ def _data_runs(data: Data) -> list[tuple[int, int]]:
         joined = bool(runs) and runs[-1][1] == at
         runs.append((runs.pop()[0] if joined else at, end))
     return runs
-
-
-def _first(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first single error of a group, which cancelled the others."""
-    found: BaseException = errors
-    while isinstance(found, BaseExceptionGroup):
-        found = found.exceptions[0]
-    return found
