@@ -76,6 +76,7 @@ def test_two_agents_change_one_file_and_undo_it(nokv_cluster: LocalCluster) -> N
         fs.remove_tree("/agents")
 
 
+@pytest.mark.long
 def test_the_example_of_the_manual(nokv_cluster: LocalCluster) -> None:
     for page in ("docs/guides/agents.md", "docs/guides/fields.md"):
         run_python((ROOT / page).read_text(encoding="utf-8"), nokv_cluster)

@@ -107,6 +107,7 @@ def test_the_example_of_the_fixture(nokv_cluster: LocalCluster) -> None:
     run_python((ROOT / "docs/guides/test-your-code.md").read_text(encoding="utf-8"), nokv_cluster)
 
 
+@pytest.mark.long
 def test_the_page_about_tokens(nokv_cluster: LocalCluster) -> None:
     text = (ROOT / "docs/guides/tokens.md").read_text(encoding="utf-8")
     config = nokv_cluster.folder.first_path / "node.toml"

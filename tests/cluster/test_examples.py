@@ -16,6 +16,7 @@ pytestmark = pytest.mark.cluster
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("name", ["publish_checkpoint.py", "three_agents.py", "work_queue.py"])
 def test_scripts(name: str, nokv_cluster: LocalCluster) -> None:
     done = subprocess.run(
@@ -29,6 +30,7 @@ def test_scripts(name: str, nokv_cluster: LocalCluster) -> None:
     assert done.stdout
 
 
+@pytest.mark.long
 def test_an_agent_runs_as_another_user_with_only_a_token(nokv_cluster: LocalCluster) -> None:
     nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", sys.executable)
     if not os.geteuid() and subprocess.run([*nobody, "-c", "import nokv"], check=False).returncode:

@@ -55,6 +55,7 @@ def config(nokv_cluster: LocalCluster) -> tuple[str, Path]:
     return "--config", nokv_cluster.folder.first_path / "node.toml"
 
 
+@pytest.mark.long
 def test_fsck(
     nokv: Nokv,
     nokv_cluster: LocalCluster,
@@ -135,6 +136,7 @@ def test_a_restored_volume_reads_and_refreshes_its_imports(
         node.stop()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("clients_end")
 def test_fsspec_and_the_verbs(
     nokv: Nokv, bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -73,6 +73,7 @@ def test_kill_the_leader(rough_cluster: LocalCluster) -> None:
     assert run.gap_s > 0
 
 
+@pytest.mark.long
 def test_two_of_three_are_a_majority_and_one_is_not(rough_cluster: LocalCluster) -> None:
     async def main() -> None:
         first, second, third = rough_cluster.nodes

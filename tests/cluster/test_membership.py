@@ -183,6 +183,7 @@ async def listens(cluster: LocalCluster, node: int) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 def test_the_commands_of_an_operator(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

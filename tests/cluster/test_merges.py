@@ -33,6 +33,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield found
 
 
+@pytest.mark.long
 def test_on_a_second_shard(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with connect(cluster.addresses, token=cluster.folder.token) as fs:

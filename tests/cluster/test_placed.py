@@ -1007,6 +1007,7 @@ def test_a_killed_add_is_repeated(run: Run) -> None:
     run(work)
 
 
+@pytest.mark.long
 def test_a_silent_shard_hides_no_snapshot_of_another(run: Run, monkeypatch) -> None:
     async def work(fs: AsyncClient) -> None:
         newest = (await fs.shards.list())[-1].number

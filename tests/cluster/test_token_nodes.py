@@ -214,6 +214,7 @@ def nokv(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> 
     return run
 
 
+@pytest.mark.long
 def test_the_commands_where_a_token_is_required(
     nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

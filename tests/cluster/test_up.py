@@ -43,6 +43,7 @@ def default(nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
         nokv("down", "--remove")
 
 
+@pytest.mark.long
 def test_the_default_cluster_is_found_until_it_is_stopped(
     nokv: Nokv, default: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

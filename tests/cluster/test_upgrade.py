@@ -333,6 +333,7 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
         assert event | before == event
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
 @pytest.mark.s3
 @pytest.mark.parametrize("kept", data_directory.kept()[1:], ids=lambda path: path.name)

@@ -195,6 +195,7 @@ def test_write_back_comes_back_after_a_power_cut(machine, fs):
     assert not fs.workspaces.is_incomplete("/volumes/cut")
 
 
+@pytest.mark.long
 @pytest.mark.allow_logs("lost", "mark is cleared", "quota")
 def test_only_new_containers_go_on_after_a_loss(machine, fs):
     volume = Volume(machine, "lossy", machine.create("lossy", parameters=WRITE_BACK))

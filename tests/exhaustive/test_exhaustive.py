@@ -118,6 +118,7 @@ def test_every_program_of_packs() -> None:
     _search(PACKS)
 
 
+@pytest.mark.long
 def test_every_program_of_entries_that_lead_to_other_shards() -> None:
     """Beside what moves, copies or removes the directory above."""
     _search(SHARDS)

@@ -62,12 +62,14 @@ def test_views(seed: int) -> None:
     run(CarefulMachine, _examples(seed, VIEW_EXAMPLES))
 
 
+@pytest.mark.long
 @pytest.mark.seeds(1)
 def test_conversions(seed: int) -> None:
     """Directories with views, links, snapshots and quotas in them become workspaces."""
     run(focused("convert"), _examples(seed, CONVERT_EXAMPLES))
 
 
+@pytest.mark.long
 @pytest.mark.seeds(1)
 def test_foreign_objects(seed: int) -> None:
     """Imported files are written, copied, linked and removed, also in views and the trash."""
@@ -82,6 +84,7 @@ def test_delegations(seed: int, area: str) -> None:
     run(delegating(focused(area)), _examples(seed, DELEGATING_EXAMPLES))
 
 
+@pytest.mark.long
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize(
     ("area", "count"), [("tokens", 4), ("backups", 3), ("scopes", 1), ("past", 1)]
@@ -91,6 +94,7 @@ def test_operators(seed: int, area: str, count: int) -> None:
     run(focused(area), _examples(seed, count))
 
 
+@pytest.mark.long
 @pytest.mark.seeds(1)
 def test_write_back(seed: int) -> None:
     """Both sides agree on batches, on the commands that wait for them, and on losses."""

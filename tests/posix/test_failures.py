@@ -269,6 +269,7 @@ def test_a_full_store(tmp_path: Path, binding: str, check_log: Callable[..., Non
         namespace.unmount()
 
 
+@pytest.mark.mount
 @LOST
 def test_a_quota(mount: Namespace) -> None:
     mount.shell(

@@ -65,6 +65,7 @@ print(next(line.split()[1] for line in open(f"/proc/{pid}/status") if line.start
     return int(mount.run(sys.executable, "-c", script, str(mount.directory)).stdout)
 
 
+@pytest.mark.mount
 @pytest.mark.parametrize("count", [3_000, pytest.param(30_000, marks=LARGE)])
 def test_a_directory_of_many_entries(address: str, mount: Namespace, count: int) -> None:
     async def fill() -> None:
@@ -100,6 +101,7 @@ def test_a_directory_of_a_million_entries(address: str, mount: Namespace) -> Non
     assert memory_kib(mount) - before < 250 * MIB
 
 
+@pytest.mark.mount
 @pytest.mark.parametrize("count", [1_000, pytest.param(100_000, marks=LARGE)])
 def test_many_open_files(mount: Namespace, count: int) -> None:
     mount.shell(f"mkdir $M/opened-{count}")

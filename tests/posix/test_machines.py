@@ -336,6 +336,7 @@ print(*database.execute("select a from t"), *database.execute("pragma integrity_
     mount.shell(f"{nokv} umount /mnt/other")
 
 
+@pytest.mark.mount
 def test_a_lock_shows_the_present_file_and_path(mount: Namespace) -> None:
     nokv = " ".join(NOKV)
     mount.shell(

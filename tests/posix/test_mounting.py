@@ -107,6 +107,7 @@ def test_a_mount_of_a_directory_that_is_replaced(mount: Namespace) -> None:
     assert mount.shell("cat $M/d/f; echo new > $M/g; cat $M/g") == "old\nnew\n"
 
 
+@pytest.mark.mount
 @pytest.mark.allow_logs("deleted or expired")
 def test_a_mount_of_a_snapshot(mount: Namespace) -> None:
     mount.shell(
@@ -229,6 +230,7 @@ def test_squashed_users(mount: Namespace, squash: str) -> None:
     assert mount.shell(script).splitlines() == expected
 
 
+@pytest.mark.mount
 def test_commands_take_relative_paths_inside_a_mount(mount: Namespace) -> None:
     mount.shell("mkdir -p $M/team/data/d; echo old > $M/team/data/d/f; mkdir $M/team/.hidden")
     nokv = f"{sys.executable} -m nokv"

@@ -41,6 +41,7 @@ def repo(mount: Namespace) -> Iterator[Namespace]:
     mount.shell("rm -rf $M/repo")
 
 
+@pytest.mark.mount
 def test_a_copy_is_accepted(repo: Namespace) -> None:
     script = "echo new > src/a; rm $M/repo/b; mkdir $M/beside; cat $M/repo/src/a; exit 7"
     done = repo.run("sh", "-c", f"cd $M/repo; {RUN} -- sh -c '{script}'")

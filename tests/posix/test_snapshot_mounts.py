@@ -119,6 +119,7 @@ def readable(space: Namespace, user: str, names: str) -> list[str]:
     return space.shell(f"{user} sh -c '{script}'").split()
 
 
+@pytest.mark.mount
 def test_modes_and_access_lists_hold(space: Namespace) -> None:
     space.mount()
     names = "open closed listed shut/below"

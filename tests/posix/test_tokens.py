@@ -95,6 +95,7 @@ def test_a_mount_writes_back(namespace, top, operator) -> None:
     assert operator.read(f"{top}/results/repo/closed") == b"open\n"
 
 
+@pytest.mark.mount
 @pytest.mark.skipif(RELEASE < (6, 9), reason="the kernel cannot resend requests")
 @pytest.mark.allow_logs("is not used")
 def test_a_reload_keeps_the_token(namespace, top, operator, binding) -> None:

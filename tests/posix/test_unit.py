@@ -16,6 +16,7 @@ from tests.unit.frame.test_deploy import unit
 pytestmark = pytest.mark.fuse
 
 
+@pytest.mark.mount
 def test_the_unit_of_a_mount(namespace: Namespace, tmp_path: Path) -> None:
     found = unit("nokv-mount@.service")
     path, options = found["Environment"].split()

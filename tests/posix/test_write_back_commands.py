@@ -112,6 +112,7 @@ def exhaust(fs: Client, path: str) -> None:
     fs.set_quota(path, entries=1)
 
 
+@pytest.mark.mount
 def test_a_workspace_is_written_back(namespace: Namespace, fs: Client, patient: str) -> None:
     fs.workspaces.create("/written")
     fs.mkdir("/written/d")

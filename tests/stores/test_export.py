@@ -217,6 +217,7 @@ async def check_changes_of_type(fs: AsyncClient, bucket: Bucket) -> None:
     assert await bucket.export(fs, delete=True) == {"a/x": "deleted"}
 
 
+@pytest.mark.long
 @with_client
 async def test_files_and_directories_change_places(fs: AsyncClient, bucket: Bucket) -> None:
     await check_changes_of_type(fs, bucket)
@@ -316,6 +317,7 @@ async def test_a_directory_without_files_deletes_nothing(fs: AsyncClient, bucket
     assert await bucket.export(fs, delete=True, allow_empty=True) == {"a": "deleted"}
 
 
+@pytest.mark.long
 @with_client
 async def test_links_to_files_of_the_tree_are_followed(fs: AsyncClient, bucket: Bucket) -> None:
     files = {"s/a": b"1", "s/large": LARGE}
@@ -339,6 +341,7 @@ async def test_links_to_files_of_the_tree_are_followed(fs: AsyncClient, bucket: 
     assert {key for key, data in bucket.contents().items() if data == b"2"} == {"s/a", *followed}
 
 
+@pytest.mark.long
 @with_client
 async def test_a_skipped_name_fails_while_its_old_object_remains(
     fs: AsyncClient, bucket: Bucket
@@ -441,6 +444,7 @@ def test_no_object_has_too_many_parts() -> None:
     assert part_bytes(PART_BYTES * PARTS_MAX) == PART_BYTES
 
 
+@pytest.mark.long
 @with_client
 async def test_a_damaged_manifest_or_missing_bucket_stops_the_run(
     fs: AsyncClient, bucket: Bucket
@@ -455,6 +459,7 @@ async def test_a_damaged_manifest_or_missing_bucket_stops_the_run(
         await bucket.export(fs, url="s3://no-such-bucket")
 
 
+@pytest.mark.long
 @with_client
 async def test_an_import_brings_an_export_back_and_can_be_exported(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -476,6 +481,7 @@ async def test_an_import_brings_an_export_back_and_can_be_exported(
         assert bucket.call("get_object", Key=f"out-again/{key}")["Body"].read() == data
 
 
+@pytest.mark.long
 @with_client
 async def test_an_archived_manifest_is_rebuilt(fs: AsyncClient, bucket: Bucket) -> None:
     async def archived(*_: object) -> bytes:
@@ -496,6 +502,7 @@ async def test_an_archived_manifest_is_rebuilt(fs: AsyncClient, bucket: Bucket) 
     assert await bucket.export(fs, delete=True) == {}
 
 
+@pytest.mark.long
 @with_client
 async def test_an_archived_object_fails_only_its_file(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -665,6 +672,7 @@ def test_a_killed_export_is_completed_or_taken_back(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_the_command_prints_what_it_does(
     addresses: str, bucket: Bucket, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -22,6 +22,7 @@ def import_a_bucket(addresses: str, home: Path) -> None:
         assert '{"step": 1}\n{"step": 3}\n' in space.shell(f"cd\n{script}")
 
 
+@pytest.mark.long
 @pytest.mark.cluster
 def test_a_bucket_on_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:

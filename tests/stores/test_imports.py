@@ -65,6 +65,7 @@ both_kinds = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.long(keep=1)
 @both_kinds
 def test_imported_files_are_ordinary_files(cluster, bucket):
     async def test(fs):
@@ -152,6 +153,7 @@ def test_a_read_never_returns_other_bytes(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long(keep=1)
 @both_kinds
 def test_a_refresh_is_one_merge_that_keeps_local_changes(cluster, bucket):
     x = bucket.path
@@ -192,6 +194,7 @@ def test_a_refresh_is_one_merge_that_keeps_local_changes(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long(keep=1)
 @both_kinds
 def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
     x = bucket.path
@@ -256,6 +259,7 @@ def test_a_copy_never_overwrites_a_concurrent_write(cluster, bucket, monkeypatch
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_a_copy_goes_on_after_a_changed_object(cluster, bucket):
     async def test(fs):
         await fs.sources.import_tree(bucket.url, bucket.path)
@@ -449,6 +453,7 @@ def test_read_permission_is_enough(cluster, bucket, s3, monkeypatch, tmp_path):
     assert run(cluster, lambda fs: tree(fs, bucket.path)) == FILES
 
 
+@pytest.mark.long(keep=1)
 @both_kinds
 def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
     x = bucket.path
@@ -503,6 +508,7 @@ def test_a_token_reads_only_the_bytes_of_its_files(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_an_import_on_another_shard(cluster, bucket):
     async def test(fs):
         shard = await fs.shards.add()

@@ -386,6 +386,7 @@ def test_an_object_is_never_rewritten(volume: Volume) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long(keep=1)
 def test_unpublished_uploads_are_limited(volume: Volume) -> None:
     async def run() -> None:
         async with agent(volume.cluster) as one, agent(volume.cluster) as other:

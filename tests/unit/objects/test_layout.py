@@ -63,6 +63,7 @@ def test_names_sort_as_their_parts(one: ObjectName, two: ObjectName) -> None:
     assert (format_name(one) < format_name(two)) == (one < two)
 
 
+@pytest.mark.long
 @given(
     st.one_of(
         st.text(max_size=200),

@@ -14,6 +14,7 @@ from nokv.wire.codec import decode_command, result_codec
 from nokv.wire.legacy_errors import error_fields
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
+PARTS = 2
 
 
 def replicated(answer: bytes, state_format: int) -> object:
@@ -28,9 +29,12 @@ def need_same_fields(old: Result, new: Result) -> None:
         assert (old.fields or error_fields(old.message, old.hint)) == new.fields, old
 
 
+@pytest.mark.long(keep=len(RELEASED_FORMATS))
+@pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("released", RELEASED_FORMATS)
-def test_replay_has_equal_results_and_digests(released: int) -> None:
-    for number, log in enumerate(load(FIXTURES / f"commands-format-{released}.msgpack.xz")):
+def test_replay_has_equal_results_and_digests(released: int, part: int) -> None:
+    logs = load(FIXTURES / f"commands-format-{released}.msgpack.xz")
+    for number, log in list(enumerate(logs))[part::PARTS]:
         assert log.state_format == released
         answers = replay(log.entries, released)
         for entry, old, new in zip(log.entries, log.answers.results, answers.results, strict=True):

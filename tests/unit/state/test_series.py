@@ -63,6 +63,7 @@ def check_against_no_sharing(seed: int, state_format: int) -> None:
     assert shard.kv.snapshot() == kv.snapshot()
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.seeds(2)
 @pytest.mark.parametrize("state_format", [*RELEASED_FORMATS, STATE_FORMAT])
 def test_results_and_state_are_the_same(seed: int, state_format: int) -> None:

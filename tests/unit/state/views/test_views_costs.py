@@ -73,6 +73,7 @@ def costs(entries: int, views: int) -> dict[str, int]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("views", [0, 3])
 def test_costs_do_not_grow_with_the_entries(views: int) -> None:
     small, large = costs(1000, views), costs(100_000, views)

@@ -177,6 +177,7 @@ async def cut_off(way: str, commands: int) -> bool:
         return is_cut
 
 
+@pytest.mark.long(keep=2)
 @WAYS
 @pytest.mark.allow_logs("the client is dead")
 def test_a_client_that_dies_at_any_command_leaves_the_target_old_or_merged(way: str) -> None:
