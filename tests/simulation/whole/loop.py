@@ -358,7 +358,7 @@ class Loop(asyncio.BaseEventLoop):
         return self.servers[port]
 
     async def create_connection(  # type: ignore[override]
-        self, factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: object
+        self, factory: Callable[[], asyncio.Protocol], host: str, port: int, **options: object
     ) -> tuple[Transport, asyncio.Protocol]:
         del host
         machine, other = CURRENT.get().machine, port % 10  # Each node's ports end with its number.
@@ -368,6 +368,8 @@ class Loop(asyncio.BaseEventLoop):
         server = self.servers.get(port)
         if server is None:
             raise ConnectionRefusedError(111, "connection refused")
+        if options.get("ssl"):  # A client that cannot connect tries whether the nodes want TLS.
+            raise ConnectionResetError(104, "this node has no TLS")
         context = server.context.copy()
         mine, theirs = factory(), context.run(server.factory)
         near = Transport(self, mine, contextvars.copy_context(), port)
