@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 from tests.posix.conftest import NOKV, RELEASE, Namespace
-from tests.unit.client.loopback import served
+from tests.unit.agent.reserving import served
 
 import nokv
 from nokv import mounts

@@ -232,9 +232,13 @@ class Index:
     def _open(self, at_version: int) -> tuple[Store, tuple[int, int] | None]:
         """Return the database, and the number and cursor of a version's tree if it has one."""
         store = _idle.get(self._core, {}).pop(self.path, None)
-        if store is None or store.rules != self._rules:
-            store = Store(self.path, self._rules)
-        return store, store.tree(at_version)
+        store = store or Store(self.path)
+        try:
+            store.use_rules(self._rules)
+            return store, store.tree(at_version)
+        except BaseException:
+            store.close()
+            raise
 
     def _keep(self, store: Store) -> None:
         """Keep the database open for the next question of this client."""

@@ -105,9 +105,9 @@ def read_progress(path: Path) -> Progress:
 class Store:
     """One database file."""
 
-    def __init__(self, path: Path, rules: Rules) -> None:
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self.rules = rules
+        self.rules: Rules = ()
         self._loose: list[int] = []
         """Nodes that may have lost their last name."""
         self._directories: dict[Place, int] = {}
@@ -115,11 +115,13 @@ class Store:
         self._last_node = 0
         self.db = connect(path)
         self._sets = Sets(self.db)
-        if self.db.execute("SELECT pattern, format FROM rules").fetchall() != list(rules):
-            self._change_rules()
 
-    def _change_rules(self) -> None:
-        self.db.create_function("format_of", 1, lambda name: format_of(name, self.rules))
+    def use_rules(self, rules: Rules) -> None:
+        """Set the rules, and mark the files whose format changes."""
+        self.rules = rules
+        if self.db.execute("SELECT pattern, format FROM rules").fetchall() == list(rules):
+            return
+        self.db.create_function("format_of", 1, lambda name: format_of(name, rules))
         changed = "UPDATE names SET kind=format_of(name), file=NULL WHERE kind<>format_of(name)"
         with self._write():
             self.db.execute("DELETE FROM rules")

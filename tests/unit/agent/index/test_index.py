@@ -7,6 +7,7 @@ import json
 import os
 import sqlite3
 import time
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -301,7 +302,7 @@ def test_a_damaged_index_is_built_anew(fs: Client, cache: Path, harm: str) -> No
     elif harm == "text":
         database.write_bytes(b"this is no database" * 1000)
     elif harm == "older":
-        with sqlite3.connect(database) as db:
+        with closing(sqlite3.connect(database)) as db, db:
             db.execute("PRAGMA user_version=99")
         db.close()
     elif harm == "deleted":
@@ -491,7 +492,7 @@ def test_fields_of_replaced_files_are_deleted(
         fs.write_bytes("/d/a.json", b'{"n": %d}' % number)
         assert found(fs)["a.json"] == number
     (database,) = cache.glob("*.sqlite")
-    with sqlite3.connect(database) as db:
+    with closing(sqlite3.connect(database)) as db, db:
         assert db.execute("SELECT count(*) FROM sets").fetchone()[0] < 12
     db.close()
 
