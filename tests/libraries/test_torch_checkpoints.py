@@ -1,6 +1,8 @@
 """`nokv.torch.Checkpoints`, and the writer and reader below it."""
 
+import gc
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -191,11 +193,30 @@ def test_a_refusal_raises_on_all_ranks(fs, top, error):
         run.async_save(weights(2), step)
         with pytest.raises(error):
             run.load(weights(0))
+        with pytest.raises(error):
+            run.async_save(weights(2), step).result()
         return run.load(weights(0))
 
     assert on_ranks(2, work) == [1, 1]
     assert_latest(top, 1)
     assert not fs.usage(f"/.nokv/token-{made.info.label}").bytes
+
+
+def test_many_saves_need_no_more_memory_or_sockets(top):
+    def work(_):
+        state, used = {"w": torch.ones(16 << 20)}, []
+        gc.disable()
+        for step in range(8):
+            Checkpoints(top, keep=1, fs=fs).async_save(state, step)
+            if step in (2, 7):
+                Checkpoints(top, fs=fs).load({})
+                pages = int(Path("/proc/self/statm").read_text().split()[1])
+                used.append((len(list(Path("/proc/self/fd").iterdir())), pages * 4096))
+        assert used[1][0] - used[0][0] < 5
+        assert used[1][1] - used[0][1] < 2 * state["w"].nbytes
+
+    with nokv.connect_sync() as fs:
+        assert on_ranks(2, work) == [None, None]
 
 
 def test_a_load_survives_the_pruning_of_its_step(top):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+from concurrent import futures
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
@@ -16,7 +17,7 @@ from nokv.client.inner import AnyPath, Client, Fields, check_retention, own_clie
 from nokv.errors import InvalidArgument
 from nokv.torch.names import path_of
 from nokv.torch.optimizers import loadable
-from nokv.torch.ranks import Ranks
+from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.reader import StorageReader
 from nokv.torch.writer import StorageWriter
 
@@ -56,8 +57,8 @@ class Checkpoints:
         self.keep_best = keep_best
         self.maximize = maximize
         self.fs = fs or own_client()
-        self._ranks = Ranks(group)
-        self._saving: Future[str] | None = None
+        self._ranks = ranks_of(self.path) if group is None else Ranks(group)
+        self._saving: _Outcome | None = None
 
     def steps(self) -> list[int]:
         """Return the saved steps in ascending order."""
@@ -118,13 +119,13 @@ class Checkpoints:
     ) -> Future[str]:
         """Copy the state in memory, and `save` the copy in the background.
 
-        The future has the outcome. The next `wait`, save or load waits for it too, and raises its
-        error.
+        The future has the outcome. The next `wait`, save or load waits for it too, and raises an
+        error that you have not taken from the future.
         """
         writer = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
         with self._ranks.failing_together():
             saving = dcp.async_save(state, storage_writer=writer, process_group=self._ranks.group)
-        outcome = self._saving = Future()
+        outcome = self._saving = self._ranks.background = _Outcome()
         outcome.set_running_or_notify_cancel()
         saving.add_done_callback(partial(self._finish, writer, outcome))
         return outcome
@@ -133,9 +134,9 @@ class Checkpoints:
         self, state: object, step: int, fields: Fields | None, *, discard_later: bool, reuse: bool
     ) -> _StepWriter:
         """Check the arguments of a save on all ranks, and return its writer."""
-        self.wait()
 
         def make() -> _StepWriter:
+            self.wait()
             _check_state(state)
             return _StepWriter(self, step, fields, discard_later=discard_later, reuse=reuse)
 
@@ -152,11 +153,12 @@ class Checkpoints:
             outcome.set_result(writer.path)
 
     def wait(self) -> None:
-        """Wait for the last `async_save`, and raise its error."""
+        """Wait for the last `async_save`, and raise its error unless its future has done that."""
         if (saving := self._saving) is not None:
-            saving.exception()  # after an interrupt, the next call must wait again
+            futures.wait([saving])  # after an interrupt, the next call must wait again
             self._saving = None
-            saving.result()
+            if not saving.has_raised:
+                saving.result()
 
     def load(self, state: dict[str, Any], step: int | None = None) -> int | None:
         """Load a step into `state`, in place, and return its number; None for an empty run.
@@ -170,7 +172,7 @@ class Checkpoints:
         Raises:
             NotFound: the run does not have this step.
         """
-        self.wait()
+        self._ranks.on_each(self.wait)
         with self._ranks.holding(self.fs, self.path, step) as held:
             if held is None:
                 return None
@@ -181,6 +183,16 @@ class Checkpoints:
                 dcp.load(targets, storage_reader=reader, process_group=self._ranks.group)
             state.update({key: one for key, one in targets.items() if one is not before[key]})
             return held.step
+
+
+class _Outcome(Future[str]):
+    """The future of a background save."""
+
+    has_raised = False
+
+    def result(self, timeout: float | None = None) -> str:
+        self.has_raised = self.exception(timeout) is not None
+        return super().result()
 
 
 class _StepWriter(StorageWriter):

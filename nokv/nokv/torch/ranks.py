@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import os
 import traceback
+import weakref
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, TypeVar
 
@@ -30,14 +34,18 @@ class Ranks:
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
         self._given = group
         self._own: dist.ProcessGroup | None = None
+        self._world: Callable[[], object] = lambda: None
+        """A weak reference to the default group. A new one ends all other groups."""
+        self.background: Future[Any] | None = None
+        """The last work that uses the group in another thread."""
 
     @property
     def group(self) -> dist.ProcessGroup | None:
         """The group; None in a single process. The first use needs all ranks."""
         if self._given is not None or not is_distributed():
             return self._given
-        if self._own is None:
-            self._own = dist.new_group(backend="gloo")
+        if self._own is None or self._world() is not dist.group.WORLD:
+            self._own, self._world = dist.new_group(backend="gloo"), weakref.ref(dist.group.WORLD)
         return self._own
 
     @property
@@ -47,6 +55,9 @@ class Ranks:
 
     def on_all(self, work: Callable[[], T]) -> list[T]:
         """Return the result of each rank. If one fails, raise its error on all of them."""
+        if self.background is not None:
+            wait([self.background])
+            self.background = None
         if self.group is None:
             return [work()]
         outcome: tuple[T | None, Exception | None]
@@ -113,3 +124,12 @@ class Ranks:
                 dist.destroy_process_group(self._own)
             self._own = None
             raise
+
+
+@functools.cache
+def ranks_of(_run: str) -> Ranks:
+    """Return all ranks, for one run. Its objects share a group, which has threads and sockets."""
+    return Ranks()
+
+
+os.register_at_fork(after_in_child=ranks_of.cache_clear)

@@ -15,7 +15,7 @@ from nokv.client import Draft
 from nokv.client.inner import AnyPath, Client, own_client
 from nokv.errors import InvalidArgument, NotFound
 from nokv.torch.names import path_of
-from nokv.torch.ranks import Ranks
+from nokv.torch.ranks import ranks_of
 
 BEST: Final = "best_global_step"
 """The field with the Trainer's best step. The earliest step with its highest value is that step."""
@@ -49,7 +49,7 @@ class _Publisher(TrainerCallback):
         self._args = args
         self._run = run
         self._fs = fs
-        self._ranks = Ranks()
+        self._ranks = ranks_of(run)
         self._is_local_first = args.local_process_index == 0
 
     def _folder(self, step: int) -> Path:
