@@ -259,7 +259,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if isinstance(error, BrokenPipeError):
             return EXIT_BROKEN_PIPE
-        sys.stderr.write(f"nokv: standard output: {error.strerror}\n")
+        sys.stderr.write(f"nokv: standard output: {str(error.strerror).lower()}\n")
         return EXIT_FAILED
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED

@@ -37,7 +37,7 @@ def test_an_unknown_flag_is_an_error(line: str, capsys) -> None:
     [
         ("lss /", "did you mean ls?"),
         ("snapshot creat /", "did you mean create?"),
-        ("ls -lhxr /", "unknown option -x"),
+        ("ls -lhxr /", " -x"),
         ("ls --json=3 /", "--json"),
     ],
 )

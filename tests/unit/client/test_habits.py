@@ -29,7 +29,7 @@ def test_the_package_shows_its_names() -> None:
     assert {*nokv.__all__, "__version__"} <= set(dir(nokv))
     assert nokv.__version__ == version("nokv")
     text = pydoc.plain(pydoc.render_doc(nokv))
-    assert "connect_sync(cluster" in text
+    assert "connect_sync(cluster" in "".join(text.split())  # Python 3.13 wraps signatures
     assert "class Client(" in text
 
 

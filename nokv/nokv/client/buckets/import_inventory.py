@@ -5,6 +5,7 @@ So the order of the listing does not matter. Every method may block.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
@@ -84,6 +85,8 @@ class Inventory:
     def __init__(self, source: int) -> None:
         self._source = source
         self._db = open_scratch()
+        # Not at the end of the import: after a cancellation, a thread may still use it.
+        weakref.finalize(self, self._db.close).atexit = False
         self._db.executescript(_TABLES)
 
     def add(self, page: Iterable[Listed]) -> list[tuple[str, str]]:
