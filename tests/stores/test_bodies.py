@@ -244,3 +244,10 @@ def test_a_volume_claims_its_store_and_refuses_a_foreign_one(open_store: OpenSto
             assert await store.get(VOLUME_OBJECT) == content
 
     with_body(open_store, body)
+
+
+@pytest.mark.planted("objects", "checksums are ignored")
+def test_a_reader_without_checksums_is_noticed(open_store: OpenStore, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.objects.transfer.read.verify", lambda *_, **__: None)
+    with pytest.raises(pytest.fail.Exception):
+        test_a_flipped_bit_is_an_error_and_never_bytes(open_store, 0, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from tests.unit.state.shard import Shard, at, open_machine
 
 from nokv.kv.digest import digest
 from nokv.kv.lmdb_store import LmdbKV
+from nokv.state.context import Context
 from nokv.state.machine import StateMachine
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
@@ -130,3 +132,17 @@ def test_an_entry_of_many_commands_is_as_many_entries_but_for_events() -> None:
     first, second = together.snapshot(), apart.snapshot()
     for family in set(Family) - skipped:
         assert first[family] == second[family], family
+
+
+@pytest.mark.planted("state", "numbers from outside the state")
+def test_a_replica_that_differs_is_noticed(monkeypatch) -> None:
+    new_inode, calls = Context.new_inode, itertools.count()
+
+    def skipping(ctx):
+        if not next(calls):
+            new_inode(ctx)
+        return new_inode(ctx)
+
+    monkeypatch.setattr(Context, "new_inode", skipping)
+    with pytest.raises(AssertionError):
+        test_a_replica_that_restarts_gets_the_same_bytes(0, 1)

@@ -54,3 +54,10 @@ def test_replay_has_equal_results_and_digests(released: int, part: int) -> None:
         ]
         assert not differing, f"log {number}: records of these families differ"
         assert log.answers.fingerprint == answers.fingerprint
+
+
+@pytest.mark.planted("state", "a correction reaches a released format")
+def test_a_change_of_a_released_format_is_noticed(monkeypatch) -> None:
+    monkeypatch.setattr("nokv.state.ops.contents.stage.FIRST_STATE_FORMAT", 0)
+    with pytest.raises((AssertionError, pytest.fail.Exception)):
+        test_replay_has_equal_results_and_digests(1, 0)

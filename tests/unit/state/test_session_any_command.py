@@ -65,3 +65,10 @@ def test_no_command_and_no_read_stops_the_node(seed: int) -> None:
     run(shard, Programs(seed), COMMANDS)
     shard.reap(3)
     shard.quiesce()
+
+
+@pytest.mark.planted("state", "arguments are not checked")
+def test_unchecked_arguments_are_noticed(monkeypatch) -> None:
+    monkeypatch.setattr("nokv.state.dispatch._CHECKS", {})
+    with pytest.raises(AssertionError):
+        test_no_command_and_no_read_stops_the_node(0)
