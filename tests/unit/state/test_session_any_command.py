@@ -71,4 +71,4 @@ def test_no_command_and_no_read_stops_the_node(seed: int) -> None:
 def test_unchecked_arguments_are_noticed(monkeypatch) -> None:
     monkeypatch.setattr("nokv.state.dispatch._CHECKS", {})
     with pytest.raises(AssertionError):
-        test_no_command_and_no_read_stops_the_node(0)
+        test_no_command_and_no_read_stops_the_node(1)
