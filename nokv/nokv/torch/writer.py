@@ -16,6 +16,7 @@ import torch.distributed.checkpoint as dcp
 import xxhash
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.storage import WriteResult
+from torch.utils import serialization
 
 from nokv.client import Draft
 from nokv.client.inner import (
@@ -207,5 +208,9 @@ def _write(planner: dcp.SavePlanner, item: dcp.WriteItem, file: BinaryIO) -> Non
     data = _on_cpu(planner.resolve_data(item))
     if isinstance(data, io.BytesIO):
         file.write(data.getbuffer())
-    else:  # torch.save writes the whole storage of a view
-        torch.save(data if data.untyped_storage().nbytes() == data.nbytes else data.clone(), file)
+        return
+    if data.untyped_storage().nbytes() != data.nbytes:
+        data = data.clone()  # torch.save writes the whole storage of a view
+    # Torch never verifies that sum, and each block has its own. The setting is for this thread.
+    with serialization.config.patch({"save.compute_crc32": False}):
+        torch.save(data, file)
