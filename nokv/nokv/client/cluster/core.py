@@ -96,7 +96,8 @@ class ClientConfig:
     cache_bytes: int = 64 * MIB
     """Size of the cache of verified blocks in memory; 0: none."""
     cache_writes: bool = False
-    """Whether the disk cache also keeps what this client writes, as for a mount."""
+    """Whether the disk cache also keeps what this client writes, as for a mount. A replacing
+    publish then uploads unchanged files too."""
     parallel: int = 16
     """Maximum concurrent object operations of each kind."""
     umask: int = 0

@@ -163,7 +163,9 @@ async def run(
     if mode == "create" and fits and plan.levels(len(parent) + 1) <= BATCH_LEVELS:
         return await job.atomic(session)
     kind = StageMode.CREATE if mode == "create" else StageMode.REPLACE
-    return await job.staged(session, kind, trash=trash, reuse=reuse and mode == "replace")
+    # Only an upload puts a file into the disk cache.
+    reuse = reuse and mode == "replace" and not core.config.cache_writes
+    return await job.staged(session, kind, trash=trash, reuse=reuse)
 
 
 async def publish_files(
