@@ -95,7 +95,8 @@ def test_a_cluster_of_the_compose_file(docker: Engine, folder: Path) -> None:
 
 @pytest.mark.usefixtures("folder")
 def test_a_campaign_runs_the_image(docker: Engine, tmp_path: Path) -> None:
-    run = "--image nokv --workload locks --nemesis kill,mount-kill --time 30 --seed 1"
+    nemesis = "upgrade,power,clock,mount-kill"
+    run = f"--image nokv --workload locks --nemesis {nemesis} --time 30 --seed 1"
     path = os.pathsep.join(sys.path)
     sh(
         f"{sys.executable} -m nokv_campaign.main run {run}",

@@ -1,4 +1,4 @@
-"""The nemeses really act: each of these campaigns finds a bug that only its fault exposes."""
+"""The nemeses really act: a campaign finds a bug that only its fault exposes."""
 
 from __future__ import annotations
 

@@ -42,6 +42,10 @@ ATTEMPTS: Final = 20
 """Further attempts at a kind of fault that other faults have kept from acting."""
 
 
+class _NoMajority(Exception):
+    """Too few nodes run after the faults."""
+
+
 def run_campaign(run: Run) -> Verdict:
     """Do a run in its folder, and return the verdict."""
     options = run.options
@@ -147,10 +151,16 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
             for group in sorted({NEMESES[one.name].group for one in planned}):
                 own = [one for one in planned if NEMESES[one.name].group == group]
                 tasks.create_task(harm(nodes, recorder, own, end_s, note, found))
+        ended = [node for node in nodes.nodes if not nodes.local.is_running(node)]
+        if 2 * len(ended) > len(nodes.nodes):  # Each further request would wait for a minute.
+            raise _NoMajority(f"The nodes {ended} have ended by themselves.")
         found.extend(await _recover(nodes, client))
         await asyncio.sleep(end_s - recorder.now_s())
 
-    errors = await nodes.clients.play(disturb)
+    try:
+        errors = await nodes.clients.play(disturb)
+    except _NoMajority as error:
+        return [*found, Finding(str(error))]
     found += [Finding(f"After the faults had ended: {error}") for error in errors]
     return found
 
