@@ -188,7 +188,7 @@ def test_a_full_disk_behind_standard_output(line: str, monkeypatch: pytest.Monke
         done = subprocess.run(
             program(*line.split()), stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
-    assert (done.returncode, done.stderr) == (1, "nokv: standard output: No space left on device\n")
+    assert (done.returncode, done.stderr) == (1, "nokv: standard output: no space left on device\n")
 
 
 def test_an_interrupt_is_quiet(tmp_path: Path) -> None:
