@@ -42,4 +42,6 @@ class CompressedFile(PublishingFile):
         self._file.lose()
         with suppress(AttributeError, ValueError):  # it has not begun, or writes its last bytes
             self._packed.close()
+        with suppress(AttributeError, ValueError):  # that of gzip would try again when it is freed
+            self._packed._buffer.close()  # noqa: SLF001
         super().close()
