@@ -26,18 +26,28 @@ class Side:
         key = directory.entries.get(name) if directory else None
         return self.forest.inodes[key] if key else None
 
-    def twin(self, step: Step, target: Key, inode: Inode) -> tuple[int, Inode | None]:
+    def twin(
+        self, target: Side, inode: Inode, base: Side | None = None
+    ) -> tuple[int, Inode | None]:
         """Return the view that matches that of an inode of the target, and the inode's twin."""
-        if inode.key == target:
+        if inode.key == target.top:
             return self.top[0], self.forest.inodes[self.top]
         if not inode.names:
             raise NotFound
         above, name = min(inode.names)
-        view, directory = self.twin(step, target, step.forest.inodes[above])
-        view = view if above[0] == inode.view else -1
-        every = self.forest.walk(self.forest.inodes[self.top])
+        outer, directory = self.twin(target, target.forest.inodes[above], base)
+        view = outer if above[0] == inode.view else -1
+        every = list(self.forest.walk(self.forest.inodes[self.top]))
         found = next((one for one in every if one.key == (view, inode.number)), None)
         found = found or self.entry(directory, name if len(inode.names) == 1 else b"")
+        if found is None and base is not None:
+            old = base.twin(target, inode)[1]
+            if old is not None and old.number == inode.number and len(old.names) == 1:
+                found = self.twin(base, old)[1]
+        elif found is None and above[0] != inode.view:
+            named = {key for one in every if one.view == outer for key in one.entries.values()}
+            roots = [key for key in named if key[0] != outer and key[1] == inode.number]
+            found = self.forest.inodes[roots[0]] if len(roots) == 1 else None
         return found.view if found else view, found
 
 
@@ -83,7 +93,8 @@ class Update:
             return False
 
     def _twins(self, step: Step, inode: Inode) -> list[Inode | None]:
-        return [side.twin(step, self.target, inode)[1] for side in (self.base, self.source)]
+        target = Side(step.forest, self.target)
+        return [self.base.twin(target, inode)[1], self.source.twin(target, inode, self.base)[1]]
 
     def _named(self, step: Step, parent: At, name: bytes) -> tuple[bool, Inode | None]:
         """Return whether a name has changed, and its inode in the source."""

@@ -76,6 +76,9 @@ CTIME_FORMAT: Final = 19
 TOKEN_CLIENTS_FORMAT: Final = 20
 """From this format on, the operator sets how many sessions a token may have."""
 
+RENAMED_TWINS_FORMAT: Final = 20
+"""From this format on, an update also reaches other users' files that the clone has renamed."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

@@ -96,7 +96,10 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:
-    """Return regions without those in `/.nokv`, and without names that are closed to the caller."""
+    """Return regions without those in `/.nokv`, and without names that are closed to the caller.
+
+    A region with such a name appears to lie in the uppermost closed directory.
+    """
     found, index = regions[:1], {0: 0}
     sides: dict[int, Side] = {}
     is_open = {0: True}
@@ -104,13 +107,17 @@ def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region,
         above = regions[one.above]
         if one.above not in index or not above.version:
             continue
-        if one.above not in sides:
-            sides[one.above] = _side(shard, caller, At(above.view, above.inode), above.version)
-        place = sides[one.above].place(one.directory)
-        if place is not None:
-            index[number], is_open[number] = len(found), is_open[one.above] and place[1]
-            name = one.name if is_open[number] else b"\0" + xxh3_128_digest(one.name)
-            found.append(replace(one, above=index[one.above], name=name))
+        closed = above.inode
+        if is_open[one.above]:  # a token cannot read a view in a closed directory
+            if one.above not in sides:
+                sides[one.above] = _side(shard, caller, At(above.view, above.inode), above.version)
+            if sides[one.above].place(one.directory) is None:
+                continue
+            closed = _uppermost_closed(sides[one.above], one.directory)
+        index[number], is_open[number] = len(found), not closed
+        name = b"\0" + xxh3_128_digest(one.name, one.directory) if closed else one.name
+        directory = closed or one.directory
+        found.append(replace(one, above=index[one.above], directory=directory, name=name))
     return tuple(found)
 
 
@@ -171,14 +178,17 @@ def _compared(side: Side, ino: int) -> object:
 
 def _closed_above(side: Side, ino: int) -> set[int]:
     """Return the uppermost directory that the caller may not read, above each name of an inode."""
-    look, found = side.look(ino), set()
-    for directory, _ in () if look is None else look.slots:
-        closed = 0
-        while (place := side.place(directory)) is not None and not place[1]:
-            closed, inode = directory, side.inode(directory)
-            directory = 0 if inode is None or directory == side.root else inode.parent  # noqa: PLW2901
-        found.add(closed)
-    return found - {0}
+    look = side.look(ino)
+    return {_uppermost_closed(side, one) for one, _ in (look.slots if look else ())} - {0}
+
+
+def _uppermost_closed(side: Side, directory: int) -> int:
+    """Return the uppermost of a directory and its ancestors that the caller may not read, or 0."""
+    closed = 0
+    while (place := side.place(directory)) is not None and not place[1]:
+        closed, inode = directory, side.inode(directory)
+        directory = 0 if inode is None or directory == side.root else inode.parent
+    return closed
 
 
 # ---------------------------------------------------------------- inodes

@@ -10,8 +10,8 @@ from nokv.client.paths import Components, decode_name
 from nokv.client.versions.merging.loading import Loader, Missing
 from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET, Area, Part, Place
-from nokv.errors import NotFound, PermissionDenied
-from nokv.types.merges import Node
+from nokv.errors import NotFound, PermissionDenied, VersionNotPinned
+from nokv.types.merges import ChangesReply, Node
 from nokv.types.values import At
 
 Key = tuple[int, int]
@@ -43,6 +43,11 @@ class Item(NamedTuple):
         return stat.S_ISDIR(self.node.mode)
 
 
+def _closed() -> PermissionDenied:
+    message = "the merge depends on a workspace in a directory that you may not read"
+    return PermissionDenied(message, hint="leave that directory out with --ignore")
+
+
 class States:
     """The three states. Base and source lack the ignored names; the target has all."""
 
@@ -70,6 +75,10 @@ class States:
 
     def _changed(self, number: int) -> list[Key]:
         base, source, _ = self._parts[number]
+        places = [(side, one) for side, one in ((BASE, base), (SOURCE, source)) if one]
+        is_closed = any(place.is_closed for _, place in places)
+        if is_closed and self.ignored and all(self._is_left_out(number, *one) for one in places):
+            return []
         if base is None or source is None:
             above = self._above(base or source)
             return [(number, 0)] if above is not None and all(above[:TARGET]) else []
@@ -80,7 +89,16 @@ class States:
             return [(number, 0)]
         left, right = base.area.reader.region, source.area.reader.region
         sides = At(left.view, base.top), left.version, At(right.view, base.top), right.version
-        found = self.loader.fact(sides, lambda: self.loader.changes(*sides))
+
+        async def compare() -> ChangesReply:
+            try:
+                return await self.loader.changes(*sides)
+            except VersionNotPinned:
+                if is_closed:  # a token cannot even compare them
+                    raise _closed() from None
+                raise
+
+        found = self.loader.fact(sides, compare)
         for side in (BASE, SOURCE):
             for ino in found.closed:
                 key = number, 0 if ino == base.top else ino
@@ -90,6 +108,16 @@ class States:
         is_moved = (base.directory, base.name) != (source.directory, source.name)
         inodes = [0 if ino == base.top else ino for ino in found.inodes] + [0] * is_moved
         return [(number, ino) for ino in inodes]
+
+    def _is_left_out(self, number: int, side: int, place: Place) -> bool:
+        """Whether a part is ignored. For a closed one, the closed directory decides."""
+        key = number, 0
+        while place.is_closed and place.above is not None:
+            key = self._key(place.above, place.directory)
+            above = self._parts[key[0]][side]
+            assert above is not None, "a part lies in one that its side lacks"
+            place = above
+        return self.item(side, key) is None
 
     def _above(self, place: Place | None) -> Part | None:
         if place is None or place.above is None:
@@ -123,12 +151,15 @@ class States:
         place = self._parts[number][side]
         if place is None or ino in place.area.tops:
             return None
+        if place.is_closed:
+            raise _closed()
         area = place.area
         try:
             node = area.reader.node(ino or place.top)
         except Missing:
             for other in filter(None, self._parts[number]):  # they are asked next
-                other.area.reader.prefetch(ino or other.top)
+                if not other.is_closed:
+                    other.area.reader.prefetch(ino or other.top)
             raise
         if node is None:
             return None
@@ -137,9 +168,6 @@ class States:
             names = [one for one in names if one[0][0] == number]
             if not names:
                 return None
-        elif place.name.startswith(b"\0"):
-            message = "a workspace has changed in a directory that you may not read"
-            raise PermissionDenied(message)
         else:
             above = place.above
             names = [] if above is None else [(self._key(above, place.directory), place.name)]

@@ -28,6 +28,11 @@ class Place(NamedTuple):
     name: bytes = b""
     """The entry in `above` that leads to it."""
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the caller may not read a directory above it. The name is then a digest."""
+        return self.name.startswith(b"\0")
+
 
 class Area:
     """A region, and the parts that begin in it or just below it."""
@@ -85,7 +90,7 @@ def _cut_plain_directories(part: Part) -> None:
 
     A rollback or an accept turns a directory into a view with the same inode numbers.
     """
-    places = [place for place in part if place is not None]
+    places = [place for place in part if place is not None and not place.is_closed]
     views = [set(map(_entry, _below(place))) for place in places]
     tops = [{ino for ino, _, _ in entries} for entries in views]
     cuts: list[Place] = []

@@ -8,7 +8,8 @@ See docs/reference/rules.md: Merges.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from nokv.errors import NokvError, NotPermitted
@@ -49,6 +50,7 @@ from nokv.types.commands import (
     SetAttr,
     SetXattr,
 )
+from nokv.types.formats import RENAMED_TWINS_FORMAT
 from nokv.types.merges import ASIDE_PREFIX, Bring, BringStaged, Refill, Region
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At
 
@@ -64,10 +66,26 @@ class _Twin(NamedTuple):
 
 
 class _Side:
-    """The base or the source."""
+    """The base or the source.
 
-    def __init__(self, ctx: Context, top: Place, regions: Sequence[Region]) -> None:
-        self._txn, self._top, self._regions = ctx.txn, top, regions
+    It finds the twins of the inodes below `top`, whose names `name_of` returns. `otherwise` finds
+    those that neither a number nor a name leads to; by default, those of renamed views.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        regions: Sequence[Region],
+        top: Place,
+        name_of: Callable[[Place], tuple[Place, bytes]],
+        otherwise: Callable[[Place], _Twin | None] | None = None,
+    ) -> None:
+        self._top, self._regions, self._name_of, self._otherwise = top, regions, name_of, otherwise
+        self._follows_renames = ctx.counters.format >= RENAMED_TWINS_FORMAT
+        self._roots: dict[tuple[int, int], int] = {}
+        """(region, root inode) -> the region just below with that root; -1 if there are several."""
+        for at, one in enumerate(regions[1:], 1):
+            self._roots[one.above, one.inode] = -1 if (one.above, one.inode) in self._roots else at
         self._states = [PinnedSource(ctx.txn, one.version) for one in regions]
         self._inside = [{0: False, one.inode: True} for one in regions]
         self._grafts = {(one.above, one.directory, one.name): at for at, one in enumerate(regions)}
@@ -83,15 +101,30 @@ class _Side:
             self.known[self._top] = 0, self._load(0, self._regions[0].inode)
         way = []
         while place not in self.known:
-            above, name = _name_of(self._txn, place)
+            above, name = self._name_of(place)
             way.append((place, name, above[0] != place[0]))
             place = above
         region, found = self.known[place]
         for one, name, is_view in reversed(way):
             found = (None if is_view else self._load(region, one[1])) or self.entry(found, name)
+            if found is None and self._follows_renames:
+                if self._otherwise is not None:
+                    found = self._otherwise(one)
+                elif is_view:
+                    found = self._load(self._roots.get((region, one[1]), -1), one[1])
             region = found.region if found else -1 if is_view else region
             self.known[one] = region, found
         return found
+
+    def name_of(self, place: Place) -> tuple[Place, bytes]:
+        """Return the directory and name of an own inode with one name, all as (region, inode)."""
+        region = self._regions[place[0]]
+        if place[1] == region.inode:
+            return (region.above, region.directory), region.name
+        found = self._load(*place)
+        if found is None:
+            raise _Outside
+        return (place[0], found.inode.parent), found.inode.name
 
     def entry(self, directory: _Twin | None, name: bytes) -> _Twin | None:
         """Return what a directory has under a name."""
@@ -146,11 +179,22 @@ class Update:
         self, ctx: Context, top: Place, base: Sequence[Region], source: Sequence[Region]
     ) -> None:
         self._ctx = ctx
-        self._base, self._source = _Side(ctx, top, base), _Side(ctx, top, source)
+        name_of = partial(_name_of, ctx.txn)
+        self._base = _Side(ctx, base, top, name_of)
+        self._source = _Side(ctx, source, top, name_of, self._through_base)
+        self._successors = _Side(ctx, source, (0, base[0].inode), self._base.name_of)
+        """Finds the source's twins of the base's inodes."""
         self._regranted: dict[Place, tuple[Inode, _Twin | None, _Twin]] = {}
         """An inode that has got rights which the caller could not set -> it before, its twins."""
         self._refilled: set[int] = set()
         """The generations that have the contents of their twins."""
+
+    def _through_base(self, place: Place) -> _Twin | None:
+        """Return the source's twin of an inode that the clone has renamed."""
+        old = self._base.twin(place)
+        if old is None or old.ino != place[1] or not (old.inode.name or is_directory(old.inode)):
+            return None
+        return self._successors.twin((old.region, old.ino))
 
     def need_whole(self) -> None:
         """Raise NotPermitted if the steps have repeated only a part of a change of rights.
