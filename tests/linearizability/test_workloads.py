@@ -32,6 +32,7 @@ from nokv.types.commands import PublishMode
 from nokv_campaign import runs
 from nokv_campaign.campaign import play
 from nokv_campaign.clients import Clients, start_mounts
+from nokv_campaign.cluster import SETTINGS
 from nokv_campaign.mounts import check_mounts
 from nokv_campaign.record import Client, Recorder
 from nokv_campaign.runs import Options
@@ -312,3 +313,23 @@ def test_a_bug_in_a_node_is_found(bug: str, steps: int, shown: str, tmp_path: Pa
         secret = cluster.folder.token if WORKLOADS[name].needs_secret else ""
         (found,) = work(name, cluster.addresses, tmp_path / "broken", steps, secret)
     assert any(re.search(shown, str(one.result).lower()) for one in found.operations)
+
+
+SHARE_TOO_LATE = """
+from nokv.client.pieces import write
+
+copy = write._copy_all
+write._copy_all = lambda core, ranges, made: copy(
+    core, [one._replace(offset=one.offset + 1) for one in ranges], made
+)
+"""
+
+
+@pytest.mark.planted("campaign", "checkpoints")
+def test_a_bug_in_the_ranks_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rank reuses a frozen piece from the wrong offset of the earlier step."""
+    (tmp_path / "sitecustomize.py").write_text(SHARE_TOO_LATE)
+    with LocalCluster.start(1, settings=SETTINGS) as cluster:
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+        (found,) = work("checkpoints", cluster.addresses, tmp_path / "broken", 1)
+    assert any("wrong bytes" in str(one.result) for one in found.operations)

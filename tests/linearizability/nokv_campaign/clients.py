@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -157,11 +157,11 @@ class Clients:
 
     def pause(self, number: int) -> None:
         """Suspend a client."""
-        self._processes[number].send_signal(signal.SIGSTOP)
+        _signal(self._processes[number], signal.SIGSTOP)
 
     def resume(self, number: int) -> None:
         """Continue a suspended client."""
-        self._processes[number].send_signal(signal.SIGCONT)
+        _signal(self._processes[number], signal.SIGCONT)
 
     def stop(self) -> list[int]:
         """Let all clients finish what they do. Return those that do not end."""
@@ -184,6 +184,15 @@ class Clients:
             mount.kill()
         for number in self._processes:
             self.kill(number)
+
+
+def _signal(client: subprocess.Popen[bytes], number: int) -> None:
+    """Send a signal to a client, and to the job that works for it."""
+    client.send_signal(number)
+    if client.returncode is None:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            for job in Path(f"/proc/{client.pid}/task/{client.pid}/children").read_text().split():
+                os.kill(int(job), number)
 
 
 # ---------------------------------------------------------------- in the process

@@ -6,6 +6,7 @@ from typing import Final
 
 from nokv_campaign.workloads.appends import Appends
 from nokv_campaign.workloads.bank import Bank
+from nokv_campaign.workloads.checkpoints import Checkpoints
 from nokv_campaign.workloads.collector import Collector
 from nokv_campaign.workloads.locks import Locks
 from nokv_campaign.workloads.merges import Merges
@@ -27,6 +28,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "merges": Merges,
     "tokens": Tokens,
     "watches": Watches,
+    "checkpoints": Checkpoints,
     "locks": Locks,
     "appends": Appends,
     "opens": Opens,

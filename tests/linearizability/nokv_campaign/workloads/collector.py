@@ -105,7 +105,7 @@ class Collector(Workload):
     async def finish(self, client: Client) -> None:
         for name in (*NAMES, KEPT):
             await self._read(client, name)
-        await client.do("read", None, _compare(client), key="objects", shown=str)
+        await client.do("read", None, compare_objects(client), key="objects", shown=str)
 
     async def _write(self, client: Client, name: str) -> None:
         value = client.new_value()
@@ -131,7 +131,7 @@ class Collector(Workload):
         await client.do("write", "nothing", work, key=path, missed=NotFound)
 
 
-async def _compare(client: Client) -> str:
+async def compare_objects(client: Client) -> str:
     """Wait for the collector, and return how the stored objects differ from the needed ones.
 
     The collector deletes objects before their records, so some are missing for a moment.
