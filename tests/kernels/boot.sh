@@ -42,7 +42,8 @@ install "$here/init.sh" "$work/root/init"
 printf '%s\0' --chdir="$PWD" PATH="$PATH" HOME=/root LANG=C.UTF-8 TERM=dumb "$@" >"$work/root/command"
 (cd "$work/root" && find . | bin/busybox cpio -o -H newc) >"$work/initrd"
 
-processor="-accel tcg -cpu Nehalem" # NumPy needs more than QEMU's default
+# An emulated clock counts instructions, so that no session expires because the host is slow.
+processor="-accel tcg -cpu Nehalem -icount shift=0"
 [ ! -w /dev/kvm ] || processor="-accel kvm -cpu host"
 timeout --foreground 2h qemu-system-x86_64 $processor -m 3G -nodefaults -display none -no-reboot \
     -kernel "$kept/vmlinuz" -initrd "$work/initrd" \

@@ -8,7 +8,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from subprocess import CompletedProcess
 from typing import Final
 
 import pytest
@@ -57,13 +56,6 @@ select.select([ended], [], [])
 END"""
 
 
-class Patient(Namespace):
-    """On an emulated processor, programs take many times as long."""
-
-    def run(self, *command: str, timeout_s: float = 240) -> CompletedProcess[str]:
-        return super().run(*command, timeout_s=4 * timeout_s)
-
-
 @pytest.fixture
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with served(tmp_path_factory.mktemp("bucket")) as found:
@@ -82,7 +74,7 @@ def fs(address: str) -> Iterator[Client]:
 
 @pytest.fixture
 def namespace(address: str, tmp_path: Path, check_log) -> Iterator[Namespace]:
-    with Patient(address, tmp_path) as found:
+    with Namespace(address, tmp_path) as found:
         check_log(found.log)
         yield found
 
