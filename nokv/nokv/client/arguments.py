@@ -344,7 +344,8 @@ def _plain(where: str, name: str, rule: Rule, value: object) -> object:
         if isinstance(value, str):
             return str.__str__(value)
         return bytes(value) if isinstance(value, bytes) else value
-    if not isinstance(value, int) and isinstance(value, SupportsIndex):
+    is_bool = getattr(value, "dtype", None) == "bool"  # older versions of numpy give it an index
+    if not isinstance(value, int) and not is_bool and isinstance(value, SupportsIndex):
         with contextlib.suppress(TypeError):  # an array with several elements
             number = operator.index(value)
             if rule.holds(number):
