@@ -13,7 +13,8 @@ import random
 import signal
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import BinaryIO, Final
@@ -36,7 +37,7 @@ DYING: Final = 0.04
 """The chance that a process is killed during one phase of a save."""
 SHARED: Final = "shared"
 """The answer to a save in which a rank has reused its frozen piece."""
-CONFIG: Final = nokv.ClientConfig(deadline_s=10.0, store_deadline_s=10.0, session_ttl_s=TTL_S)
+CONFIG: Final = nokv.ClientConfig(deadline_s=10.0, store_deadline_s=40.0, session_ttl_s=TTL_S)
 
 
 def _pieces(value: str, step: int, rank: int) -> dict[str, bytes]:
@@ -49,13 +50,23 @@ def _perhaps_die(rng: random.Random) -> None:
         threading.Timer(10 ** rng.uniform(-3, -0.3), os.kill, (os.getpid(), signal.SIGKILL)).start()
 
 
+@contextmanager
+def _ending_at_errors() -> Iterator[None]:
+    """Log an error that a fault can cause. A traceback would count as a violation."""
+    try:
+        with suppress(EOFError):  # Another process of the job has ended.
+            yield
+    except OSError as error:
+        print(f"the job ends: {type(error).__name__}: {error}", file=sys.stderr)
+
+
 def _rank(cluster: str, rank: int, pipe: Connection, rng: random.Random) -> None:
     """Write one file for each request. An error ends the rank, and so the job."""
 
     def write(pieces: dict[str, bytes], key: str, file: BinaryIO) -> None:
         file.write(pieces.pop(key))
 
-    with suppress(OSError, EOFError), nokv.connect_sync(cluster, config=CONFIG) as fs:
+    with _ending_at_errors(), nokv.connect_sync(cluster, config=CONFIG) as fs:
         while True:
             path, value, step = pipe.recv()
             _perhaps_die(rng)
@@ -121,7 +132,7 @@ def main() -> None:
             return
         there.close()
     rng = random.Random(seed)
-    with suppress(OSError, EOFError), nokv.connect_sync(cluster, config=CONFIG) as fs:
+    with _ending_at_errors(), nokv.connect_sync(cluster, config=CONFIG) as fs:
         for value in map(str.strip, sys.stdin):
             answer = _save(fs, ranks, value, rng) if value else ("ok", load(fs))
             print(json.dumps(answer), flush=True)
