@@ -36,7 +36,8 @@ SESSION_S: Final = 8.0
 """A client that is suspended for longer loses its session, and its locks with it."""
 PAUSE_S: Final = 0.01
 """Between two operations of a client, so that the machine has time for the nodes."""
-STOP_S: Final = 60.0
+STOP_S: Final = 180.0
+"""For the last step of a client, which may be a whole training job on a busy machine."""
 SECRET: Final = "CAMPAIGN_SECRET"
 """The variable that passes the admin secret to a client, if its workload needs it."""
 PR_SET_PDEATHSIG: Final = 1
