@@ -2,6 +2,7 @@
 
 import gc
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -85,6 +86,53 @@ def test_all_kinds_of_values_return(top):
         assert state == {"n": step, "more": {"list": [1, "a"]}}
 
 
+def test_nested_objects_and_plain_values_return_exactly(top):
+    def make():
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.Adam(model.parameters())
+        scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2])
+        return model, optimizer, scheduler, {"all": {"m": [model], "o": (optimizer, scheduler)}}
+
+    plain = {"numbers": {1: 2, "3": {}, 4: {5: 6}}, "history": [{"a": 1}, {}, {"a": 2}], "e": {}}
+    run, (model, optimizer, scheduler, state) = Checkpoints(top), make()
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    scheduler.step()
+    state |= plain | {"lazy": {"w": torch.ones(3)}, "raw": optimizer.state_dict()}
+    for step in range(2):
+        run.save(state, step)
+        *new, state = make()
+        state |= {"numbers": {1: 0, 9: 9}, "history": [{"a": 0}], "e": {1: 1}, "lazy": {}}
+        state["raw"] = new[1].state_dict()
+        run.load(state)
+        assert {key: state[key] for key in plain} == plain
+        assert_equal(state["lazy"], {"w": torch.ones(3)})
+        assert_equal(new[0].state_dict(), model.state_dict())
+        for loaded in (new[1].state_dict(), state["raw"]):
+            assert_equal(loaded["state"], optimizer.state_dict()["state"])
+        assert new[2].state_dict() == scheduler.state_dict()
+    for missing in (model, {"a": 1}, 0):
+        with pytest.raises(RuntimeError):
+            run.load({"missing": missing})
+    with pytest.raises(InvalidArgument):
+        run.save({}, 9)
+
+
+def test_a_save_that_outlives_its_group_commits_no_part(top):
+    def work(rank):
+        saver, ended = dcp.state_dict_saver, threading.Event()
+        save = saver.save
+        saver.save = lambda *args, **how: ended.wait() and save(*args, **how)
+        saving = Checkpoints(top).async_save({f"w{rank}": torch.ones(2)}, 1)
+        dist.barrier()
+        dist.destroy_process_group()
+        ended.set()
+        return type(saving.exception())
+
+    assert on_ranks(2, work) == [InvalidArgument] * 2
+    assert Checkpoints(top).steps() == []
+
+
 def test_steps_and_retention(fs, top):
     run, state = Checkpoints(top, keep=2, keep_best="accuracy", maximize=True), weights(0)
     accuracy = torch.zeros(())
@@ -140,9 +188,6 @@ def test_a_new_optimizer_resumes_exactly(top, counts):
         if dist.is_initialized():
             fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
         optimizer, run = torch.optim.AdamW(model.parameters(), 0.1), Checkpoints(path)
-        if run.steps():
-            with pytest.raises(InvalidArgument):
-                run.load({"optimizer": optimizer.state_dict()})
         state = {"model": model, "optimizer": optimizer}
         for _ in range(run.load(state) or 0, steps):
             (loss := model(torch.eye(6)).square().sum()).backward()

@@ -16,9 +16,9 @@ from nokv.client import Draft
 from nokv.client.inner import AnyPath, Client, Fields, check_retention, own_client, step_path
 from nokv.errors import InvalidArgument
 from nokv.torch.names import path_of
-from nokv.torch.optimizers import loadable
 from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.reader import StorageReader
+from nokv.torch.states import KEYS, Keys, Loading, expand
 from nokv.torch.writer import StorageWriter
 
 log = logging.getLogger("nokv.torch")
@@ -103,7 +103,7 @@ class Checkpoints:
             discard_later: remove the steps after this one, instead of raising InvalidArgument.
             reuse: share unchanged tensors with the latest step, instead of uploading them.
         """
-        writer = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
+        writer, state = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
         with writer, self._ranks.failing_together():
             dcp.save(state, storage_writer=writer, process_group=self._ranks.group)
         return writer.path
@@ -122,7 +122,7 @@ class Checkpoints:
         The future has the outcome. The next `wait`, save or load waits for it too, and raises an
         error that you have not taken from the future.
         """
-        writer = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
+        writer, state = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
         with self._ranks.failing_together():
             saving = dcp.async_save(state, storage_writer=writer, process_group=self._ranks.group)
         outcome = self._saving = self._ranks.background = _Outcome()
@@ -132,15 +132,17 @@ class Checkpoints:
 
     def _prepare(
         self, state: object, step: int, fields: Fields | None, *, discard_later: bool, reuse: bool
-    ) -> _StepWriter:
-        """Check the arguments of a save on all ranks, and return its writer."""
+    ) -> tuple[_StepWriter, dict[str, Any]]:
+        """Check the arguments of a save on all ranks. Return its writer and what it writes."""
 
         def make() -> _StepWriter:
             self.wait()
-            _check_state(state)
             return _StepWriter(self, step, fields, discard_later=discard_later, reuse=reuse)
 
-        return self._ranks.on_each(make)
+        writer = self._ranks.on_each(make)
+        expanded, keys = self._ranks.on_each(lambda: expand(state))
+        writer.keys = self._ranks.on_all(lambda: keys)
+        return writer, expanded
 
     def _finish(self, writer: _StepWriter, outcome: Future[str], saving: Future[object]) -> None:
         try:
@@ -177,11 +179,10 @@ class Checkpoints:
             if held is None:
                 return None
             reader = StorageReader(held.path, at=held.snapshot, fs=self.fs)
-            targets = self._ranks.on_each(lambda: _targets(state, reader.read_metadata()))
-            before = dict(targets)
+            loading = self._ranks.on_each(lambda: Loading(state, reader.read_metadata()))
             with self._ranks.failing_together():
-                dcp.load(targets, storage_reader=reader, process_group=self._ranks.group)
-            state.update({key: one for key, one in targets.items() if one is not before[key]})
+                dcp.load(loading.targets, storage_reader=reader, process_group=self._ranks.group)
+            self._ranks.on_each(loading.finish)
             return held.step
 
 
@@ -211,6 +212,13 @@ class _StepWriter(StorageWriter):
         self._run = run
         self._step = int(step)
         self._discard_later = discard_later
+        self.keys: list[Keys] = []
+        """Those of each rank."""
+
+    def finish(self, metadata: dcp.Metadata, results: list[Any]) -> None:
+        assert len(results) == len(self.keys), "a rank is missing"
+        setattr(metadata, KEYS, {path: key for one in self.keys for path, key in one.items()})
+        super().finish(metadata, results)
 
     def _begin(self, size_bytes: int) -> tuple[Draft, str]:
         run = self._run
@@ -230,14 +238,3 @@ class _StepWriter(StorageWriter):
             maximize=run.maximize,
             discard_later=self._discard_later,
         )
-
-
-def _targets(state: dict[str, Any], metadata: dcp.Metadata) -> dict[str, object]:
-    _check_state(state)
-    return {key: loadable(key, value, metadata) for key, value in state.items()}
-
-
-def _check_state(state: object) -> None:
-    if not isinstance(state, dict):
-        message = f"the state must be a dict, got a {type(state).__name__}"
-        raise InvalidArgument(message, hint='name its parts: {"model": model}')

@@ -1,7 +1,6 @@
 """Load the state of an optimizer that has made no step yet.
 
-Torch loads only the values that a state already has. A new optimizer has no moments, so it would
-silently start without them.
+A new optimizer has no moments to load into, and they must be sharded like their parameters.
 """
 
 from __future__ import annotations
@@ -18,24 +17,7 @@ _Saved = dict[tuple[Any, ...], Any]
 """The metadata of each saved value, by its path below an optimizer's "state"."""
 
 
-def loadable(key: str, value: object, metadata: dcp.Metadata) -> object:
-    """Return the object to load the entry `key` of a state into."""
-    is_optimizer = isinstance(value, torch.optim.Optimizer)
-    is_empty = isinstance(value, dict) and "param_groups" in value and not value.get("state")
-    if not is_optimizer and not is_empty:
-        return value
-    saved = {
-        path[2:]: metadata.state_dict_metadata[name]
-        for name, path in (metadata.planner_data or {}).items()
-        if path[:2] == (key, "state")
-    }
-    if is_empty and saved:
-        message = f"the optimizer's state in {key!r} is empty, so nothing would be loaded into it"
-        raise InvalidArgument(message, hint="pass the optimizer itself instead of its state_dict()")
-    return _OptimizerState(value, saved) if is_optimizer else value
-
-
-class _OptimizerState:
+class OptimizerState:
     """Gives an optimizer exactly the entries that were saved."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, saved: _Saved) -> None:
@@ -44,6 +26,7 @@ class _OptimizerState:
         self._is_renumbered = False
 
     def state_dict(self) -> dict[str, Any]:
+        """Return its state, with a place for each saved value."""
         own, state = self._optimizer.state_dict(), dict[str, Any]()
         if not all(path[0].isdecimal() for path in self._saved) or "state" not in own:
             return dict(own)  # a wrapper with a layout of its own
@@ -61,6 +44,7 @@ class _OptimizerState:
         return {**own, "state": state}
 
     def load_state_dict(self, loaded: dict[str, Any]) -> None:
+        """Pass the loaded values on."""
         if self._is_renumbered:
             loaded["state"] = {int(number): one for number, one in loaded["state"].items()}
         self._optimizer.load_state_dict(loaded)

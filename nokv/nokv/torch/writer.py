@@ -30,6 +30,7 @@ from nokv.client.inner import (
 )
 from nokv.errors import InvalidArgument, NotEmpty, NotFound, NotSupported
 from nokv.torch.names import METADATA, file_of, is_url, path_of
+from nokv.torch.ranks import is_distributed
 
 FORMAT_VERSION: Final = "1.0.0"
 """The version of torch's format that the files have."""
@@ -72,6 +73,7 @@ class StorageWriter(dcp.StorageWriter):
         # A copy, because the training may change a tensor in them during a background save.
         self._fields = None if fields is None else decode_fields(encode_fields(fields))
         self._reuse = reuse
+        self._had_ranks = is_distributed()
         self._draft: Draft | None = None
 
     def __enter__(self) -> Self:
@@ -112,7 +114,10 @@ class StorageWriter(dcp.StorageWriter):
         return is_url(checkpoint_id)
 
     def set_up_storage_writer(self, *_: object, **kwargs: object) -> None:
-        """Refuse a save without a coordinator."""
+        """Refuse a save without a coordinator, in which each rank would commit only its part."""
+        if self._had_ranks and not is_distributed():
+            message = "the process group was destroyed before the save of {}"
+            raise InvalidArgument(message, self.path, hint="wait for a background save first")
         if not kwargs.get("use_collectives", True):
             raise NotSupported("an atomic checkpoint needs use_collectives=True")
 
@@ -125,6 +130,8 @@ class StorageWriter(dcp.StorageWriter):
         if others := {one.storage_data for one in plans} - {self.path, None}:
             message = "the ranks save different checkpoints: {} and {}"
             raise InvalidArgument(message, self.path, min(others))
+        if not any(one.items for one in plans):
+            raise InvalidArgument("the state for {} is empty", self.path)
         self.__exit__()
         self._draft, last = self._begin(sum(_size(item) for one in plans for item in one.items))
         count = 0

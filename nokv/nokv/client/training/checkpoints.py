@@ -16,7 +16,7 @@ from nokv.client.fields import FIELDS, decode_fields, encode_fields
 from nokv.client.paths import AnyPath, Components, at, child, components, shown_path
 from nokv.client.reads import PAGE, Part, ReadHandle
 from nokv.client.training import leases
-from nokv.client.training.drafts import Commit, Draft, Drafts
+from nokv.client.training.drafts import SEALED, Commit, Draft, Drafts
 from nokv.errors import InvalidArgument, NoAttribute, NotFound, Stale
 from nokv.types.commands import InnerOp, Predicate, RemoveTree, StageMode, VersionIs
 
@@ -134,7 +134,7 @@ class Checkpoints(Part):
     ) -> None:
         """Publish a step and remove old ones, in one atomic change; see `fs.drafts.commit`.
 
-        It replaces a checkpoint of the same step.
+        It replaces a checkpoint of the same step. An empty draft raises InvalidArgument.
 
         Args:
             draft: the result of `begin`.
@@ -151,6 +151,8 @@ class Checkpoints(Part):
         step, own = int(found[1]), decode_fields(encode_fields(fields or {}))
 
         async def removals() -> tuple[list[InnerOp], Predicate]:
+            if not (await self._fs.stat(f"{draft.workspace}/{SEALED}")).children:
+                raise InvalidArgument("the draft of {} is empty", draft.target)
             steps, unchanged = await self._listed(run)
             if not discard_later:
                 _refuse_earlier(run, step, steps)

@@ -203,6 +203,8 @@ async def test_rights_and_quotas_are_checked_first_and_last():
         with pytest.raises(PermissionDenied):
             await fs.checkpoints.begin("/a/w/others", 1)
         await save(fs, 1, "/a/w")
+        with pytest.raises(InvalidArgument):
+            await fs.checkpoints.commit(await fs.checkpoints.begin("/a/w", 2), keep=1)
         await operator.set_quota("/a/w", size_bytes=3)
         with pytest.raises(QuotaExceeded):
             await fs.checkpoints.begin("/a/w", 2, size_bytes=3)
