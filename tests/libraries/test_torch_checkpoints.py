@@ -145,6 +145,8 @@ def test_steps_and_retention(fs, top):
     assert (run.load(state, step=1), state["w7"].unique().item()) == (1, 1)
     with pytest.raises(NotFound):
         run.load(state, step=2)
+    with pytest.raises(InvalidArgument):
+        Checkpoints(f"{top}/step-1").load(state)
     for wrong in (2, -1, "5", 5.5):
         with pytest.raises(InvalidArgument):
             run.save(state, wrong)

@@ -36,10 +36,10 @@ class Model(lightning.LightningModule):
         return torch.optim.Adam(self.parameters(), 0.1)
 
 
-def fit(directory, dies=0, **how):
+def fit(directory, dies=0, monitor=None, **how):
     die_in_save(dies)
     torch.manual_seed(0)
-    model, callbacks = Model(), [ModelCheckpoint(directory)]
+    model, callbacks = Model(), [ModelCheckpoint(directory, monitor=monitor)]
     trainer = lightning.Trainer(callbacks=callbacks, max_epochs=3, logger=False, **how)
     trainer.fit(model, torch.utils.data.DataLoader(torch.randn(8, 64), 8), ckpt_path="last")
     return model.epochs, model.layer.weight.sum().item()
@@ -53,6 +53,14 @@ def test_lightning_resumes(top, tmp_path, where, dies):
     ((_, whole),) = on_ranks(1, lambda _: fit(tmp_path / "whole"))
     assert on_ranks(1, lambda _: fit(directory, dies, **how)) == [KILLED]
     assert on_ranks(1, lambda _: fit(directory, **how)) == [(3 - (dies - 1) // 2, whole)]
+
+
+def test_lightning_resumes_after_its_best_step(top):
+    def job(dies):
+        return on_ranks(1, lambda _: fit(f"nokv://{top}", dies, monitor="step"))[0]
+
+    assert job(4) == KILLED
+    assert job(0)[0] == 1
 
 
 def test_lightning_raises_a_refusal(nokv_cluster, top, monkeypatch):

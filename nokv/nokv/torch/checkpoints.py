@@ -15,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from nokv.client import Draft
 from nokv.client.inner import AnyPath, Client, Fields, check_retention, own_client, step_path
 from nokv.errors import InvalidArgument
-from nokv.torch.names import path_of
+from nokv.torch.names import METADATA, path_of
 from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.reader import StorageReader
 from nokv.torch.states import KEYS, Keys, Loading, expand
@@ -175,8 +175,14 @@ class Checkpoints:
             NotFound: the run does not have this step.
         """
         self._ranks.on_each(self.wait)
+        steps = self._ranks.on_all(lambda: step)
+        if any(one != steps[0] for one in steps):
+            raise InvalidArgument("the ranks load different steps of {}", self.path)
         with self._ranks.holding(self.fs, self.path, step) as held:
             if held is None:
+                if self.fs.exists(f"{self.path}/{METADATA}"):
+                    hint = "give its parent and load(step=), or use StorageReader"
+                    raise InvalidArgument("{} is one checkpoint, not a run", self.path, hint=hint)
                 return None
             reader = StorageReader(held.path, at=held.snapshot, fs=self.fs)
             loading = self._ranks.on_each(lambda: Loading(state, reader.read_metadata()))
@@ -222,6 +228,9 @@ class _StepWriter(StorageWriter):
 
     def _begin(self, size_bytes: int) -> tuple[Draft, str]:
         run = self._run
+        if run.keep_best and self._fields and run.keep_best not in self._fields:
+            text = f"keep_best is {run.keep_best!r}, but the fields are {list(self._fields)}"
+            warnings.warn(text, stacklevel=1)
         last = step_path(run.path, run.latest() or 0)
         draft = self._fs.checkpoints.begin(
             run.path, self._step, discard_later=self._discard_later, size_bytes=size_bytes

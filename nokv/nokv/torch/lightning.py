@@ -56,7 +56,8 @@ def _save_locally(checkpoint: dict[str, Any], path: Path) -> None:
 class ModelCheckpoint(callbacks.ModelCheckpoint):
     """Lightning's callback, which saves with `CheckpointIO` and finds `ckpt_path="last"` by URL.
 
-    It takes the same arguments, but `save_last` is on by default.
+    It takes the same arguments, but `save_last` is on by default. The last checkpoint advances
+    even if a monitored value does not improve.
     """
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -66,6 +67,11 @@ class ModelCheckpoint(callbacks.ModelCheckpoint):
         if type(trainer.strategy.checkpoint_io) is TorchCheckpointIO:
             trainer.strategy.checkpoint_io = CheckpointIO()
         super().setup(trainer, pl_module, stage)
+
+    def _save_topk_checkpoint(self, trainer: Trainer, candidates: dict[str, Any]) -> None:
+        super()._save_topk_checkpoint(trainer, candidates)
+        if self.save_last is True:  # Lightning saves "last" only after it has saved this step
+            self._last_global_step_saved = trainer.global_step
 
     def _find_last_checkpoints(self, trainer: Trainer) -> set[str]:
         # This private method of the base class is found because both classes have the same name.
