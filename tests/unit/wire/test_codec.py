@@ -63,7 +63,8 @@ def test_deep_nesting_is_a_typed_error(codec: Codec[object]) -> None:
 def test_nesting_in_a_skipped_field_is_a_typed_error() -> None:
     reply = msgspec.msgpack.encode([1, [6]])
     with pytest.raises(BadRequest):
-        response_codec.decode(b"\x93" + reply[1:] + DEEP)
+        # From Python 3.14 on, the size of the stack is the limit.
+        response_codec.decode(b"\x93" + reply[1:] + b"\x91" * 4_000_000 + DEEP)
 
 
 def test_another_command_format_is_refused() -> None:

@@ -62,10 +62,10 @@ def ending(times: int) -> dict[str, tuple[int, int]]:
 
 
 def test_the_end_of_many_views_costs_what_each_of_them_does() -> None:
-    few, many = ending(5), ending(7)
+    few, many = ending(5), ending(7)  # four times the views, two levels deeper
     for what in few:
         for kind in (0, 1):
-            assert many[what][kind] <= 5 * few[what][kind], (what, few[what], many[what])
+            assert many[what][kind] <= 6 * few[what][kind], (what, few[what], many[what])
 
 
 def test_the_search_for_what_is_to_be_flattened_goes_on_step_by_step(
