@@ -130,15 +130,14 @@ class Reuse:
         source, size = file.source, file.size or 0
 
         def may_match(start: bytes) -> bool:  # it saves hashing a changed checkpoint twice
-            known = (size, b""), (size, sums_of(start) if size > BLOCK_BYTES else b"")
-            return size <= BLOCK_BYTES or not self._starts.isdisjoint(known)
+            return (size, b"") in self._starts or (size, sums_of(start)) in self._starts
 
         if isinstance(source, bytes | bytearray | memoryview):
-            if may_match(bytes(bytes_of(source)[:SUM_BYTES])):
+            if size <= BLOCK_BYTES or may_match(bytes(bytes_of(source)[:SUM_BYTES])):
                 return self._old[size].get(hashlib.sha256(source).digest())
         elif isinstance(source, os.PathLike) and file.before is not None:
             with suppress(OSError), open(os.open(source, os.O_NONBLOCK), "rb", 0) as local:
-                if may_match(os.pread(local.fileno(), min(size, SUM_BYTES), 0)):
+                if size <= BLOCK_BYTES or may_match(os.pread(local.fileno(), SUM_BYTES, 0)):
                     digest = hashlib.file_digest(local, "sha256").digest()
                     if is_unchanged(source, file.before):
                         return self._old[size].get(digest)
