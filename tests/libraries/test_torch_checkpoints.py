@@ -204,7 +204,7 @@ def test_a_new_optimizer_resumes_exactly(top, counts):
     assert resumed == pytest.approx([whole] * counts[1], rel=1e-4)
 
 
-@pytest.mark.parametrize("how", ["save", "async_save"])
+@pytest.mark.parametrize("how", ["save", "async_save", "async_save save"])
 @pytest.mark.parametrize(("victim", "point"), [(0, "publish"), (2, "publish"), (0, "staged")])
 def test_a_dead_rank_raises_on_all_others(top, how, victim, point):
     def work(rank):
@@ -213,7 +213,8 @@ def test_a_dead_rank_raises_on_all_others(top, how, victim, point):
                 die()
 
         run = Checkpoints(top, keep=1, fs=nokv.connect_sync(fault_point=fault_point))
-        getattr(run, how)(weights(2), 2)
+        for method in how.split():
+            getattr(run, method)(weights(2), 2)
         run.wait()
 
     Checkpoints(top).save(weights(1), 1)

@@ -55,9 +55,11 @@ class Ranks:
 
     def on_all(self, work: Callable[[], T]) -> list[T]:
         """Return the result of each rank. If one fails, raise its error on all of them."""
-        if self.background is not None:
-            wait([self.background])
+        if (background := self.background) is not None:
+            wait([background])
             self.background = None
+            if self._own is None and self._world() is not None:
+                background.result()  # it has ended the group; a new one would wait for a dead rank
         if self.group is None:
             return [work()]
         outcome: tuple[T | None, Exception | None]
