@@ -16,6 +16,9 @@ SMALL_OBJECTS_BYTES: Final = 4 << 20
 """Cache for small objects. A database that several machines change consists of many, and each
 change makes the mount read the file again. Larger reads only use `--memory`."""
 
+PARALLEL: Final = 64
+"""GETs and PUTs in flight, each. For large ones, the memory is the lower limit."""
+
 DIRECT: Final = "direct"
 """The binding of this package, as opposed to `pyfuse3`."""
 
@@ -60,7 +63,12 @@ class Settings(NamedTuple):
 
 def limits_of(wait_s: float, *, write_back: bool) -> dict[str, Any]:
     """Return the fields of `ClientConfig` for the client that serves a mount."""
-    limits = {"store_deadline_s": wait_s, "cache_bytes": SMALL_OBJECTS_BYTES, "cache_writes": True}
+    limits = {
+        "store_deadline_s": wait_s,
+        "cache_bytes": SMALL_OBJECTS_BYTES,
+        "cache_writes": True,
+        "parallel": PARALLEL,
+    }
     return {**limits, "session_ttl_s": SESSION_S} if write_back else {**limits}
 
 

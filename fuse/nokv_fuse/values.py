@@ -34,6 +34,9 @@ each snapshot below `.nokv`."""
 HIDDEN: Final = b".nokv"
 """The directory at the root of a mount that shows snapshots."""
 
+READ_AHEAD_BYTES: Final = 2 << 20
+"""How far the kernel reads ahead. It also reads so much around each page fault of a mapped file."""
+
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 FOREVER_S: Final = 1e8

@@ -13,6 +13,7 @@ from tests.cluster.conftest import client
 from tests.stores.buckets import Bucket, run, tree, volume_on
 from tests.stores.servers import MinIO
 from tests.stores.test_signed import agent
+from tests.unit.client.traffic import Traffic, settle
 
 import nokv
 from nokv.cli.main import main
@@ -553,3 +554,19 @@ def test_the_commands(cluster, bucket, monkeypatch, capfd):
     assert bucket.url in [one["url"] for one in command("source", "list")]
     assert main(["source", "remove", bucket.url, "--config", config]) == 1
     assert run(cluster, lambda fs: fs.read(f"{bucket.path}/a")) == b"FIRST"
+
+
+@pytest.mark.long
+def test_imported_files_are_prefetched(cluster, bucket, monkeypatch):
+    files = {f"set/{n:02}": bytes([n]) * 100 for n in range(20)}
+    bucket.change(files)
+
+    async def test(fs):
+        await fs.sources.import_tree(bucket.url, bucket.path)
+        traffic = Traffic(monkeypatch)
+        for name, data in files.items():
+            assert await fs.read_bytes(f"{bucket.path}/{name}") == data
+            await settle()
+        assert (traffic.misses, traffic.requests) == (3, 20)
+
+    run(cluster, test)

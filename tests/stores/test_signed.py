@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 from msgspec.structs import replace
 from tests.cluster.conftest import client
+from tests.unit.client.traffic import Traffic, settle
 
 import nokv
 from nokv.client import AsyncClient, ClientConfig
@@ -569,3 +570,21 @@ def test_a_program_forks_and_ends_quietly_with_an_open_client(volume: Volume) ->
             assert (said, child.returncode) == ("", 0)
 
     asyncio.run(run())
+
+
+@pytest.mark.long(keep=1)
+def test_a_token_prefetches_only_what_it_may_read(volume, monkeypatch):
+    files = {f"{n:02}": bytes([n]) * 5000 for n in range(20)}
+
+    async def main():
+        async with agent(volume.cluster) as one:
+            await one.fs.publish(f"{one.home}/set", files)
+            await one.fs.chmod(f"{one.home}/set/09", 0)
+            del files["09"]
+            traffic = Traffic(monkeypatch)
+            for name, data in files.items():
+                assert await one.fs.read_bytes(f"{one.home}/set/{name}") == data
+                await settle()
+            assert (traffic.misses, traffic.n_bytes) == (3, 19 * 5000)
+
+    asyncio.run(main())

@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from nokv.client.inner import EAGER_CHUNKS, OpenBody, Session, decode_name, join
+from nokv.client.inner import EAGER_CHUNKS, Named, OpenBody, Session, decode_name, join
 from nokv.errors import FileTooLarge, ObjectStoreUnavailable, Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX
@@ -134,7 +134,7 @@ class File:
         self._dropping_end = asyncio.Lock()
         """Held until the kernel has dropped that page."""
         self.at = At(attr.view, attr.inode)
-        self._body = BodyReader(body, shared.memory) if body is not None else None
+        self._body = self._reader_of(body) if body is not None else None
         self._local: DiskRanges | None = None
         """The changes of a file that has no name."""
         self._counted_bytes = 0
@@ -329,11 +329,16 @@ class File:
                     if self._body is not None:
                         self._body.close()
                     before, self.contents.attr = self.contents.attr, body.attr
-                    self._body = BodyReader(body, self._shared.memory)
+                    self._body = self._reader_of(body)
                     self.count_holes(body)
                     self._replaced(before)
                     self.touch()
         return self._body
+
+    def _reader_of(self, body: OpenBody) -> BodyReader[OpenBody]:
+        shared = self._shared
+        body.named = Named(shared.nodes.in_parent(self.node), shared.requests.options)
+        return BodyReader(body, shared.memory)
 
     def count_holes(self, body: OpenBody) -> None:
         """Note the holes of a body if its whole map is in memory."""

@@ -1,7 +1,8 @@
 """The memory that all open files share: for unpublished bytes, and for blocks of published ones.
 
-Blocks make room for each other and for writes, least recently used first. Writes wait when they
-fill their part, or when programs wait for all blocks that are left.
+Prefetched files make room for both. Then blocks make room for each other and for writes, least
+recently used first. Writes wait when they fill their part, or when programs wait for all blocks
+that are left.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import ctypes
 from contextlib import suppress
 from typing import Final
 
+from nokv.objects.cache.prefetched import Prefetched
 from nokv.objects.interface import Data
+from nokv.objects.transfer.hedging import Hedging
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv_fuse.metadata.directory_cache import DirectoryCache
 
@@ -24,6 +27,11 @@ file needs so much while one chunk is stored and the next one is written."""
 
 READ_SHARE: Final = 4
 """Writes leave 1 / READ_SHARE of the memory to reads, so that reads never wait for a publish."""
+
+RUN_BYTES_MIN: Final = 16 * BLOCK_BYTES
+
+LINE_BYTES_PER_S: Final = 1e9
+"""The rate that one reader should reach, however long a request takes."""
 
 
 def reuse_blocks() -> None:
@@ -78,6 +86,27 @@ class Memory:
         """The cached directories. Blocks use the remaining memory."""
         self._blocks: dict[Block, None] = {}
         self._waiting: list[asyncio.Future[None]] = []
+        self._prefetched = Prefetched(self)
+        self._hedging = Hedging()
+
+    def share(self, prefetched: Prefetched, hedging: Hedging) -> None:
+        """Count the files that a client prefetches, and follow the delay that it measures."""
+        prefetched.lender, self._prefetched, self._hedging = self, prefetched, hedging
+
+    @property
+    def spare_bytes(self) -> int:
+        """The most that prefetched files may use: half of the memory, if it is free."""
+        return min(self.limit_bytes // 2, self.free_bytes)
+
+    def lend(self, n_bytes: int) -> None:
+        """Make room for so many bytes of prefetched files."""
+        self._drop_blocks(self.limit_bytes - self.metadata.n_bytes - self.written_bytes - n_bytes)
+
+    @property
+    def run_bytes(self) -> int:
+        """The most that is read ahead for one run of a file."""
+        in_flight_bytes = int(self._hedging.fastest_s(BLOCK_BYTES) * LINE_BYTES_PER_S)
+        return min(max(RUN_BYTES_MIN, in_flight_bytes), self.free_bytes // 2)
 
     def progress(self) -> asyncio.Future[None]:
         """Return a future for the next start or end of a publish, or release of a block or lock."""
@@ -116,13 +145,17 @@ class Memory:
 
     def _make_room(self, n_bytes: int) -> bool:
         most = self.limit_bytes - self.metadata.n_bytes - self.written_bytes - n_bytes
+        self._prefetched.shrink(most - self.block_bytes)
+        self._drop_blocks(most)
+        return self.block_bytes <= most
+
+    def _drop_blocks(self, most: int) -> None:
         if self.block_bytes > most:
             for block in list(self._blocks):
                 if not block.readers:
                     self.drop(block)
                     if self.block_bytes <= most:
                         break
-        return self.block_bytes <= most
 
     def add(self, block: Block) -> None:
         """Keep a block until programs have read all of it, or its memory is needed."""

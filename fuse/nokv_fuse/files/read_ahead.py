@@ -15,9 +15,7 @@ from nokv.objects.interface import Data
 from nokv.types.limits import BLOCK_BYTES, SUM_BYTES
 from nokv_fuse.cluster import ignore_error
 from nokv_fuse.files.memory import Block, Memory
-
-AHEAD_BYTES: Final = 16 * BLOCK_BYTES
-"""Most bytes that are read ahead for one run: as many blocks as the client fetches at once."""
+from nokv_fuse.values import READ_AHEAD_BYTES
 
 RUNS: Final = 64
 """How many runs a file remembers."""
@@ -89,7 +87,9 @@ class BodyReader(Generic[B]):
             del self._runs[next(iter(self._runs))]
         if offset // SUM_BYTES in self._given or len(self._given) > GIVEN:
             self._given.clear()  # the kernel has dropped pages
-        if run:
+        # The requests around one page fault are adjacent too, but they arrive together.
+        before = self._blocks.get((offset - 1) // SUM_BYTES)
+        if run >= READ_AHEAD_BYTES or (run and not (before and before.readers)):
             self._go_ahead(offset, end + 2 * self._runs[end])
         part = await self._part(offset, end)
         if offset + len(part) == end:
@@ -124,7 +124,7 @@ class BodyReader(Generic[B]):
 
     def _go_ahead(self, offset: int, end: int) -> None:
         """Begin to fetch [offset, end) as far as there is free memory."""
-        end = min(end, offset + AHEAD_BYTES, offset + self._memory.free_bytes // 2)
+        end = min(end, offset + self._memory.run_bytes)
         if end - offset > BLOCK_BYTES:
             end -= end % BLOCK_BYTES  # whole objects are cheaper than parts
         while offset < min(end, self.body.size):

@@ -23,11 +23,10 @@ from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.kernel.notifier import Notifier
 from nokv_fuse.kernel.protocol import InitFlag, Opcode
 from nokv_fuse.metadata.nodes import Name, Node
-from nokv_fuse.values import PAGE_BYTES, SENT_NS
+from nokv_fuse.values import PAGE_BYTES, READ_AHEAD_BYTES, SENT_NS
 
 WRITE_BYTES: Final = 1 << 20
 """The largest WRITE and READ; the kernel splits longer ones."""
-READ_AHEAD_BYTES: Final = 4 << 20
 BACKGROUND: Final = 64
 """How many read-aheads and releases the kernel sends at once."""
 BURST: Final = 16

@@ -73,6 +73,7 @@ class Context:
             valid_s = absent_s = FOREVER_S
         self.absent_s = absent_s
         self.memory = memory = memory or Memory(MEMORY_BYTES)
+        memory.share(fs.core.storage.prefetched, fs.core.storage.hedging)
         self.nodes = nodes = Nodes(top.at, number, touch)
         self.cache = cache = Cache(valid_s, absent_s)
         options = options_of(top.snapshot, wait_s)

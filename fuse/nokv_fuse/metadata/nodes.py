@@ -359,6 +359,12 @@ class Nodes:
         """Return the whole path of a node's last name; None for a top."""
         return None if node.is_top else self._address(node.name)
 
+    def in_parent(self, node: Node) -> At:
+        """Return a node's last name in its directory, or else its inode."""
+        if node.name is None or (parent := self.known(node.name[0])) is None:
+            return node.at
+        return At(parent.view, parent.inode, (node.name[1],))
+
     def _address(self, name: Name | None) -> At | None:
         place = self.place(name)
         return None if place is None else At(place[0].view, place[0].inode, place[1], follow=False)

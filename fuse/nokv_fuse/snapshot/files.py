@@ -11,7 +11,7 @@ from collections import OrderedDict
 from math import inf
 from typing import Final
 
-from nokv.client.inner import on_shard, read_inline, read_mapped
+from nokv.client.inner import Named, on_shard, read_inline, read_mapped
 from nokv.errors import ObjectMissing, ObjectStoreUnavailable, Stale
 from nokv.objects.interface import Data
 from nokv.types.limits import CHUNK_BYTES, INLINE_BYTES_CAP, SUM_BYTES
@@ -57,12 +57,13 @@ class SnapshotBody:
         node, attr, index = self._node, self._attr, offset // CHUNK_BYTES
         assert offset + length <= min(self.size, (index + 1) * CHUNK_BYTES)
         chunks = {index: self._small or await self._metadata.read_chunk(node, attr, index)}
+        named = Named(self._metadata.nodes.in_parent(node), self._requests.options)
         try:
             return await on_shard(
                 self._requests.core,
                 self._requests.options,
                 node.at,
-                lambda core: read_mapped(core, attr, chunks, offset, length),
+                lambda core: read_mapped(core, attr, chunks, offset, length, named),
             )
         except ObjectMissing:
             await self._metadata.read(GetAttr(node.at), AttrReply)  # the snapshot may have ended

@@ -60,7 +60,7 @@ class SnapshotMetadata:
         ended: Callable[[], None],
     ) -> None:
         self._requests = requests
-        self._nodes = nodes
+        self.nodes = nodes
         self._lookups = lookups
         self._directories = directories
         self._ended = ended
@@ -82,7 +82,7 @@ class SnapshotMetadata:
 
     def _parent(self, node: Node) -> Node:
         """Return the directory with which an inode is kept: the root, if it has no name."""
-        return (node.name and self._nodes.known(node.name[0])) or self._nodes.root
+        return (node.name and self.nodes.known(node.name[0])) or self.nodes.root
 
     # ------------------------------------------------------------ names and attributes
 
@@ -120,20 +120,20 @@ class SnapshotMetadata:
 
     def inode(self, node: Node) -> DirEntry | None:
         """Return the attributes of an inode."""
-        if node is self._nodes.root:
+        if node is self.nodes.root:
             return self._root
-        directory = node.name and self._nodes.known(node.name[0])
+        directory = node.name and self.nodes.known(node.name[0])
         return self.named(directory, node.name[1]) if node.name and directory else None
 
     async def read_inode(self, who: Who, node: Node) -> DirEntry:
         """Return the attributes of an inode, from the cluster if they are not cached."""
         if (found := self.inode(node)) is not None:
             return found
-        if node.name and (directory := self._nodes.known(node.name[0])):
+        if node.name and (directory := self.nodes.known(node.name[0])):
             return await self.look_up(who, directory, node.name[1])
         reply = await self.read(GetAttr(node.at), AttrReply)
         found = entry_of(b"", reply)
-        if node is self._nodes.root:
+        if node is self.nodes.root:
             self._root, node.children = found, reply.attr.children
         return found
 

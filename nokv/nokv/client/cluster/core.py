@@ -20,6 +20,7 @@ from nokv.client.cluster.clock import boot_ns
 from nokv.client.cluster.command_stream import Settled
 from nokv.client.cluster.node_routing import Router, in_shard
 from nokv.client.cluster.options import Options
+from nokv.client.cluster.read_patterns import ReadPatterns
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.session_guard import GuardedStore
 from nokv.client.cluster.shard_routing import CHANGING_WAYS, Shards
@@ -94,7 +95,7 @@ class ClientConfig:
     read_bytes: int = 128 * MIB
     """Memory limit for all reads together."""
     cache_bytes: int = 64 * MIB
-    """Size of the cache of verified blocks in memory; 0: none."""
+    """Memory for cached blocks and prefetched files; 0 turns both off."""
     cache_writes: bool = False
     """Whether the disk cache also keeps what this client writes, as for a mount. A replacing
     publish then uploads unchanged files too."""
@@ -187,6 +188,7 @@ class Core:
         self.renewing: Final[dict[str, asyncio.Task[None]]] = {}
         """The snapshots that are renewed in the background, by name."""
         self.refused_writes: Final = asyncio.Semaphore(REFUSED_WRITES_MAX)
+        self.read_patterns: Final = ReadPatterns()
         self._reader: Reader | None = None
         self._uploader: Uploader | None = None
         self.rng: Final = rng or random.Random()
@@ -536,6 +538,8 @@ class Core:
                 ahead=storage.ahead,
                 cache=storage.cache,
                 disk=storage.disk,
+                prefetched=storage.prefetched,
+                hedging=storage.hedging,
                 get_part=storage.get_part(self.router),
                 get_piece=storage.get_piece(self.router, self.sources),
             )

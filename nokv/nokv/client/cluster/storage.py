@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Final
 from nokv.client.cluster.node_routing import PATIENCE_S, Router, waiting_log
 from nokv.objects.cache.disk import CacheSettings, DiskCache
 from nokv.objects.cache.memory import BlockCache
+from nokv.objects.cache.prefetched import Prefetched
 from nokv.objects.external.import_source import LoadSources, Sources
 from nokv.objects.interface import AskVolume, Data, ObjectStore
 from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.retry import Outcomes, RetryPolicy
 from nokv.objects.stores.open import open_store
 from nokv.objects.transfer.foreign_pieces import GetPiece, Piece
+from nokv.objects.transfer.hedging import Hedging
 from nokv.objects.transfer.read import GetPart
 from nokv.objects.transfer.read_ahead import ReadAhead
 from nokv.objects.volume_marker import await_volume
@@ -48,7 +50,10 @@ class Storage:
         self.ahead: Final = ReadAhead(read_bytes)
         self.read_budget: Final = ByteBudget(read_bytes)
         self.upload_budget: Final = ByteBudget(upload_bytes)
-        self.cache: Final = BlockCache(cache_bytes) if cache_bytes else None
+        cache = BlockCache(cache_bytes)
+        self.cache: Final = cache if cache_bytes else None
+        self.prefetched: Final = Prefetched(cache)
+        self.hedging: Final = Hedging()
         self.disk: Final = DiskCache(disk) if disk and disk.directory else None
         self._given = given
         self._store: ObjectStore | None = None

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files import read_many
+from nokv.client.files.prefetch import MAPS_FORMAT
 from nokv.client.files.publish_plan import PlannedFile, below
 from nokv.client.files.read import fetch_map
 from nokv.client.files.stage import Stage
@@ -91,7 +91,7 @@ class Reuse:
         """Return the files that were copied."""
         least = self._core.volume.inline_max
         sizes = {one.size for one in files if least < (one.size or 0) <= COPY_BYTES_MAX}
-        if sizes and await self._core.speaks(read_many.MAPS_FORMAT):
+        if sizes and await self._core.speaks(MAPS_FORMAT):
             with suppress(*_GONE):
                 await self._list(target, sizes, len(files) + EXTRA_ENTRIES)
             similar = [one for one in files if one.size in self._old]

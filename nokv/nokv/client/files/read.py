@@ -18,6 +18,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.read_versions import Hold
 from nokv.client.cluster.session import Session
+from nokv.client.files.prefetch import Named, reader_of
 from nokv.errors import (
     BodyGone,
     ImportedObjectChanged,
@@ -142,7 +143,9 @@ async def read_at(
                 raise missing[0]
             n_bytes = max(0, min(wanted, view.attr.size - offset))
             try:
-                data = await read_mapped(core, view.attr, view.chunks, offset, n_bytes)
+                data = await read_mapped(
+                    core, view.attr, view.chunks, offset, n_bytes, Named(at, options)
+                )
                 return view.attr, bytes(data)
             except ObjectMissing as error:
                 missing = (error, view)
@@ -157,12 +160,22 @@ async def read_at(
 
 
 async def read_mapped(
-    core: Core, attr: Attr, chunks: Chunks, offset: int, n_bytes: int, *, cached: bool = True
+    core: Core,
+    attr: Attr,
+    chunks: Chunks,
+    offset: int,
+    n_bytes: int,
+    named: Named | None = None,
+    *,
+    cached: bool = True,
 ) -> Data:
-    """Read an existing range. Without objects in it, this does not open the object store."""
+    """Read an existing range. Without objects in it, this does not open the object store.
+
+    With `named`, the neighbours of the file may be prefetched.
+    """
     if n_bytes <= INLINE_BYTES_CAP and all(chunk.is_inline for chunk in chunks.values()):
         return read_inline(chunks, offset, n_bytes)
-    reader = await core.reader()
+    reader = await reader_of(core, named, attr.size)
     packed = find_packed(chunks, attr.size, attr.sha256)
     if packed is not None:
         (data,) = await reader.read_packed([packed])
@@ -202,6 +215,8 @@ class OpenBody:
         self._hold = hold
         self._chunks: dict[int, StoredChunk] = {}
         self._whole = False
+        self.named: Named | None = None
+        """Set it so that the neighbours of the file may be prefetched."""
         self.is_inline = False
         """Whether the map contains all bytes."""
         self.outlives_session = False
@@ -213,6 +228,7 @@ class OpenBody:
     async def begin(self, at: At) -> None:
         """Read the map or its first part. Keep a hold only if objects remain to be read."""
         options = self._options
+        self.named = Named(at, options)
         for _ in range(TRIES):
             view = await fetch_map(self._core, options, at, 0, EAGER_CHUNKS * CHUNK_BYTES)
             if self.take(view):
@@ -361,7 +377,7 @@ class OpenBody:
                 offset,
                 n_bytes,
                 lambda map_: read_mapped(
-                    self._core, self.attr, map_, offset, n_bytes, cached=cached
+                    self._core, self.attr, map_, offset, n_bytes, self.named, cached=cached
                 ),
             )
 
@@ -400,7 +416,7 @@ class OpenBody:
             out[:n_bytes] = await self.read(offset, n_bytes)
             return n_bytes
         async with self._reading():
-            reader = await self._core.reader()
+            reader = await reader_of(self._core, self.named, self.size)
             await self._with_map(
                 offset, n_bytes, lambda map_: reader.readinto(map_, offset, out[:n_bytes])
             )
@@ -412,7 +428,7 @@ class OpenBody:
             yield await self.read(offset, self.size)
             return
         async with self._reading():
-            reader = await self._core.reader()
+            reader = await reader_of(self._core, self.named, self.size)
             for is_last in (False, True):
                 length = max(0, self.size - offset)
                 try:

@@ -17,6 +17,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.files import download
 from nokv.client.files.download import Progress
+from nokv.client.files.prefetch import MAPS_FORMAT
 from nokv.client.files.read import read_mapped
 from nokv.client.paths import AnyPath
 from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ObjectUnreadable, ResultTooLarge
@@ -26,9 +27,6 @@ from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, StoredObject
 from nokv.wire.codec import expect
-
-MAPS_FORMAT: Final = 3
-"""First state format whose nodes answer `BodyMaps`."""
 
 AHEAD: Final = 2
 """Groups of files read in advance, for each GET in flight: some end early and wait for others."""

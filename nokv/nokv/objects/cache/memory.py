@@ -19,6 +19,7 @@ class BlockCache:
         self.limit_bytes = limit_bytes
         self.held_bytes = 0
         """Total size of all entries; never above `limit_bytes`."""
+        self._lent_bytes = 0
         self._blocks: OrderedDict[tuple[str, int], bytes] = OrderedDict()
 
     def __len__(self) -> int:
@@ -41,10 +42,23 @@ class BlockCache:
             self.held_bytes -= len(old)
         self._blocks[name, index] = data
         self.held_bytes += len(data)
-        while self.held_bytes > self.limit_bytes:
+        self._evict()
+
+    @property
+    def spare_bytes(self) -> int:
+        """The part of the limit that prefetched bytes may take."""
+        return self.limit_bytes - self.limit_bytes // 8
+
+    def lend(self, n_bytes: int) -> None:
+        """Leave so much of the limit to prefetched bytes."""
+        assert n_bytes <= self.spare_bytes
+        self._lent_bytes = n_bytes
+        self._evict()
+
+    def _evict(self) -> None:
+        while self.held_bytes > self.limit_bytes - self._lent_bytes:
             _, dropped = self._blocks.popitem(last=False)
             self.held_bytes -= len(dropped)
-        assert self.held_bytes >= len(data)
 
     def clear(self) -> None:
         """Remove all entries."""

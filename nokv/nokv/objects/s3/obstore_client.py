@@ -17,6 +17,7 @@ from nokv.errors import ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavaila
 from nokv.objects.s3.bucket_urls import bucket_url, check_location, is_protected
 from nokv.objects.s3.errors import EXPIRED_CODES, answer_in, typed_error
 from nokv.objects.s3.fork_safety import import_obstore
+from nokv.objects.s3.interpreter_lock import LockSharing
 from nokv.objects.s3.settings import AwsSettings, encryption, payer_headers, proxy_for
 from nokv.types.sources import Place
 
@@ -64,6 +65,7 @@ class S3Client:
         self.profile = profile
         self.anonymous = anonymous
         self._opening = asyncio.Lock()
+        self._in_flight = LockSharing()
         self.kms_key = ""
         """The key with which the server encrypts new objects; "" for the default."""
         self._no_credentials: ObjectStoreError | None = None
@@ -101,7 +103,8 @@ class S3Client:
             client = self._clients.get(use) or await self._open(use)
             region, renewals = self.region, self._renewals
             try:
-                result = await request(client)
+                with self._in_flight:
+                    result = await request(client)
             except ObjectStoreError:
                 raise
             except Exception as error:

@@ -34,6 +34,7 @@ from nokv.concurrency.tasks import all_or_none, in_parallel
 from nokv.errors import ObjectCorrupt, ObjectMissing, ResultTooLarge
 from nokv.objects.cache.disk import Check, DiskCache
 from nokv.objects.cache.memory import BlockCache
+from nokv.objects.cache.prefetched import Guess, Prefetched, Span
 from nokv.objects.interface import OBJECT_BYTES_MAX, Data, ObjectStore
 from nokv.objects.layout import (
     DIGEST_BYTES,
@@ -55,6 +56,7 @@ from nokv.objects.transfer.foreign_pieces import (
     pieces_of,
     unframe,
 )
+from nokv.objects.transfer.hedging import Hedging
 from nokv.objects.transfer.read_ahead import ReadAhead
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, SUM_BYTES
 from nokv.types.tokens import Ticket
@@ -112,6 +114,9 @@ class Part(NamedTuple):
 
 GetPart = Callable[[str, Part], Awaitable[Data]]
 """Returns a part of the object with this name, for a token. A masked one is verified."""
+
+Observer = Callable[[Part, bool], None]
+"""Receives each part that no cache has, and whether it was prefetched."""
 
 
 class Fetch(NamedTuple):
@@ -323,6 +328,21 @@ def _merge(
     return tuple(fetches), tuple(copies)
 
 
+def _adjacent(wanted: Iterable[Fetch | PackedBody]) -> list[Fetch | list[PackedBody]]:
+    """Return what needs one get each, in about the same order. Bodies that touch share one."""
+    runs: list[Fetch | list[PackedBody]] = []
+    by_end: dict[tuple[StoredObject, int], list[PackedBody]] = {}
+    for one in wanted:
+        if isinstance(one, Fetch):
+            runs.append(one)
+            continue
+        if (run := by_end.pop((one.object, one.offset), None)) is None:
+            runs.append(run := [])
+        run.append(one)
+        by_end[one.object, one.end] = run
+    return runs
+
+
 class Reader:
     """The limits that all reads of one client share.
 
@@ -335,6 +355,8 @@ class Reader:
             towards the budget, so parallel streams cannot deadlock.
         cache: verified sub-blocks, used and filled by all reads.
         disk: the cache on the local disk, between `cache` and the store.
+        prefetched: what `prefetch` has fetched; None: it is not used.
+        hedging: repeats late gets.
         get_part: replaces the store's `get` for a token.
         get_piece: reads foreign objects; None: the maps have none.
     """
@@ -350,6 +372,8 @@ class Reader:
         ahead: ReadAhead | None = None,
         cache: BlockCache | None = None,
         disk: DiskCache | None = None,
+        prefetched: Prefetched | None = None,
+        hedging: Hedging | None = None,
         get_part: GetPart | None = None,
         get_piece: GetPiece | None = None,
     ) -> None:
@@ -359,6 +383,11 @@ class Reader:
         self._volume = check_volume_id(volume)
         self._shard = shard
         self._slots = asyncio.Semaphore(parallel)
+        self._prefetch_slots = asyncio.Semaphore(parallel)
+        self._prefetched = prefetched
+        self._observer: Observer | None = None
+        self._hedging = hedging or Hedging()
+        self._foreign_hedging = Hedging()
         self.budget = budget or ByteBudget(BUDGET_BYTES_DEFAULT)
         assert self.budget.limit_bytes >= OBJECT_BYTES_MAX
         self.ahead = ahead or ReadAhead(self.budget.limit_bytes)
@@ -371,6 +400,12 @@ class Reader:
         """Return a reader for bytes that are needed once. The memory cache would copy them all."""
         reader = copy_of(self)
         reader.cache = None
+        return reader
+
+    def observed(self, observer: Observer) -> Reader:
+        """Return a reader that reports its reads."""
+        reader = copy_of(self)
+        reader._observer = observer  # noqa: SLF001
         return reader
 
     def name(self, found: StoredObject | Piece) -> str:
@@ -489,8 +524,12 @@ class Reader:
                 return data
         return b"".join([data for data in blocks.values() if data is not None])
 
-    async def read_packed(self, bodies: Sequence[PackedBody]) -> list[bytes]:
+    async def read_packed(
+        self, bodies: Sequence[PackedBody], *, exactly: bool = False
+    ) -> list[bytes]:
         """Return bodies of one object. A single get fetches all from the first to the last.
+
+        A long range is extended to whole sub-blocks; with `exactly`, by at most an eighth.
 
         Raises:
             ObjectCorrupt: the bytes do not match a checksum; names the object and the offset.
@@ -508,7 +547,7 @@ class Reader:
         check: Check = partial(_verify_bodies, name, bodies, start)
         if end - start > SUM_BYTES:  # xxh3 costs a sixth of the processor time of SHA-256
             fetch = Fetch(packed, start // SUM_BYTES, -(-end // SUM_BYTES), tickets)
-            if not fetch.part.is_masked:
+            if not fetch.part.is_masked and not (exactly and 8 * fetch.length > 9 * part.length):
                 start, part, check = fetch.offset, fetch.part, _check_of(name, fetch)
         data = await self._load(name, part, check, is_pack=not tickets)
         found = [bytes(memoryview(data)[one.offset - start : one.end - start]) for one in bodies]
@@ -516,6 +555,49 @@ class Reader:
             for body, one in zip(bodies, found, strict=True):
                 cache.put(name, ~body.offset, one)
         return found
+
+    async def prefetch(self, wanted: Iterable[Fetch | PackedBody], guess: Guess) -> None:
+        """Fetch bytes for later reads, as far as the guess has credit. Errors are ignored."""
+        prefetched, spans = self._prefetched, dict[Fetch | PackedBody, Span]()
+        assert prefetched is not None
+        for one in wanted:
+            name, index = (
+                self.name(one.object),
+                one.first if isinstance(one, Fetch) else ~one.offset,
+            )
+            if self.cache is not None and self.cache.get(name, index):
+                continue
+            if one in spans or (isinstance(one, Fetch) and one.part.is_masked):
+                continue
+            if span := prefetched.reserve(name, one.offset, one.offset + one.length, guess):
+                spans[one] = span
+        reader = self.uncached()
+        reader._prefetched, reader._slots = None, self._prefetch_slots  # noqa: SLF001
+
+        async def get(run: Fetch | list[PackedBody]) -> None:
+            members: Sequence[Fetch | PackedBody] = [run] if isinstance(run, Fetch) else run
+            found: Sequence[Data | None] = [None] * len(members)
+            with suppress(OSError):  # the read meets the error itself, if it lasts
+                if isinstance(run, Fetch):
+                    found = [await reader._fetch(run)]  # noqa: SLF001
+                else:
+                    found = await reader.read_packed(run, exactly=True)
+            for one, data in zip(members, found, strict=True):
+                prefetched.fill(spans.pop(one), data)
+
+        try:
+            await in_parallel(runs := _adjacent(spans), get, len(runs))
+        finally:
+            for span in spans.values():
+                prefetched.fill(span, None)
+
+    async def _take_prefetched(self, name: str, part: Part) -> Data | None:
+        if self._prefetched is None:
+            return None
+        place = name, part.offset, part.offset + part.length
+        if self._observer is not None and self._prefetched.find(*place):
+            self._observer(part, True)  # noqa: FBT003
+        return await self._prefetched.take(*place)
 
     async def probe(self, extent: StoredExtent) -> None:
         """Raise the error that a read of a foreign extent would meet without the caches."""
@@ -566,6 +648,8 @@ class Reader:
 
     async def _load_piece(self, name: str, fetch: Fetch) -> Data:
         """Return bytes of a foreign object, from the disk cache or else from its source."""
+        if (data := await self._take_prefetched(name, fetch.part)) is not None:
+            return data
         if self.disk is None:
             return await self._get_range(name, fetch.part)
         size, offset, length = fetch.on_disk
@@ -589,6 +673,8 @@ class Reader:
         """Return verified bytes of an object, from the disk cache or else from the store."""
         disk, (found, offset, length, _) = self.disk, part
         assert isinstance(found, StoredObject)
+        if (data := await self._take_prefetched(name, part)) is not None:
+            return data
         if disk is not None:
             data = None if name in self._packs else await disk.get(name, offset, length, check)
             if data is None and name in self._packs:
@@ -623,23 +709,28 @@ class Reader:
 
     async def _get_range(self, name: str, part: Part) -> Data:
         """Return bytes that are not verified yet."""
-        found, offset, length, _ = part
-        whole = length == found.length
+        if self._observer is not None:
+            self._observer(part, False)  # noqa: FBT003
+        hedging = self._foreign_hedging if isinstance(part.object, Piece) else self._hedging
         async with self._slots:
-            await self.budget.acquire(length)
-            try:
-                if isinstance(found, Piece):
-                    assert self._get_piece is not None
-                    data = await self._get_piece(found, offset, length)
-                elif self._get_part is not None:
-                    data = await self._get_part(name, part)
-                else:  # without a range, an object that is too long is noticed
-                    data = await self._store.get(name, offset, None if whole else length)
-            finally:
-                self.budget.release(length)
-        if len(data) != length:
-            raise ObjectCorrupt(f"get {name}: {len(data)} bytes instead of {length}")
+            data = await hedging.run(partial(self._request, name, part), part.length)
+        if len(data) != part.length:
+            raise ObjectCorrupt(f"get {name}: {len(data)} bytes instead of {part.length}")
         return data
+
+    async def _request(self, name: str, part: Part) -> Data:
+        found, offset, length, _ = part
+        await self.budget.acquire(length)
+        try:
+            if isinstance(found, Piece):
+                assert self._get_piece is not None
+                return await self._get_piece(found, offset, length)
+            if self._get_part is not None:
+                return await self._get_part(name, part)
+            # Without a range, an object that is too long is noticed.
+            return await self._store.get(name, offset, None if length == found.length else length)
+        finally:
+            self.budget.release(length)
 
 
 def _check_of(name: str, fetch: Fetch) -> Check:

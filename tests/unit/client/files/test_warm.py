@@ -67,7 +67,7 @@ async def test_a_second_epoch_needs_no_get(running: Cluster) -> None:
         async with fs.open("/d/large") as file:
             assert b"".join([piece async for piece in file.chunks()]) == FILES["large"]
     assert gets(running) == before
-    assert await epoch(running, cache_dir="") == 40 + 2
+    assert await epoch(running, cache_dir="", config=nokv.ClientConfig(cache_bytes=0)) == 40 + 2
 
 
 @with_files
