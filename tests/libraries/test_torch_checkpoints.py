@@ -1,6 +1,7 @@
 """`nokv.torch.Checkpoints`, and the writer and reader below it."""
 
 import gc
+import io
 import sys
 import threading
 from pathlib import Path
@@ -18,6 +19,7 @@ import nokv
 from nokv.errors import InvalidArgument, NotEmpty, NotFound, PermissionDenied, QuotaExceeded, Stale
 from nokv.objects.transfer.upload import UploadAttempt
 from nokv.torch import Checkpoints, StorageReader, StorageWriter
+from nokv.torch.in_place import load_in_place
 
 pytestmark = pytest.mark.cluster
 
@@ -307,3 +309,28 @@ def test_the_writer_and_reader_work_with_torchs_functions(fs, top):
     assert failure(lambda: save(3)) is NotEmpty
     dcp.load(state, storage_reader=reader)
     assert_equal(state, weights(2))
+
+
+LAYOUTS = {
+    "plain": lambda one: one,
+    "transposed": lambda one: one.t(),
+    "conjugate": lambda one: torch.view_as_complex(one.view(1024, 512, 2)).conj(),
+    "complex": lambda one: torch.view_as_complex(one.view(1024, 512, 2)),
+    "other type": lambda one: one.view(torch.int32),
+    "other shape": lambda one: one.view(512, 2048),
+    "second half": lambda one: torch.cat([-one, one])[1024:],
+    "bfloat16": lambda one: one.bfloat16(),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_only_equal_layouts_load_in_place(layout):
+    saved, file = LAYOUTS[layout](torch.rand(1024, 1024)), io.BytesIO()
+    torch.save(saved, file)
+    loaded = set()
+    for name, make in LAYOUTS.items():
+        if load_in_place(file, target := make(torch.zeros(1024, 1024))):
+            assert target.dtype == saved.dtype
+            assert torch.equal(target, saved)
+            loaded.add(name)
+    assert (layout in loaded) == (layout not in {"transposed", "conjugate", "second half"})

@@ -13,6 +13,7 @@ from torch.distributed.checkpoint.planner import LoadItemType
 
 from nokv.client.inner import AnyPath, Client, Piece, own_client, read_pieces
 from nokv.errors import NotSupported, Stale
+from nokv.torch.in_place import load_in_place
 from nokv.torch.names import METADATA, is_url, path_of
 
 
@@ -95,12 +96,16 @@ def _load(planner: dcp.LoadPlanner, items: list[dcp.ReadItem], file: BinaryIO) -
         if item.type == LoadItemType.BYTE_IO:
             planner.load_bytes(item, io.BytesIO(file.read()))
             continue
+        target = planner.resolve_tensor(item).detach()
+        if len(items) == 1 and load_in_place(file, target):
+            planner.commit_tensor(item, target)
+            continue
         if saved is None:
+            file.seek(0)
             saved = torch.load(file, map_location="cpu", weights_only=True)
         part = saved
         for axis, span in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
             part = part if span[1] == part.size(axis) else part.narrow(axis, *span)
-        target = planner.resolve_tensor(item).detach()
         assert target.shape == part.shape, f"{item.dest_index.fqn} has another shape"
         target.copy_(part)
         planner.commit_tensor(item, target)

@@ -142,19 +142,18 @@ def test_without_memory_nothing_is_prefetched(traffic):
 def test_each_read_checks_generation_and_rights(traffic):
     async def main():
         files = samples(8, "{}")
-        async with published(files) as (cluster, root):
-            async with cluster.connect(caller=Caller(7, 7)) as fs:
-                await read(fs, files, "012")
-                assert traffic.n_bytes == 8 * SIZE
-                await root.write_bytes("/set/3", b"n" * SIZE)
-                await root.chmod("/set/4", 0o600)
-                await root.rename("/set/5", "/set/6")
-                await root.patch("/set/7", 0, b"p")
-                now = {"3": b"n" * SIZE, "6": files["5"], "7": b"p" + files["7"][1:]}
-                await read(fs, now, now)
-                for name, error in (("4", PermissionDenied), ("5", NotFound)):
-                    with pytest.raises(error):
-                        await fs.read_bytes(f"/set/{name}")
+        async with published(files) as (cluster, root), cluster.connect(caller=Caller(7, 7)) as fs:
+            await read(fs, files, "012")
+            assert traffic.n_bytes == 8 * SIZE
+            await root.write_bytes("/set/3", b"n" * SIZE)
+            await root.chmod("/set/4", 0o600)
+            await root.rename("/set/5", "/set/6")
+            await root.patch("/set/7", 0, b"p")
+            now = {"3": b"n" * SIZE, "6": files["5"], "7": b"p" + files["7"][1:]}
+            await read(fs, now, now)
+            for name, error in (("4", PermissionDenied), ("5", NotFound)):
+                with pytest.raises(error):
+                    await fs.read_bytes(f"/set/{name}")
 
     asyncio.run(main())
 
