@@ -1,6 +1,8 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
     python -m bench                            all groups except checkpoints and dlio
+    python -m bench distance                   a new mount on a distant bucket, beside JuiceFS
+    python -m bench distance --work in-order --place plain --repeats 1
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
@@ -20,6 +22,7 @@ program of JuiceFS; without it, its column is left out.
 from __future__ import annotations
 
 import argparse
+import itertools
 import math
 import os
 import shutil
@@ -37,7 +40,7 @@ from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
 from bench.harness.run import Bench
-from bench.mounts import cached_reads, delegations, dlio, mount, programs, write_back
+from bench.mounts import cached_reads, delegations, distance, dlio, mount, programs, write_back
 from bench.training import checkpoints
 
 
@@ -50,6 +53,7 @@ class Group(NamedTuple):
 
 
 GROUPS: Final = {
+    "distance": Group(distance.run, 1.0, 5),
     "commands": Group(commands.run, 0.4, 7),
     "programs": Group(programs.run, 1.0),
     "warm": Group(cached_reads.run, 1.0),
@@ -124,17 +128,26 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     add("--repeats", type=int, help="turns that count")
     add("--directory", type=Path, default=Path("/var/tmp"), help="for the data")
     of_mount = [work.name for work in mount.WORK]
-    lines = {"programs": [*programs.BY_NAME], "write-back": [one.name for one in write_back.STEPS]}
-    works = list(dict.fromkeys([*of_mount, *lines["programs"], *lines["write-back"]]))
+    lines = {
+        "distance": [*distance.LOADS],
+        "programs": [*programs.BY_NAME],
+        "write-back": [one.name for one in write_back.STEPS],
+    }
+    works = list(dict.fromkeys(itertools.chain(of_mount, *lines.values())))
     add("--work", action="append", choices=works, help="only this line of a group on mounts")
-    add("--place", action="append", choices=write_back.PLACES, help="only this one, in write-back")
+    add(
+        "--place",
+        action="append",
+        choices=write_back.PLACES,
+        help="only this column of such a group",
+    )
     add(
         "--against",
         type=_checkout,
         metavar="CHECKOUT",
-        help="a column in commands, programs and dlio",
+        help="a column in distance, commands, programs and dlio",
     )
-    add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of commands and programs")
+    add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")

@@ -14,6 +14,7 @@ from bench.harness.builds import NOKV, Build
 from bench.harness.comparison import Line
 from bench.harness.report import number, print_table
 from bench.mounts.cached_reads import LOCAL
+from bench.mounts.distance import NEEDED, NO_TAIL
 from bench.peers.juicefs import JUICEFS
 from bench.training.checkpoints import CONNECTOR
 
@@ -30,6 +31,31 @@ class Goal(NamedTuple):
 
 
 GOALS: Final = (
+    Goal(
+        "distant, samples in order / shuffled / import numpy, time",
+        *(JUICEFS, "distance", {"in-order": 0.25, "shuffled": 0.5, "import": 0.4}),
+    ),
+    Goal(
+        "distant, mapped windows, time / bytes",
+        *(JUICEFS, "distance", {"windows": 1.15, "windows-bytes": 1}),
+    ),
+    Goal(
+        "distant, stream / safetensors / shards, time",
+        *(JUICEFS, "distance", {"stream": 0.76, "safetensors": 0.74, "shards": 0.99}),
+    ),
+    Goal("distant, checkpoint / cp -r, time", JUICEFS, "distance", {"checkpoint": 0.9, "cp": 1}),
+    Goal(
+        "distant, parquet / log lines / sqlite, time",
+        *(JUICEFS, "distance", {"parquet": 0.34, "log": 0.28, "sqlite": 0.68}),
+    ),
+    Goal(
+        "distant, stream with a slow tail, time / requests",
+        *(NO_TAIL, "distance", {"slow-tail": 1 / 0.8, "slow-tail-requests": 1.05}),
+    ),
+    Goal(
+        "distant, random files / epoch of ten times the memory, bytes",
+        *(NEEDED, "distance", {"random-bytes": 1.5, "large-epoch-bytes": 1.5}),
+    ),
     Goal("serial stat, p50", ETCD, "commands", {"serial-stat": 0.55}),
     Goal("serial create, p50", ETCD, "commands", {"serial-create": 1.0}),
     Goal("64 outstanding write_bytes of an empty new file, rate", ETCD, "commands", {"write": 2}),

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from nokv.testing.programs import run_go
 
-DELAYS = "30 ms a request, 300 ms for every hundredth, 80 MB/s each"
+TAIL_MS = 300
+DELAYS = f"30 ms a request, {TAIL_MS} ms for every hundredth, 80 MB/s each"
 
 
 class Distant:
@@ -27,6 +28,13 @@ class Distant:
 
     def counts(self) -> dict[str, int]:
         """Return the requests `gets` and `puts`, and the bytes `down` and `up`, since its start."""
+        return self._ask("")
+
+    def set_tail(self, tail_ms: int) -> None:
+        """Let every hundredth request wait so long; 0: no longer than the others."""
+        self._ask(f"?tail={tail_ms}ms")
+
+    def _ask(self, query: str) -> dict[str, int]:
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"{self.endpoint}/_far") as answer:
+        with direct.open(f"{self.endpoint}/_far{query}") as answer:
             return dict(json.load(answer))

@@ -4,7 +4,8 @@
 //
 // It prints its address. Each request waits 30 ms, every hundredth 300 ms,
 // and a body moves at 80 MB/s.
-// GET /_far returns the counts since its start. The program ends after three hours.
+// GET /_far returns the counts since its start, and /_far?tail=1s replaces the 300 ms.
+// The program ends after three hours.
 package main
 
 import (
@@ -23,7 +24,7 @@ import (
 
 const delay, bytesPerSecond = 30 * time.Millisecond, 80e6
 
-var requests, gets, puts, down, up atomic.Int64
+var requests, gets, puts, down, up, tail atomic.Int64
 
 type paced struct {
 	io.ReadCloser
@@ -55,6 +56,9 @@ func main() {
 		r.Body = &paced{r.Body, time.Now(), 0, &down}
 		return nil
 	}
+	// A client that gives up a request is no error.
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
+	tail.Store(int64(10 * delay))
 	time.AfterFunc(3*time.Hour, func() { os.Exit(0) })
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -63,6 +67,9 @@ func main() {
 	fmt.Println(listener.Addr())
 	log.Fatal(http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/_far" {
+			if wait, err := time.ParseDuration(r.FormValue("tail")); err == nil {
+				tail.Store(int64(wait))
+			}
 			fmt.Fprintf(w, `{"gets":%d,"puts":%d,"down":%d,"up":%d}`, gets.Load(), puts.Load(), down.Load(), up.Load())
 			return
 		}
@@ -73,7 +80,7 @@ func main() {
 			puts.Add(1)
 		}
 		if requests.Add(1)%100 == 0 {
-			time.Sleep(9 * delay)
+			time.Sleep(time.Duration(tail.Load()) - delay)
 		}
 		time.Sleep(delay)
 		r.Body = &paced{r.Body, time.Now(), 0, &up}

@@ -38,11 +38,15 @@ class Bench:
     builds: Sequence[Build]
     """This checkout, and then that of `--against`."""
     works: Sequence[str]
-    """The chosen lines of `mount`, `programs` and `write-back`; empty: all."""
+    """The chosen lines of a group on mounts; empty: all."""
     places: Sequence[str]
-    """The chosen columns of `write-back`; empty: all."""
+    """The chosen columns of a group on mounts; empty: all."""
     charts: Path | None
     """The directory for charts; None: draw none."""
+
+    def wants(self, place: str) -> bool:
+        """Return whether a column is chosen."""
+        return not self.places or place in self.places
 
     def scaled(self, size: int) -> int:
         """Return a size that is given for `--seconds 1`, for this run."""

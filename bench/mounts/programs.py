@@ -95,12 +95,9 @@ def places(bench: Bench, stack: ExitStack, *options: str) -> Places | None:
         top = path / f"mount-{number}"
         own = () if number else options
         tops[build.name] = stack.enter_context(build.mounted(cluster.addresses, top, *own))
-    if program := os.environ.get("JUICEFS"):
-        bench.facts["juicefs"] = juicefs.version(program)
+    if program := juicefs.find(bench.facts):
         mount = juicefs.mounted(program, path / "juicefs", server)
         tops[juicefs.JUICEFS] = stack.enter_context(mount)
-    else:
-        print("JuiceFS: NOT MEASURED: set JUICEFS to its program")
     tops[bench.facts["filesystem"]] = bench.scratch(stack)
     return Places(tops, [server.directory, path / "juicefs" / "cache"], path / "nokv-0")
 

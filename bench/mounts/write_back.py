@@ -79,12 +79,9 @@ def _places(bench: Bench, stack: ExitStack, path: Path) -> dict[str, Path]:
             build.nokv("workspace", "create", f"/{place}", "--cluster", addresses)
             mount = build.mounted(addresses, path / place, f"--subdir=/{place}", *options)
             tops[column] = stack.enter_context(mount)
-    if "juicefs" in chosen and (program := os.environ.get("JUICEFS")):
-        bench.facts["juicefs"] = juicefs.version(program)
+    if "juicefs" in chosen and (program := juicefs.find(bench.facts)):
         mount = juicefs.mounted(program, path / "juicefs", server, "--writeback")
         tops[JUICEFS] = stack.enter_context(mount)
-    elif "juicefs" in chosen:
-        print("JuiceFS: NOT MEASURED: set JUICEFS to its program")
     if "local" in chosen:
         tops[bench.facts["filesystem"]] = bench.scratch(stack)
     return tops

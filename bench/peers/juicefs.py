@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from nokv.local.ports import free_ports
 from nokv.testing.programs import program
@@ -23,36 +23,58 @@ TIMEOUT_S: Final = 60.0
 UPLOADS_S: Final = 600.0
 
 
-def version(juicefs: str) -> str:
-    """Return the version of the program."""
-    return subprocess.check_output([juicefs, "--version"], text=True).split()[2]
+def find(facts: dict[str, Any]) -> str | None:
+    """Return the program and add its version to the facts, or report that it is missing."""
+    if not (juicefs := os.environ.get("JUICEFS")):
+        print("JuiceFS: NOT MEASURED: set JUICEFS to its program")
+        return None
+    facts["juicefs"] = subprocess.check_output([juicefs, "--version"], text=True).split()[2]
+    return juicefs
+
+
+@contextmanager
+def redis(directory: Path) -> Iterator[str]:
+    """Run Redis in a new directory during a block, and yield its URL."""
+    directory.mkdir()
+    log, (port,) = directory / "redis.log", free_ports(1)
+    command = [str(program("redis")), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    command += ["--dir", str(directory), "--appendonly", "yes", "--appendfsync", "always"]
+    with _running(command, log, lambda: "Ready to accept connections" in log.read_text()):
+        yield f"redis://127.0.0.1:{port}/0"
+
+
+class Volume:
+    """A new volume with its metadata at a URL. It reaches the server at `endpoint`, if given."""
+
+    def __init__(self, juicefs: str, metadata: str, server: S3Server, endpoint: str = "") -> None:
+        self._command, self._metadata = [juicefs, "--no-agent"], metadata
+        bucket = ["--storage", "minio", "--bucket", f"{endpoint or server.endpoint}/juicefs"]
+        keys = {"ACCESS_KEY": server.access_key, "SECRET_KEY": server.secret_key}
+        subprocess.run(
+            [*self._command, "--quiet", "format", *bucket, metadata, metadata.partition(":")[0]],
+            env=os.environ | server.environment | keys,
+            check=True,
+        )
+
+    @contextmanager
+    def mounted(self, directory: Path, *options: str) -> Iterator[Path]:
+        """Mount it during a block. Mount point, cache and log are in `directory`."""
+        top, log, (port,) = directory / "mount", directory / "mount.log", free_ports(1)
+        mount = [*self._command, "mount", "--no-usage-report", "--no-syslog"]
+        mount += ["--metrics", f"127.0.0.1:{port}", "--cache-dir", str(directory / "cache")]
+        mount += ["--log", str(log), *options, self._metadata, str(top)]
+        with _running(mount, log, top.is_mount):
+            try:
+                yield top
+            finally:
+                subprocess.run([*self._command, "--quiet", "umount", top], check=True)
 
 
 @contextmanager
 def mounted(juicefs: str, directory: Path, server: S3Server, *options: str) -> Iterator[Path]:
-    """Mount a new volume during a block. Metadata, cache and logs are in the new `directory`."""
-    directory.mkdir()
-    top, log = directory / "mount", directory / "redis.log"
-    port, metrics_port = free_ports(2)
-    redis = [str(program("redis")), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    redis += ["--dir", str(directory), "--appendonly", "yes", "--appendfsync", "always"]
-    with _running(redis, log, lambda: "Ready to accept connections" in log.read_text()):
-        command, metadata = [juicefs, "--no-agent"], f"redis://127.0.0.1:{port}/0"
-        bucket = ["--storage", "minio", "--bucket", f"{server.endpoint}/juicefs"]
-        keys = {"ACCESS_KEY": server.access_key, "SECRET_KEY": server.secret_key}
-        subprocess.run(
-            [*command, "--quiet", "format", *bucket, metadata, "bench"],
-            env=os.environ | server.environment | keys,
-            check=True,
-        )
-        mount = [*command, "mount", "--no-usage-report", "--no-syslog"]
-        mount += ["--metrics", f"127.0.0.1:{metrics_port}", "--cache-dir", str(directory / "cache")]
-        mount += ["--log", str(directory / "mount.log"), *options, metadata, str(top)]
-        with _running(mount, directory / "mount.log", top.is_mount):
-            try:
-                yield top
-            finally:
-                subprocess.run([*command, "--quiet", "umount", top], check=True)
+    """Mount a new volume during a block. Redis, cache and logs are in the new `directory`."""
+    with redis(directory) as url, Volume(juicefs, url, server).mounted(directory, *options) as top:
+        yield top
 
 
 def wait_for_uploads(directory: Path) -> None:
