@@ -21,6 +21,7 @@ from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.sources import AddSource, Import, RemoveSource
+from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
@@ -74,6 +75,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     Import: importing.import_files,
     AddSource: importing.add_source,
     SetKmsKey: sessions_maintenance.set_kms_key,
+    SetStreaming: sessions_maintenance.set_streaming,
     RemoveSource: importing.remove_source,
     SetQuota: quotas.set_quota,
     Copy: copying.copy,

@@ -14,6 +14,7 @@ from nokv.types import reads as r
 from nokv.types import tokens as t
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import RENEWAL_FORMAT
+from nokv.types.streams import SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
 
 NAMES = ("a", "b", "c.d")
@@ -83,6 +84,8 @@ class OperatorMachine(NamespaceMachine):
         self.flush(draw)
         if draw.chance(2):
             self._operate(draw, c.AdoptVolume())
+            if self.world.model.state.format >= SetStreaming.SINCE:
+                self.world.apply([internal(SetStreaming(is_on=True))])
             return
         self.world.restore(draw.one(CLUSTERS))
         ready = internal(c.RestoreVolume(self.world.index + 100))

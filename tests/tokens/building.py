@@ -34,6 +34,7 @@ from nokv.types.sources import (
     RemoveSource,
     Source,
 )
+from nokv.types.streams import SetStreaming
 from nokv.types.values import At, Lease, Marks, Scope, ScopeKind, Volume
 from nokv.types.write_back import GetWriteBack
 
@@ -651,6 +652,7 @@ REFUSED: dict[type, Builder] = {
     ),
     AddSource: lambda _: AddSource(_SOURCE),
     SetKmsKey: lambda _: SetKmsKey("key"),
+    SetStreaming: lambda _: SetStreaming(is_on=False),
     RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
     r.GetDrops: lambda _: r.GetDrops(0, 100, 0),
     r.ListSessions: lambda _: r.ListSessions(0, 100),

@@ -19,6 +19,7 @@ from nokv.types.limits import LEASES_MAX, RANGES_PAGE_MAX, RESULT_WINDOW, UPLOAD
 from nokv.types.reads import SessionReply
 from nokv.types.results import Result
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
+from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken
 from nokv.types.values import Lease, Marks
 
@@ -33,6 +34,7 @@ _SESSIONLESS: tuple[type, ...] = (
     ContinueToken,
     EndBackup,
     SetKmsKey,
+    SetStreaming,
     *INTERNAL_OPS,
 )
 

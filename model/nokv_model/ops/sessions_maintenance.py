@@ -19,6 +19,7 @@ from nokv.types.events import EventKind
 from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
 from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, SessionOpened
 from nokv.types.shards import SHARD_BITS
+from nokv.types.streams import SetStreaming
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, FileType
 from nokv_model.core.sessions import Session, apply_progress
 from nokv_model.core.state import View
@@ -136,6 +137,14 @@ def unpin_view(step: Step, op: c.UnpinView) -> Done:
 
 
 # ---------------------------------------------------------------- the node's own commands
+
+
+def set_streaming(step: Step, _op: SetStreaming) -> Done:
+    """Switch continuous backup, on which no other command or read depends."""
+    if step.forest.shard:
+        message = "not shard 0"
+        raise InvalidArgument(message)
+    return Done()
 
 
 def set_kms_key(step: Step, op: SetKmsKey) -> Done:

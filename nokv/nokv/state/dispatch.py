@@ -47,6 +47,7 @@ from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
 from nokv.types.results import ResultValue
 from nokv.types.shards import Displace, JoinShard, LeaveShard, MakeTree
+from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken
 from nokv.types.views import CloneFirst
 
@@ -63,6 +64,7 @@ SESSIONLESS: tuple[type, ...] = (
     Delegate,
     ContinueToken,
     SetKmsKey,
+    SetStreaming,
     *INTERNAL_OPS,
 )
 """Operations that may run without a session."""

@@ -33,6 +33,7 @@ from nokv.types.shards import (
     RemoveShard,
 )
 from nokv.types.sources import AddSource, Import, RemoveSource
+from nokv.types.streams import SetStreaming
 from nokv.types.tokens import (
     ContinueToken,
     CreateToken,
@@ -783,6 +784,7 @@ Op = (
     | AddSource
     | RemoveSource
     | SetKmsKey
+    | SetStreaming
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -825,6 +827,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     AddSource,
     RemoveSource,
     SetKmsKey,
+    SetStreaming,
 )
 """Accepted only from clients that have the admin secret."""
 
@@ -859,6 +862,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     EndRecalls,
     ReturnWrites,
     RevokeToken,
+    SetStreaming,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""
 

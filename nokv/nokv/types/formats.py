@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 20
+STATE_FORMAT: Final = 21
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -78,6 +78,9 @@ TOKEN_CLIENTS_FORMAT: Final = 20
 
 RENAMED_TWINS_FORMAT: Final = 20
 """From this format on, an update also reaches other users' files that the clone has renamed."""
+
+STREAM_FORMAT: Final = 21
+"""From this format on, the log can be backed up continuously, and the collector waits for that."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

@@ -15,6 +15,7 @@ from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
 from nokv.types.sources import ForeignObject
+from nokv.types.streams import LogEntry, Switch
 from nokv.types.tokens import Ticket
 from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
@@ -288,6 +289,37 @@ class GetForeign(Strict, frozen=True, tag=25):
     is_proxied: bool = False
 
 
+class GetStream(Strict, frozen=True, tag=26):
+    """Return the progress of continuous backup, from state format 21 on. Reply: StreamStatus."""
+
+    flush: bool = False
+    """Let the worker ship all acknowledged commands now. The reply does not wait for that."""
+    is_local: bool = False
+    """Answer from this node's state at once. Otherwise only a confirmed leader answers."""
+
+
+class ReportStream(Strict, frozen=True, tag=27):
+    """A worker's report to its own node. Reply: StreamStatus, when there is work or in a second."""
+
+    switch: Switch = Switch()
+    shipped_index: int = 0
+    problem: str = ""
+    copies: tuple[str, ...] = ()
+
+
+class ReadLog(Strict, frozen=True, tag=28):
+    """Return some applied entries, to the node's own worker. Reply: LogPage."""
+
+    first_index: int
+
+
+class OpenImage(Strict, frozen=True, tag=29):
+    """Open an image of the present state for the node's own worker. Reply: ImageOpened.
+
+    It pins nothing. `ReadBackup` and `CloseBackup` know it as backup 0.
+    """
+
+
 RequestBody = (
     Hello
     | Propose
@@ -314,6 +346,10 @@ RequestBody = (
     | GetObject
     | PutObject
     | GetForeign
+    | GetStream
+    | ReportStream
+    | ReadLog
+    | OpenImage
 )
 
 
@@ -615,6 +651,51 @@ class StoreReply(Lenient, frozen=True, tag=22):
     signs_puts: bool = False
 
 
+class StreamStatus(Lenient, frozen=True, tag=26):
+    """The continuous backup of one shard, as one node knows it."""
+
+    switch: Switch
+    """In further shards, as the worker has reported it."""
+    is_shipping: bool
+    """Whether this is the node's task: it leads, or led when it began to stop."""
+    applied_index: int
+    shipped_index: int
+    """A restore would reach this entry; 0 if that is unknown, or there is no image yet."""
+    due_index: int
+    """The worker should ship now, if the bucket lacks this entry."""
+    lag_ms: int
+    """How long the oldest change has waited that the bucket lacks; 0 without one."""
+    problem: str
+    """Why shipping fails, or empty."""
+    copies: tuple[str, ...]
+    """Clusters that were restored from the stream. Nothing is collected while they exist."""
+    format: int
+    apply_ns: int
+    """The time that this process has spent on applying entries."""
+
+
+class LogPage(Lenient, frozen=True, tag=28):
+    """Consecutive entries; empty if the first one is not applied yet, or has left the log."""
+
+    entries: tuple[LogEntry, ...]
+    fingerprint: bytes
+    """Running hash of all results after the last one; empty if the node has forgotten it."""
+    changed: int
+    """The version of the node's newest event."""
+
+
+class ImageOpened(Lenient, frozen=True, tag=29):
+    """The state in an image."""
+
+    index: int
+    wall_ns: int
+    format: int
+    changed: int
+    """The version of its newest event."""
+    restored: int
+    """The version at which this cluster was restored, or 0."""
+
+
 ResponseBody = (
     HelloReply
     | ResultsReply
@@ -633,6 +714,9 @@ ResponseBody = (
     | RecallsReply
     | StoreReply
     | ObjectReply
+    | StreamStatus
+    | LogPage
+    | ImageOpened
     | ErrorReply
 )
 

@@ -28,6 +28,7 @@ from nokv.types import (
     results,
     shards,
     sources,
+    streams,
     tokens,
     trash,
     values,
@@ -39,7 +40,7 @@ from nokv.wire import rpc
 
 MODULES = (
     *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
-    *(merges, logs, tokens, sources, encryption, commands, results, reads, rpc),
+    *(merges, logs, tokens, sources, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
 

@@ -42,6 +42,7 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.OpenWatch: Sender.TOKEN,
     rpc.GrantWatch: Sender.TOKEN,
     rpc.CloseWatch: Sender.TOKEN,
+    rpc.GetStream: Sender.TOKEN,
     rpc.OpenStore: Sender.TOKEN,  # only the signer answers these four, and only for tokens
     rpc.GetObject: Sender.TOKEN,
     rpc.GetForeign: Sender.TOKEN,
@@ -57,6 +58,9 @@ SENDERS: Final[Mapping[type, Sender]] = {
     rpc.RunGc: Sender.OPERATOR,
     rpc.ReportGc: Sender.WORKER,
     rpc.ReportStore: Sender.WORKER,
+    rpc.ReportStream: Sender.WORKER,
+    rpc.ReadLog: Sender.WORKER,
+    rpc.OpenImage: Sender.WORKER,
 }
 """The least sender of each request. Nobody may send one that is missing here."""
 

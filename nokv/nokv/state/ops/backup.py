@@ -45,6 +45,7 @@ from nokv.types.commands import (
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.results import Done
 from nokv.types.shards import shard_of
+from nokv.types.streams import SetStreaming, Switch
 
 BACKUPS_MAX = 1024
 """Limit of backups in a volume. Each one pins every view."""
@@ -239,6 +240,27 @@ def _save(txn: Txn, number: int, record: Backup) -> None:
     txn.set_row(Family.META, keys.backup(number), txn.encode(record))
 
 
+# ---------------------------------------------------------------- continuous backup
+
+
+def switch_of(source: Rows) -> Switch:
+    """Return the switch of continuous backup, which only shard 0 has."""
+    row = source.get(Family.META, keys.STREAMING)
+    return Switch() if row is None else msgspec.msgpack.decode(row, type=Switch)
+
+
+def set_streaming(ctx: Context, op: SetStreaming) -> Done:
+    """Set the switch. Its number is a time, so that a state that was set back does not reuse it."""
+    if ctx.counters.shard:
+        message = f"shard 0 keeps the switch of continuous backup, not shard {ctx.counters.shard}"
+        raise InvalidArgument(message)
+    before = switch_of(ctx.txn).number
+    if not (op.if_unset and before):
+        switch = Switch(max(before + 1, ctx.wall_ns), op.is_on)
+        ctx.txn.set_row(Family.META, keys.STREAMING, ctx.txn.encode(switch))
+    return Done()
+
+
 # ---------------------------------------------------------------- restored states
 
 
@@ -290,4 +312,5 @@ HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     EndBackup: end_backup,
     AdoptVolume: adopt_volume,
     RestoreVolume: restore_volume,
+    SetStreaming: set_streaming,
 }

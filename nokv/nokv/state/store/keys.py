@@ -64,6 +64,7 @@ NAMED_PREFIX = b"named/"
 SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
 KMS_KEY = b"kms-key"
+STREAMING = b"streaming"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
