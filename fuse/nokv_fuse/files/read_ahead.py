@@ -17,6 +17,12 @@ from nokv_fuse.cluster import ignore_error
 from nokv_fuse.files.memory import Block, Memory
 from nokv_fuse.values import READ_AHEAD_BYTES
 
+WHOLE_BYTES: Final = 2 * SUM_BYTES
+"""A file up to this size is fetched to its end, because a second request would take longer."""
+
+LIBRARY_BYTES: Final = 8 * BLOCK_BYTES
+"""So is a program or shared library up to this size: its page faults would wait one by one."""
+
 RUNS: Final = 64
 """How many runs a file remembers."""
 
@@ -91,7 +97,11 @@ class BodyReader(Generic[B]):
         before = self._blocks.get((offset - 1) // SUM_BYTES)
         if run >= READ_AHEAD_BYTES or (run and not (before and before.readers)):
             self._go_ahead(offset, end + 2 * self._runs[end])
+        self._begin_all(offset, self.body.size if self.body.size <= WHOLE_BYTES else end)
         part = await self._part(offset, end)
+        is_library = not offset and part[:4] == b"\x7fELF" and self.body.size <= LIBRARY_BYTES
+        if is_library and not self._closed:
+            self._begin_all(end, self._memory.run_bytes)
         if offset + len(part) == end:
             return part
         out = bytearray(part)
@@ -127,6 +137,10 @@ class BodyReader(Generic[B]):
         end = min(end, offset + self._memory.run_bytes)
         if end - offset > BLOCK_BYTES:
             end -= end % BLOCK_BYTES  # whole objects are cheaper than parts
+        self._begin_all(offset, end)
+
+    def _begin_all(self, offset: int, end: int) -> None:
+        """Begin to fetch all missing parts of [offset, end) at once, if they fit."""
         while offset < min(end, self.body.size):
             if offset // SUM_BYTES in self._given:
                 offset += SUM_BYTES - offset % SUM_BYTES

@@ -19,8 +19,8 @@ RECENT: Final = 32
 RUN: Final = 3
 """So many adjacent files begin a walk."""
 
-PACK_MISSES, PACK_READS = 4, 6
-"""A pack is fetched whole if so many of so many last reads missed it."""
+PACK_MISSES, PACK_HISTORY = 4, 6
+"""A pack is fetched if it had four of the last six misses in packs."""
 
 SWEEP_SHARE: Final = 16
 """A directory is fetched after one miss for so many of its entries."""
@@ -159,7 +159,7 @@ class ReadPatterns:
         """Least recently read first."""
         self._names = 0
         self._recent: deque[Hashable] = deque(maxlen=RECENT)
-        self._packs: deque[Hashable] = deque(maxlen=PACK_READS)
+        self._packs: deque[tuple[Hashable, int]] = deque(maxlen=PACK_HISTORY)
 
     def note(self, key: Hashable, name: bytes, size: int, *, is_hit: bool) -> Directory | None:
         """Note a read in a directory, and return that; None if it continues an earlier read."""
@@ -183,10 +183,13 @@ class ReadPatterns:
         """Return whether enough recent reads were in a directory to be worth a listing."""
         return self._recent.count(key) >= RUN
 
-    def keeps_missing(self, pack: Hashable) -> bool:
-        """Note a miss in a pack, or with None another read. Return whether to fetch the pack."""
-        self._packs.append(pack)
-        return pack is not None and self._packs.count(pack) >= PACK_MISSES
+    def note_pack(self, pack: Hashable, offset: int) -> int | None:
+        """Note a miss in a pack. Return from where to fetch it to its end; None: not yet."""
+        self._packs.append((pack, offset))
+        offsets = [at for one, at in self._packs if one == pack]
+        if len(offsets) < PACK_MISSES:
+            return None
+        return offset if offsets == sorted(offsets) else 0
 
     def _forget(self, key: Hashable) -> None:
         self._names -= len(self._directories.pop(key).read)

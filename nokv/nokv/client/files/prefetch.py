@@ -70,18 +70,21 @@ class _Neighbours:
         if (directory := patterns.note(key, self._name, self._size, is_hit=is_hit)) is None:
             return
         walk = directory.advance(self._name)
-        is_miss = not is_hit and walk is None
-        is_packed = self._size <= SUM_BYTES and self._size < part.object.length
-        if patterns.keeps_missing(part.object if is_miss and is_packed else None):
-            whole = Fetch(part.object, 0, sums_count(part.object.length), part.tickets)
-            self._start(self._reader.prefetch([whole], Guess.PACK))
-        if is_miss:
+        if not is_hit and walk is None:
+            if self._size <= SUM_BYTES and self._size < part.object.length:
+                self._on_packed_miss(part)
             directory.misses += 1
             if patterns.is_busy(key) and (run := directory.run_to_check(self._name)):
                 self._start(self._search(directory, run))
             else:
                 walk = directory.begin_sweep(self._prefetched.credit_bytes(Guess.SWEEP))
         self._resume(directory, walk)
+
+    def _on_packed_miss(self, part: Part) -> None:
+        pack = part.object
+        if (start := self._core.read_patterns.note_pack(pack, part.offset)) is not None:
+            rest = Fetch(pack, start // SUM_BYTES, sums_count(pack.length), part.tickets)
+            self._start(self._reader.prefetch([rest], Guess.PACK))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)

@@ -11,7 +11,6 @@ from enum import Enum
 from typing import Final, Protocol
 
 from nokv.objects.interface import Data
-from nokv.types.limits import SUM_BYTES
 
 PATIENCE_S: Final = 2.0
 """How long a read waits for a prefetch before it asks the store itself."""
@@ -116,8 +115,7 @@ class Prefetched:
         if not span.data.done() or (data := span.data.result()) is None:
             self._drop(span)
             return None
-        # A pack pays long before all of it is read, because each file saves a request.
-        self._repay(span.guess, max(end - start, SUM_BYTES if span.guess is Guess.PACK else 0))
+        self._repay(span.guess, end - start)
         span.unread_bytes -= end - start
         if span.unread_bytes <= 0:
             self._drop(span)

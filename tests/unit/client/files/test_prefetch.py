@@ -126,7 +126,7 @@ def clips(names, rng):
     ids=["few", "large epoch", "stride", "clips"],
 )
 def test_little_is_wasted(traffic, monkeypatch, directories, choose, memory):
-    monkeypatch.setattr(small_file_packs, "PACK_FILES_MAX", 25)
+    monkeypatch.setattr(small_file_packs, "PACK_FILES_MAX", 20)
     files = {f"{n * directories // 2000:03}/{n:04}": b"%05d" % n * 1000 for n in range(2000)}
     names = choose(sorted(files), random.Random(1))
     run(files, names, cache_bytes=int(memory * 2000 * SIZE))

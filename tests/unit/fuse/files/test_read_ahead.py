@@ -177,3 +177,28 @@ def test_many_files_share_the_memory(memory_bytes: int) -> None:
         await close(fs, handle)
 
     run(test, memory_bytes)
+
+
+def test_the_requests_of_one_page_fault_run_together_and_begin_no_run() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, bytes(4 * MIB))
+        lengths, gates = record(cluster), [cluster.store.hold("get", n) for n in (1, 2)]
+        reads = asyncio.gather(*(fs.read(handle, n * SUM_BYTES + 4096, SUM_BYTES) for n in (1, 2)))
+        await gates[1].reached.wait()
+        for gate in gates:
+            gate.release()
+        await reads
+        assert (sum(lengths), fs.memory.ahead_bytes) == (3 * SUM_BYTES, 0)
+        await close(fs, handle)
+
+    run(test)
+
+
+def test_a_shared_library_is_fetched_after_its_header() -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, b"\x7fELF".ljust(MIB))
+        await fs.read(handle, 0, 4096)
+        assert fs.memory.ahead_bytes == MIB - SUM_BYTES
+        await close(fs, handle)
+
+    run(test)
