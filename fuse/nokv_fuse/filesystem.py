@@ -245,8 +245,8 @@ class Filesystem(Protocol):
         """Try `read`."""
         return None
 
-    def write_at_once(self, handle: int, offset: int, data: bytes, *, clear_set_id: bool) -> bool:
-        """Try `write` at a position."""
+    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
+        """Try `write` at a position. The bytes are valid only during the call."""
         return False
 
     def lseek_at_once(self, handle: int, offset: int, whence: int) -> int | None:

@@ -239,7 +239,7 @@ async def _write(fs: Filesystem, _: Who, __: int, args: protocol.Write) -> bytes
     append = bool(args.flags & os.O_APPEND)
     clear = bool(args.write_flags & protocol.WRITE_KILL_SUIDGID)
     written = await fs.write(
-        args.handle, args.offset, args.data[: args.size], append=append, clear_set_id=clear
+        args.handle, args.offset, bytes(args.data[: args.size]), append=append, clear_set_id=clear
     )
     if append and args.flags & os.O_DSYNC:  # the kernel syncs only what passes through its pages
         await asyncio.sleep(0)  # see EAGER

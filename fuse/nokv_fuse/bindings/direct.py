@@ -162,6 +162,8 @@ class Binding:
         may_be_known = header.opcode in AT_ONCE and fs is self._fs
         if may_be_known and self._at_once(who, header, arguments):
             return
+        if type(arguments) is protocol.Write:  # the next message overwrites its bytes
+            arguments = msgspec.structs.replace(arguments, data=bytes(arguments.data))
         self.metrics.begin(header)
         work = self._work(fs, who, header, arguments)
         if header.opcode in self._eager and fs is self._fs:

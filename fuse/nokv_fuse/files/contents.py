@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.objects.interface import Data
 from nokv.types.commands import TIME_NOW
 from nokv.types.limits import CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX
 from nokv.types.values import Attr
@@ -67,6 +68,8 @@ class Unpublished:
         """Fields of `Attr`."""
         self.clears_set_id = False
         self.changed_ns = 0
+        self.is_closed = False
+        """Whether the upload of its bytes has begun before its publish."""
 
     @property
     def has_body(self) -> bool:
@@ -77,9 +80,8 @@ class Unpublished:
     @property
     def is_full(self) -> bool:
         """Whether the next write has to wait for a publish."""
-        return len(self.ranges) >= RANGES_MAX or self.ranges.memory_bytes >= (
-            APPENDED_MAX if self.append else CHUNK_BYTES
-        )
+        most = APPENDED_MAX if self.append else CHUNK_BYTES
+        return self.is_closed or len(self.ranges) >= RANGES_MAX or self.ranges.memory_bytes >= most
 
     def size_after(self, size: int) -> int:
         """Return the file's size after these changes to a file of `size` bytes."""
@@ -189,7 +191,7 @@ class Contents:
             return True
         return not dirty.is_full and (dirty.append == append or not dirty.has_body)
 
-    def write(self, offset: int, data: bytes, now_ns: int) -> None:
+    def write(self, offset: int, data: Data, now_ns: int) -> None:
         """Write bytes at a position."""
         dirty = self._change(now_ns)
         dirty.append = False
@@ -197,7 +199,7 @@ class Contents:
         dirty.end = max(dirty.end, offset + len(data))
         dirty.attributes["mtime_ns"] = now_ns
 
-    def append(self, data: bytes, now_ns: int) -> None:
+    def append(self, data: Data, now_ns: int) -> None:
         """Write bytes at the end."""
         if self.unnamed:
             self.write(self.size, data, now_ns)
@@ -371,7 +373,7 @@ class Contents:
             self.truncate(min(one.cut, size), 0)
         assert isinstance(one.ranges, MemoryRanges)
         for offset, data in one.ranges:
-            self.write(offset + size if one.append else offset, bytes(data), 0)
+            self.write(offset + size if one.append else offset, data, 0)
         if one.end > self.size:
             self.truncate(one.end, 0)
 

@@ -21,7 +21,9 @@ from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import Contents, size_after
+from nokv_fuse.files.early_uploads import EarlyUploads
 from nokv_fuse.files.handles import Handle, Locks
+from nokv_fuse.files.inline_files import InlineFiles
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.publishing import publish, publish_name
 from nokv_fuse.files.ranges import DiskRanges
@@ -34,7 +36,7 @@ PUBLISH_S: Final = 5.0
 """Changes are published at the latest after this time."""
 
 EARLY_BYTES: Final = 4 * BLOCK_BYTES
-"""Above this many bytes, whole blocks are published while the program continues. So fsync(2)
+"""Above this many bytes, changes are published while the program continues. So fsync(2)
 waits for less. If the store is slow, more of them collect meanwhile."""
 
 APPEND_S: Final = 1.0
@@ -83,6 +85,7 @@ class Shared:
         """Files with changes that no publish has begun to send, oldest change first."""
         self.tasks: Final[set[asyncio.Task[OSError | None]]] = set()
         """Publishes that no program waits for."""
+        self.inline: Final = InlineFiles(requests)
         self.losses = 0
         """How often changes of a file were lost."""
         self.lost_sessions: Final[WeakSet[Session]] = WeakSet()
@@ -102,6 +105,7 @@ class Shared:
         await asyncio.gather(*(file.publish() for file in list(self.dirty)))
         if self.tasks:
             await asyncio.wait(set(self.tasks))
+        await self.inline.finish()
 
 
 class File:
@@ -158,6 +162,8 @@ class File:
         self._is_due = False
         """Whether a background publish is scheduled and has not started."""
         self._publishing = asyncio.Lock()
+        self._early: EarlyUploads | None = None
+        """The uploads of the changes that wait for their publish."""
         if body is not None:
             self.count_holes(body)
         self.contents.ctimes = node.ctimes
@@ -219,6 +225,7 @@ class File:
 
     def close(self) -> None:
         """Release everything."""
+        self._end_early()
         if self._timer is not None:
             self._timer.cancel()
         if self._mapping is not None:
@@ -538,7 +545,7 @@ class File:
         """Return whether so many bytes can be written at a position without waiting."""
         return self.contents.accepts(append=False) and self._shared.memory.can_write(n_bytes)
 
-    def keep(self, offset: int, data: bytes, *, append: bool, clear_set_id: bool) -> None:
+    def keep(self, offset: int, data: Data, *, append: bool, clear_set_id: bool) -> None:
         """Keep written bytes for the next publish. The caller has found room for them."""
         now_ns = self._before_change()
         if append and self.is_journaled:  # nobody else appends
@@ -591,6 +598,7 @@ class File:
             else:
                 full = next(iter(shared.dirty), None)
             if full is not None:
+                full.store_early()
                 full.start_publish()
             await shared.memory.progress()
 
@@ -607,7 +615,7 @@ class File:
         if self.contents.unnamed or dirty is None:
             return
         self._shared.dirty.setdefault(self)
-        is_large = dirty.ranges.memory_bytes >= EARLY_BYTES and dirty.end % BLOCK_BYTES == 0
+        is_large = dirty.ranges.memory_bytes >= EARLY_BYTES
         if dirty.is_full or (is_large and not dirty.append and self.contents.sending is None):
             self.start_publish()
         elif self._timer is None:
@@ -618,11 +626,30 @@ class File:
             self._timer = loop.call_later(delay_s, self.start_publish)
 
     def _count(self) -> None:
+        if self._early is not None and self._early.changes is not self.contents.dirty:
+            self._end_early()
         now_bytes = self.contents.memory_bytes
         self._shared.memory.written_bytes += now_bytes - self._counted_bytes
         self._counted_bytes = now_bytes
 
     # ------------------------------------------------------------ publishing
+
+    def store_early(self) -> None:
+        """Begin to store large changes, even during the publish of earlier ones.
+
+        Further writes wait until the publish of these changes begins.
+        """
+        dirty, shared = self.contents.dirty, self._shared
+        if dirty is None or dirty.is_closed or self._local is not None or self.is_journaled:
+            return
+        if shared.journal is None and dirty.ranges.memory_bytes >= BLOCK_BYTES:
+            dirty.is_closed = True
+            self._early = EarlyUploads(shared.requests, self.at, dirty, self.lock_session)
+
+    def _end_early(self) -> None:
+        if self._early is not None:
+            self._early.close()
+            self._early = None
 
     def start_publish(self) -> None:
         """Publish in the background."""
@@ -639,7 +666,7 @@ class File:
 
         `synced`: a program waits that will probably change the file again.
         """
-        contents, shared, requests = self.contents, self._shared, self._shared.requests
+        contents, shared = self.contents, self._shared
         if shared.journal is not None and (self.locks.held or not contents.unnamed):
             try:
                 await shared.journal.drain(synced=True)
@@ -656,15 +683,12 @@ class File:
                 self._timer = None
             del shared.dirty[self]
             self._begun_s = asyncio.get_running_loop().time()
+            self.store_early()  # its chunks do not wait for each other's commits
             contents.begin()
             shared.memory.progressed()
             failure: OSError | None = OSError(errno.EIO, "the publish ended unexpectedly")
             try:
-                core, options = await requests.home(self.at), requests.options
-                session = self.lock_session
-                exchange = self._exchange
-                if await publish(core, options, contents, exchange, session, synced=synced):
-                    self._dropped = self._drop_pages()
+                await self._send(synced=synced)
                 failure = None
                 self._keep_readable_soon()
             except OSError as error:
@@ -673,6 +697,7 @@ class File:
                     failure = self._keep_locally()
             finally:
                 if failure is not None:
+                    self._end_early()  # `refused` cuts the later changes
                     contents.refused()
                     failure = self._fail(failure)
                     self.check_locks()
@@ -681,6 +706,30 @@ class File:
                 shared.record()
                 shared.memory.progressed()
             return failure
+
+    async def _send(self, *, synced: bool) -> None:
+        """Publish the changes of `Contents.begin`."""
+        contents, shared = self.contents, self._shared
+        early, self._early = self._early, None
+        try:
+            core, session = await shared.requests.home(self.at), self.lock_session
+            is_plain = not (synced or self.was_locked) and shared.journal is None
+            small = shared.inline.choose(contents) if is_plain else b""
+            if await publish(
+                core,
+                shared.requests.options,
+                contents,
+                self._exchange,
+                session,
+                inline=synced or bool(small),
+                early=early if early is not None and early.session is session else None,
+            ):
+                self._dropped = self._drop_pages()
+            if small:
+                shared.inline.add(contents.attr, small)
+        finally:
+            if early is not None:
+                early.close()
 
     def committed(self, attr: Attr) -> None:
         """Update the attributes after the oldest batch with changes of this file."""

@@ -128,5 +128,6 @@ class OpenFiles:
     async def close(self) -> None:
         """Publish what is pending, and close all files."""
         await self.shared.finish()
+        await self.shared.inline.close()
         for file in self.files.values():
             file.close()

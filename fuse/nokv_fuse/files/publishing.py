@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -47,6 +48,7 @@ from nokv.types.results import AtomicDone, Made, Published, Result
 from nokv.types.values import At, Attr, ChunkMap, Extent
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import PERMISSIONS, Contents, Unpublished, pieces
+from nokv_fuse.files.early_uploads import EarlyUploads
 
 AGAIN_S: Final = 1.0
 """Pause before a failed upload is repeated."""
@@ -84,7 +86,8 @@ async def publish(
     exchange: asyncio.Lock,
     session: Session | None = None,
     *,
-    synced: bool = False,
+    inline: bool = False,
+    early: EarlyUploads | None = None,
 ) -> bool:
     """Publish the changes that `contents.begin` returned.
 
@@ -96,7 +99,8 @@ async def publish(
         contents: the file. Its changes are published afterwards.
         exchange: held from the sending of a command until `contents` knows the result.
         session: the only session that may publish the changes; None: any.
-        synced: whether a program that continues to use the file waits for them.
+        inline: store up to `inline_limit` bytes inline.
+        early: uploads of these changes that have begun.
 
     Raises:
         SessionExpired: `session` has ended. What it has not published will never be.
@@ -109,15 +113,16 @@ async def publish(
     ctime_ns = contents.sending.changed_ns if is_dated else 0
     todo = plan(At(attr.view, attr.inode), contents.sending, ctime_ns)
     is_changed = False
-    inline_max = core.volume.inline_max
-    if synced:
-        inline_max = min(SYNCED * inline_max, INLINE_BYTES_CAP)
+    inline_max = inline_limit(core) if inline else core.volume.inline_max
     for piece in todo:
         end_s = asyncio.get_running_loop().time() + options.deadline_s
         while True:
             try:
-                async with uploading(core, options, session) as upload:
-                    op = await _stored(upload, piece, inline_max)
+                stored = await early.take(piece.chunk) if early is not None else None
+                using = nullcontext(stored[0]) if stored else uploading(core, options, session)
+                async with using as upload:
+                    chunks = (stored[1],) if stored else await _store(upload, piece, inline_max)
+                    op = _operation(piece, upload.number, chunks)
                     async with exchange:
                         changed, attr = await _send(core, options, attr, piece, op, upload)
                         is_changed = is_changed or changed
@@ -132,6 +137,11 @@ async def publish(
                     raise
                 await asyncio.sleep(AGAIN_S)
     return is_changed
+
+
+def inline_limit(core: Core) -> int:
+    """Return how many bytes may be stored inline, so that a program does not wait for the store."""
+    return min(SYNCED * core.volume.inline_max, INLINE_BYTES_CAP)
 
 
 def may_repeat(core: Core, error: OSError, end_s: float) -> bool:
@@ -212,19 +222,18 @@ def plan(at: At, changes: Unpublished, ctime_ns: int = 0) -> list[Piece]:
     return found
 
 
-async def _stored(upload: BodyUpload, piece: Piece, inline_max: int) -> InnerOp | Atomic:
-    """Store the bytes of a piece, and return its complete operation.
-
-    Up to `inline_max` bytes become a part of the metadata.
-    """
-    chunks: tuple[ChunkMap, ...] = ()
+async def _store(upload: BodyUpload, piece: Piece, inline_max: int) -> tuple[ChunkMap, ...]:
+    """Store the bytes of a piece, and return their map. It contains up to `inline_max` itself."""
     if piece.length > inline_max:
-        chunks = (await pack(upload, piece.chunk, piece.ranges),)
-    elif piece.ranges:
-        extents = (Extent(offset, len(data), data=bytes(data)) for offset, data in piece.ranges)
-        chunks = (ChunkMap(piece.chunk, (), tuple(extents)),)
+        return (await pack(upload, piece.chunk, piece.ranges),)
+    extents = tuple(Extent(offset, len(data), data=bytes(data)) for offset, data in piece.ranges)
+    return (ChunkMap(piece.chunk, (), extents),) if extents else ()
+
+
+def _operation(piece: Piece, upload: int, chunks: tuple[ChunkMap, ...]) -> InnerOp | Atomic:
+    """Return the complete operation of a piece."""
     ops = tuple(
-        replace(op, upload=upload.number, chunks=chunks) if isinstance(op, Publish) else op
+        replace(op, upload=upload, chunks=chunks) if isinstance(op, Publish) else op
         for op in piece.ops
     )
     return ops[0] if len(ops) == 1 else Atomic(ops)

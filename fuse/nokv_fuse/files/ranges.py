@@ -7,10 +7,10 @@ import tempfile
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from io import FileIO
-from typing import Final, Protocol
+from typing import Protocol
 
-LARGE_BYTES: Final = 256 * 1024
-"""Ranges of this size remain separate. So many fill a chunk before there are too many of them."""
+from nokv.objects.interface import Data
+from nokv.types.limits import BLOCK_BYTES
 
 
 class Ranges(Protocol):
@@ -25,7 +25,7 @@ class Ranges(Protocol):
         """Return the number of separate ranges."""
         ...
 
-    def write(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: Data) -> None:
         """Store bytes over earlier ones."""
         ...
 
@@ -47,12 +47,12 @@ class Ranges(Protocol):
 
 
 class MemoryRanges:
-    """Ranges in memory."""
+    """Ranges in memory. Each lies in one block of the file, so an upload needs no copy."""
 
     def __init__(self) -> None:
         self.memory_bytes = 0
         self._starts: list[int] = []
-        self._parts: list[bytes | bytearray] = []
+        self._parts: list[bytearray] = []
         """The bytes of each range. Ranges ascend and are disjoint."""
 
     def __len__(self) -> int:
@@ -64,49 +64,48 @@ class MemoryRanges:
         for start, part in zip(self._starts, self._parts, strict=True):
             yield start, memoryview(part)
 
-    def write(self, offset: int, data: bytes) -> None:
-        """Store bytes over earlier ones.
+    def write(self, offset: int, data: Data) -> None:
+        """Copy bytes over earlier ones."""
+        rest = memoryview(data)
+        while rest:
+            room = BLOCK_BYTES - offset % BLOCK_BYTES
+            self._write_in_block(offset, rest[:room])
+            offset, rest = offset + room, rest[room:]
 
-        A range that ends at `offset` grows, unless the data are large: those are not copied.
-        """
+    def _write_in_block(self, offset: int, data: memoryview) -> None:
         starts, parts = self._starts, self._parts
         end = offset + len(data)
         at = bisect_right(starts, offset) - 1
         before_end = starts[at] + len(parts[at]) if at >= 0 else -1
-        if offset < before_end or (offset == before_end and len(data) < LARGE_BYTES):
-            part = self._changeable(at)
-            self.memory_bytes -= len(part)
-            part[offset - starts[at] : end - starts[at]] = data
+        if offset < before_end or (offset == before_end and offset % BLOCK_BYTES):
+            self.memory_bytes -= len(parts[at])
+            if offset == before_end:
+                parts[at] += data  # an assignment to a slice would copy twice
+            else:
+                parts[at][offset - starts[at] : end - starts[at]] = data
         else:
             at += 1
             starts.insert(at, offset)
-            parts.insert(at, data)
+            parts.insert(at, bytearray(data))
         self.memory_bytes += len(parts[at])
         at += 1
         while at < len(starts) and starts[at] < end:
             covered = min(end - starts[at], len(parts[at]))
             self.memory_bytes -= covered
             if covered < len(parts[at]):
-                del self._changeable(at)[:covered]
+                del parts[at][:covered]
                 starts[at] = end
             else:
                 del starts[at], parts[at]
-
-    def _changeable(self, at: int) -> bytearray:
-        part = self._parts[at]
-        if isinstance(part, bytes):
-            part = self._parts[at] = bytearray(part)
-        return part
 
     def cut(self, size: int) -> None:
         """Discard the bytes from `size` on."""
         while self._starts and self._starts[-1] >= size:
             self._starts.pop()
             self.memory_bytes -= len(self._parts.pop())
-        if self._starts:
-            part = self._changeable(-1)
-            self.memory_bytes -= max(0, len(part) - (size - self._starts[-1]))
-            del part[size - self._starts[-1] :]
+        if self._starts and (kept := size - self._starts[-1]) < len(self._parts[-1]):
+            self.memory_bytes -= len(self._parts[-1]) - kept
+            self._parts[-1] = self._parts[-1][:kept]  # a cancelled upload may still have a view
 
     def copy_to(self, out: bytearray, offset: int) -> None:
         """Copy what is stored from `offset` on to its place in `out`."""
@@ -150,7 +149,7 @@ class DiskRanges:
         """Return the number of separate ranges."""
         return len(self._starts)
 
-    def write(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: Data) -> None:
         """Store bytes over earlier ones."""
         if self._file is None:
             self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - until `close`

@@ -265,7 +265,8 @@ class Write(_Message):
     write_flags: int
     lock_owner: int
     flags: int
-    data: bytes
+    data: bytes | memoryview
+    """After `decode`, a view of the message."""
 
 
 class Release(_Message):
@@ -501,6 +502,8 @@ def decode(header: Header, message: memoryview) -> Any:  # noqa: ANN401 - one of
     fields = layout.numbers.unpack_from(message, HEADER.size)
     if not layout.names and not layout.data:
         return layout.kind(*fields)
+    if header.opcode == Opcode.WRITE:
+        return layout.kind(*fields, message[start:])
     rest = bytes(message[start:])
     if not layout.names:
         return layout.kind(*fields, rest)

@@ -15,6 +15,7 @@ class Closing(Context):
     async def fsync(self, handle: int) -> None:
         """Publish what was written."""
         opened, file = self.table.use(handle)
+        file.store_early()
         await file.publish(synced=True)
         opened.check()
         if opened.reads:
@@ -28,6 +29,7 @@ class Closing(Context):
         """
         opened, file = self.table.get(handle)
         if opened.writes:
+            file.store_early()
             await file.publish()
         await self.locking.unlock(file, Lock(LockKind.RECORD, lock_owner))
         for one in file.handles:

@@ -84,7 +84,7 @@ class ReadWrite(StatFs):
             opened.check()
         return len(data)
 
-    def write_at_once(self, handle: int, offset: int, data: bytes, *, clear_set_id: bool) -> bool:
+    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
         """Do what `write` would at a position. Return False, and do nothing, if that may wait."""
         opened, file = self.table.use(handle)
         node, contents, n_bytes = file.node, file.contents, len(data)

@@ -153,6 +153,8 @@ class Reloader:
         files = self.mount.live.table.files.values()
         if shared.tasks or any(one.contents.changes and not one.contents.unnamed for one in files):
             return False
+        if shared.inline.is_moving:
+            return False
         core, used = self.mount.live.requests.core, self.recorder.sessions.values()
         return not self.device.is_notifying and all(sessions.is_quiet(core, one) for one in used)
 

@@ -10,6 +10,7 @@ from functools import partial
 from stat import S_IFREG
 from typing import Final
 
+from nokv.objects.interface import Data
 from nokv.types.values import ACCESS_LIST, Attr
 from nokv_fuse.files.file import File
 from nokv_fuse.live.open_create import ACCESS
@@ -63,7 +64,7 @@ class OverlayFiles(OverlayReads):
     # ------------------------------------------------------------ contents
 
     def write(
-        self, handle: int, offset: int, data: bytes, *, append: bool, clear_set_id: bool
+        self, handle: int, offset: int, data: Data, *, append: bool, clear_set_id: bool
     ) -> int:
         """Write bytes and return their number."""
         opened, file = self.table.use(handle, writes=True)

@@ -272,7 +272,7 @@ class WriteBackFilesystem(Filesystem):
         self._check_loss(handle)
         return self.live.read_at_once(handle, offset, size)
 
-    def write_at_once(self, handle: int, offset: int, data: bytes, *, clear_set_id: bool) -> bool:
+    def write_at_once(self, handle: int, offset: int, data: Data, *, clear_set_id: bool) -> bool:
         try:
             self._files.write(handle, offset, data, append=False, clear_set_id=clear_set_id)
         except NotDelegated:

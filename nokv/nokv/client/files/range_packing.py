@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 
 from nokv.client.files.upload import BodyUpload
+from nokv.objects.transfer.upload_sources import Buffers
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES
 from nokv.types.values import ChunkMap, Extent
 
@@ -14,10 +14,10 @@ Range = tuple[int, bytes | bytearray | memoryview]
 
 
 async def pack(upload: BodyUpload, index: int, ranges: Sequence[Range]) -> ChunkMap:
-    """Store the ranges of a chunk, and return their map. Raises the errors of `upload`."""
-    one = ranges[0][1] if len(ranges) == 1 else _joined(ranges)
-    await upload.upload(one, offset=index * CHUNK_BYTES, inline=False, sha256=False)
-    assert upload.body is not None
+    """Store the ranges of a chunk, and return their map. Raises the errors of `upload`.
+
+    Their bytes must not change meanwhile.
+    """
     places: list[tuple[int, int]] = []
     for offset, data in ranges:
         if places and sum(places[-1]) == offset:  # adjacent ranges share extents
@@ -25,25 +25,13 @@ async def pack(upload: BodyUpload, index: int, ranges: Sequence[Range]) -> Chunk
             places.append((start, length + len(data)))
         else:
             places.append((offset, len(data)))
-    return spread(upload.body.chunks[0], places)
-
-
-async def _joined(ranges: Sequence[Range]) -> AsyncIterator[bytes]:
-    """Yield the bytes in blocks, as they are stored. Threads join them."""
-    block, length = list[bytes | memoryview](), 0
-    for _, data in ranges:
-        rest = memoryview(data)
-        while rest:
-            part, rest = rest[: BLOCK_BYTES - length], rest[BLOCK_BYTES - length :]
-            whole = part.obj
-            is_whole = isinstance(whole, bytes) and len(whole) == len(part)
-            # `join` lets other threads run only if all parts are of the type bytes.
-            block.append(whole if is_whole else part)  # type: ignore[arg-type]
-            length += len(part)
-            if length == BLOCK_BYTES:
-                yield await asyncio.to_thread(b"".join, block)
-                block, length = [], 0
-    yield b"".join(block)
+    # One long range is cut at the blocks of the file, as a mount keeps and reads it.
+    is_long = len(places) == 1 and places[0][1] > BLOCK_BYTES
+    start = index * CHUNK_BYTES + (places[0][0] if is_long else 0)
+    source = Buffers([data for _, data in ranges])
+    await upload.upload(source, offset=start, inline=False, sha256=False)
+    assert upload.body is not None
+    return upload.body.chunks[0] if is_long else spread(upload.body.chunks[0], places)
 
 
 def spread(packed: ChunkMap, ranges: Sequence[tuple[int, int]]) -> ChunkMap:

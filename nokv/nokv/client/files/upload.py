@@ -14,7 +14,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.errors import NokvError, ObjectStoreUnavailable, UploadFailed
 from nokv.objects.transfer.upload import Progress, UploadAttempt, UploadedBody
-from nokv.objects.transfer.upload_sources import SmallFiles, SourceLike
+from nokv.objects.transfer.upload_sources import Buffers, SmallFiles, SourceLike
 from nokv.types.commands import TIME_NOW, Op, Predicate, Publish, PublishMode
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Published, Result
@@ -69,7 +69,7 @@ class BodyUpload:
 
     async def upload(
         self,
-        source: SourceLike | SmallFiles,
+        source: SourceLike | SmallFiles | Buffers,
         *,
         offset: int = 0,
         inline: bool = True,

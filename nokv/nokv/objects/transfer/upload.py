@@ -23,7 +23,13 @@ from nokv.objects.cache.disk import DiskCache
 from nokv.objects.interface import DELETE_NAMES_MAX, Data, ObjectStore
 from nokv.objects.layout import ObjectName, check_volume_id, format_name, sums_of
 from nokv.objects.memory_budget import ByteBudget
-from nokv.objects.transfer.upload_sources import SmallFiles, Source, SourceLike, open_source
+from nokv.objects.transfer.upload_sources import (
+    Buffers,
+    SmallFiles,
+    Source,
+    SourceLike,
+    open_source,
+)
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_CAP, SUM_BYTES
 from nokv.types.values import ChunkMap, Extent, ObjectPart
 
@@ -172,7 +178,7 @@ class UploadAttempt:
 
     async def upload(
         self,
-        source: SourceLike | SmallFiles,
+        source: SourceLike | SmallFiles | Buffers,
         *,
         offset: int = 0,
         inline_max: int = 0,
@@ -369,6 +375,7 @@ class _Body:
                 if len(data) < n_bytes or self._source.remaining == 0:
                     break
                 data = b""  # free the memory together with the budget of its put
+                await asyncio.sleep(0)  # the put begins, and other work gets a turn
                 n_bytes = self._next_bytes()
                 data = await self._read(n_bytes)
             await self._source.finish()
@@ -462,12 +469,12 @@ class _Body:
         self._report(len(data))
 
     def _digest(self, data: Data, stored: Data) -> asyncio.Future[bytes]:
-        """Start to hash a block, in a thread unless it is small. Return the sums of what is stored.
+        """Start to hash a block, in a thread for a large SHA-256. Return the sums of `stored`.
 
         Blocks are hashed in order, because the next one is read only after this one is hashed.
         """
         loop = asyncio.get_running_loop()
-        if len(data) > HASH_INLINE_BYTES:
+        if self._hash is not None and len(data) > HASH_INLINE_BYTES:
             return loop.run_in_executor(self._uploader.threads, self._hash_block, data, stored)
         done: asyncio.Future[bytes] = loop.create_future()
         done.set_result(self._hash_block(data, stored))

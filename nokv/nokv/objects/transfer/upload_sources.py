@@ -119,6 +119,35 @@ class WithHoles:
         return self._iterator
 
 
+class Buffers:
+    """Bytes in several buffers that nobody changes. Only a read across buffers copies them."""
+
+    label: str = "bytes"
+    sparse = False
+
+    def __init__(self, buffers: Sequence[Data]) -> None:
+        self._views = [memoryview(one) for one in reversed(buffers)]
+        self.remaining = sum(map(len, buffers))
+
+    async def read(self, n_bytes: int) -> Data:
+        """Return the next bytes."""
+        parts = []
+        while n_bytes and self._views:
+            view = self._views.pop()
+            if len(view) > n_bytes:
+                self._views.append(view[n_bytes:])
+            parts.append(view[:n_bytes])
+            n_bytes -= len(parts[-1])
+            self.remaining -= len(parts[-1])
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    async def finish(self) -> None:
+        """Do nothing: the buffers do not change."""
+
+    async def close(self) -> None:
+        """Do nothing: the caller owns the buffers."""
+
+
 class IteratorSource:
     """An asynchronous iterator of bytes. Its items may have any size."""
 
@@ -422,7 +451,10 @@ def refuse_text(source: object) -> None:
 
 
 async def open_source(
-    source: SourceLike | SmallFiles, threads: Executor, *, before: os.stat_result | None = None
+    source: SourceLike | SmallFiles | Buffers,
+    threads: Executor,
+    *,
+    before: os.stat_result | None = None,
 ) -> Source:
     """Return a `Source` for any value that can be uploaded.
 
@@ -436,7 +468,7 @@ async def open_source(
         SourceChanged: the path no longer matches `before`.
         OSError: the file cannot be opened.
     """
-    if isinstance(source, SmallFiles):
+    if isinstance(source, SmallFiles | Buffers):
         return source
     if isinstance(source, (bytes, bytearray, memoryview)):
         return BytesSource(source)

@@ -113,7 +113,7 @@ def with_kernel(test: Callable[[Kernel, AsyncClient], Awaitable[None]]) -> None:
         kernel = Kernel(cluster, fs)
         await fs.getattr(ROOT, 1, None)
         file = await kernel.create(1, b"first")
-        await kernel.write(*file, 0, bytes(5000))
+        await kernel.write(*file, 0, bytes(50_000))
         await kernel.close(*file)
         kernel.costs()
         await test(kernel, client)
@@ -142,7 +142,9 @@ def test_an_empty_file_and_other_names() -> None:
     with_kernel(test)
 
 
-@pytest.mark.parametrize(("size", "stored"), [(2000, "Atomic"), (9000, "object, Atomic")])
+@pytest.mark.parametrize(
+    ("size", "stored"), [(2000, "Atomic"), (9000, "Atomic"), (40_000, "object, Atomic")]
+)
 def test_a_file_of_tar(size: int, stored: str) -> None:
     async def test(kernel: Kernel, client: AsyncClient) -> None:
         node, handle = await kernel.create(1, b"f")

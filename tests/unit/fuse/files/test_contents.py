@@ -25,10 +25,10 @@ AT = At(0, 7)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def large_writes() -> Iterator[None]:
-    """Let writes of three bytes count as large."""
+def small_blocks() -> Iterator[None]:
+    """Let ranges end at every eighth byte."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ranges, "LARGE_BYTES", 3)
+        patch.setattr(ranges, "BLOCK_BYTES", 8)
         yield
 
 
