@@ -99,7 +99,9 @@ class BodyReader(Generic[B]):
             self._go_ahead(offset, end + 2 * self._runs[end])
         self._begin_all(offset, self.body.size if self.body.size <= WHOLE_BYTES else end)
         part = await self._part(offset, end)
-        is_library = not offset and part[:4] == b"\x7fELF" and self.body.size <= LIBRARY_BYTES
+        is_library = (
+            not offset and bytes(part[:4]) == b"\x7fELF" and self.body.size <= LIBRARY_BYTES
+        )
         if is_library and not self._closed:
             self._begin_all(end, self._memory.run_bytes)
         if offset + len(part) == end:
