@@ -68,6 +68,7 @@ from nokv_replication.types import (
     ReadDone,
     Role,
     Status,
+    Times,
 )
 
 INBOX_MAX_BYTES = 64 << 20
@@ -416,6 +417,22 @@ class Group:
         if self._role == Role.LEADER:
             return self._timekeeper.cluster_ns
         return self._applier.applied.times.cluster_ns
+
+    def applied_entry(self, index: int) -> tuple[int, Times, list[bytes]] | None:
+        """Return term, times and payloads of an applied entry; None if the log has no such entry.
+
+        A skipped entry has the times 0. Raises LogDamaged, DiskFailed.
+        """
+        return self._applier.entry(index)
+
+    def fingerprint_at(self, index: int) -> bytes | None:
+        """Return the machine's running hash after a recent entry, or None."""
+        return self._applier.fingerprint_at(index)
+
+    @property
+    def apply_ns(self) -> int:
+        """The time that this process has spent on applying entries."""
+        return self._applier.busy_ns
 
     def stop(self) -> None:
         """Commit the machine, fail everything that waits, and close the log.

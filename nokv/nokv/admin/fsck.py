@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -81,6 +81,8 @@ from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.sources import ForeignObject
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, StoredObject, text_of
+
+N = TypeVar("N")
 
 log = logging.getLogger("nokv.check")
 
@@ -258,6 +260,29 @@ def _with_use(finding: Finding, use: Use) -> Finding:
     return finding._replace(holders=tuple(sorted({*finding.holders, use.holder})))
 
 
+def paths_using(
+    state: LmdbReader, damaged: set[N], name_of: Callable[[StoredObject], N]
+) -> dict[N, list[bytes]]:
+    """Return the paths in a shard of the files that need each of these objects."""
+    if not damaged:
+        return {}
+
+    def damaged_in(value: bytes | None) -> set[N]:
+        objects = () if not value or is_whiteout(value) else decode_chunk(body_of(value)).objects
+        return damaged.intersection(map(name_of, objects))
+
+    present, found = _present(state), defaultdict[N, set[bytes]](set)
+    views = [key for key, _ in present.own_scan(Family.VIEW, b"", _LAST)]
+    heirs = [key for key in views if view_of(present, int.from_bytes(key)).origin is not None]
+    for key in _chunks(present, damaged_in):
+        for view in (key[: keys.VIEW_BYTES], *heirs):
+            there = view + key[keys.VIEW_BYTES :]
+            if path := _path_of_file(present, *keys.chunk_parts(there)[:3]):
+                for name in damaged_in(present.get(Family.CHUNK, there)):
+                    found[name].add(path)
+    return {name: sorted(paths) for name, paths in found.items()}
+
+
 def trees_of(state: Rows) -> list[int]:
     """Return the numbers of the placed directories that another shard than 0 has."""
     prefix = keys.inode(ROOT_VIEW, ROOT_INODE)
@@ -371,25 +396,7 @@ class _Check:
         """Return the paths of the files that need each missing or damaged object."""
         damaged = {one.what for one in self._report.findings if one.kind in {"length", "corrupt"}}
         damaged |= set(map(self._name, islice(self.missing, FINDINGS_MAX)))
-        if not damaged:
-            return {}
-
-        def damaged_in(value: bytes | None) -> set[str]:
-            objects = (
-                () if not value or is_whiteout(value) else decode_chunk(body_of(value)).objects
-            )
-            return damaged.intersection(self._name(_key(obj)) for obj in objects)
-
-        present, found = _present(state), defaultdict[str, set[bytes]](set)
-        views = [key for key, _ in present.own_scan(Family.VIEW, b"", _LAST)]
-        heirs = [key for key in views if view_of(present, int.from_bytes(key)).origin is not None]
-        for key in _chunks(present, damaged_in):
-            for view in (key[: keys.VIEW_BYTES], *heirs):
-                there = view + key[keys.VIEW_BYTES :]
-                if path := _path_of_file(present, *keys.chunk_parts(there)[:3]):
-                    for name in damaged_in(present.get(Family.CHUNK, there)):
-                        found[name].add(path)
-        return {name: sorted(paths) for name, paths in found.items()}
+        return paths_using(state, damaged, lambda obj: self._name(_key(obj)))
 
     def _add(self, kind: str, what: str, detail: str) -> None:
         self._report.add(kind, what, detail, self._shard)

@@ -48,6 +48,8 @@ class Missing(msgspec.Struct, frozen=True):
     object: tuple[int, int, int, int, int]
     """Session, upload, chunk, block and piece, as in the object's name."""
     shard: int = 0
+    paths: tuple[str, ...] = ()
+    """Of the present files that need it; empty if only snapshots do."""
 
     def name(self, volume: str) -> str:
         """Return the object's name in the store of a volume."""

@@ -10,6 +10,7 @@ serve: directories that were removed meanwhile end, and the worker makes those t
 The identity is written first under a temporary name and renamed last. An interrupted restore
 therefore never serves, and a repeated one creates the same cluster. The mark in the bucket is
 written just before the rename, so that only completed restores keep a backup from being deleted.
+A continuous backup pins nothing, so its mark is written before the end of its log is read.
 """
 
 from __future__ import annotations
@@ -18,15 +19,18 @@ import os
 import random
 import secrets
 import shutil
-from collections.abc import Iterable
-from functools import partial
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv.admin import init
-from nokv.admin.fsck import trees_of
+from nokv.admin.fsck import paths_using, trees_of
 from nokv.admin.missing_objects import Missing, fsck
 from nokv.backup.format import (
     MANIFEST,
@@ -37,10 +41,13 @@ from nokv.backup.format import (
     naming_damage,
     pieces_of,
     place,
+    place_of,
     read_head,
 )
-from nokv.backup.lost_clusters import check_not_gone
-from nokv.backup.manage import read_manifest, verify_stream
+from nokv.backup.lost_clusters import check_not_gone, stated
+from nokv.backup.manage import complete, read_manifest, verify_stream
+from nokv.backup.streams.catalog import Stream, announced, with_other_changes
+from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import (
     BackupDamaged,
     BackupGone,
@@ -85,6 +92,7 @@ from nokv.types.commands import (
     COMMAND_FORMAT,
     Command,
     ExpireSession,
+    Mkdir,
     Op,
     OpenSession,
     Reap,
@@ -93,8 +101,9 @@ from nokv.types.commands import (
 from nokv.types.encryption import kms_key_flaw
 from nokv.types.limits import SESSION_TTL_NS_MIN
 from nokv.types.results import Reaped, Result, SessionOpened
-from nokv.types.shards import ListPlaced, PlacedReply, ShardMember
-from nokv.types.values import At, Caller
+from nokv.types.shards import ListPlaced, Place, PlacedReply, ShardMember
+from nokv.types.sources import ListSources, Source, SourcesReply
+from nokv.types.values import At, Caller, text_of
 from nokv.wire.codec import checked, encode_command, result_codec
 from nokv_replication import DiskFailed, GroupConfig
 from nokv_replication.identity import Member, Members
@@ -118,6 +127,12 @@ class Restored(msgspec.Struct, frozen=True):
     """How long the cluster waits before it serves."""
     had_tokens: bool
     """The original cluster had access tokens, so it probably restricted its clients."""
+    sources: tuple[Source, ...] = ()
+    """The sources of imports, whose objects no backup covers."""
+    reached: tuple[Reached, ...] = ()
+    """For a continuous backup, how far it has each shard."""
+    notes: tuple[str, ...] = ()
+    """Warnings for the operator."""
 
 
 async def mark(
@@ -166,7 +181,7 @@ async def check_allowed(store: ObjectStore, head: Head, *, held: bool) -> None:
 
 
 async def restore(
-    source: Path,
+    source: Path | Stream,
     store: ObjectStore,
     config: NodeConfig,
     *,
@@ -179,13 +194,14 @@ async def restore(
     name: str = "",
     identity: NodeFile | None = None,
     kms_key: str = "",
+    accept_damage: bool = False,
 ) -> Restored:
-    """Create the data directory of `config` from the backup in the file `source`.
+    """Create the data directory of `config` from a backup in a file, or a continuous one.
 
     With `held` False, the restore continues even if the backup's cluster no longer retains it. The
     mark is written in any case, for other clusters that share the bucket. Errors refer to the
     backup by `name` or by its file. Without `identity`, the new cluster gets a random id and token.
-    `kms_key` replaces the KMS key of the backup.
+    `kms_key` replaces the KMS key of the backup. `accept_damage` is as for `Replay`.
 
     Raises:
         BackupDamaged: the backup is damaged; nothing was created.
@@ -195,57 +211,162 @@ async def restore(
         DataDirectoryError: the directory is initialised, not writable or in use by another process.
     """
     data_dir = Path(config.data_dir)
-    with source.open("rb") as stream:
-        head, _, _ = verify_stream(stream, name or str(source))
-    await check_volume(store, head.volume.volume)
+    about: Head | Stream
+    if isinstance(source, Path):
+        with source.open("rb") as stream:
+            about, _, _ = verify_stream(stream, name or str(source))
+    else:
+        about = source
+    await check_volume(store, about.volume.volume)
     make_directory(data_dir)
     locked = lock(data_dir)
     try:
         before = _cut_short(data_dir)
         init.refuse_initialised(data_dir)
-        identity = identity or _identity(head, before, MemberAddress(node, peer, rpc), kms_key)
+        identity = identity or _identity(about, before, MemberAddress(node, peer, rpc), kms_key)
         encoded = msgspec.json.format(msgspec.json.encode(identity), indent=2)
         write_durably(data_dir / RESTORING_FILE, encoded)
-        _receive(source, data_dir)
-        lineage: tuple[tuple[str, str], ...] = ()
-        trees: frozenset[int] = frozenset()
-        missing: list[Missing] = []
-        files, had_tokens = 0, False
-        for image in head.images:
-            made = _made(data_dir, image.shard)
-            kv = LmdbKV(made)
-            try:
-                if image.shard:
-                    _end_nameless(kv, trees)
-                else:
-                    lineage, had_tokens = _lineage(kv), any(tokens_of(kv))
-                    _encrypt(kv, head, store, kms_key)
-                    await check_allowed(store, head, held=held)
-                    trees = _lead_here(kv, identity.cluster.members[0])
-                _reap(kv)
-                position, silence_ns = _rewrite(kv, head, image, identity, lineage, silence_ns)
-                lacking, count = await fsck(
-                    kv, store, head.volume.volume, made.with_name("fsck"), image.shard
-                )
-            except StoreFailed as error:
-                raise DataDirectoryError(str(error)) from error
-            finally:
-                kv.close()
-            missing += lacking
-            files += count
-            _found_log(data_dir, config, identity, position, image.shard)
+        made, cluster = Restored(identity, 0, 0, (), silence_ns, had_tokens=False), identity.cluster
+        if isinstance(about, Stream):
+            head, made = await _replay(about, store, data_dir, made, kms_key, accept_damage)
+        else:
+            head = about
+            _receive(cast("Path", source), data_dir)
+        lineage = _open_first(data_dir, head, store, kms_key)
+        held = held and isinstance(about, Head)
+        await check_allowed(store, head, held=held)
+        made = await _take_over(store, config, head, lineage, made)
         for image in reversed(head.images):  # the state of shard 0 marks the directory as used
             _rename(_made(data_dir, image.shard), state_path(data_dir, image.shard))
             if image.shard:
                 write_durably(home(data_dir, image.shard) / IDENTITY_FILE, encoded)
-        await mark(store, head, identity.cluster.cluster, [one for _, one in lineage], held=held)
+        await mark(store, head, cluster.cluster, [one for _, one in lineage], held=held)
         if join_file is not None:
-            write_durably(join_file, msgspec.json.format(msgspec.json.encode(identity.cluster)))
+            write_durably(join_file, msgspec.json.format(msgspec.json.encode(cluster)))
         give_to_owner(data_dir)
         _rename(data_dir / RESTORING_FILE, data_dir / IDENTITY_FILE)
+    except StoreFailed as error:
+        raise DataDirectoryError(str(error)) from error
     finally:
         os.close(locked)
-    return Restored(identity, head.version, files, tuple(missing), silence_ns, had_tokens)
+    return made
+
+
+async def _replay(
+    stream: Stream,
+    store: ObjectStore,
+    data_dir: Path,
+    made: Restored,
+    kms_key: str,
+    accept_damage: bool,  # noqa: FBT001
+) -> tuple[Head, Restored]:
+    """Create each shard's store from a continuous backup, and keep its cluster from collecting."""
+
+    def path_of(shard: int) -> Path:
+        make_directory(log_path(data_dir, shard))
+        return _made(data_dir, shard)
+
+    # An interrupted restore may have had other shards.
+    for old in data_dir.glob(f"shard-*/{MADE}"):  # noqa: ASYNC240 - quick
+        shutil.rmtree(old.parent, ignore_errors=True)
+    cluster = made.identity.cluster.cluster
+    if cluster in await stated(store, stream.volume.volume):
+        message = f"the interrupted restore in {data_dir} was declared gone, as cluster {cluster}"
+        raise DataDirectoryError(message, hint="begin again in an empty directory")
+    replay = Replay(store, stream, path_of, accept_damage=accept_damage)
+    await replay.catch_up()  # the marks need the state's KMS key and ancestors
+    ancestors = _open_first(data_dir, replay.head, store, kms_key)
+    places = [one for _, one in ancestors]
+    await mark(store, replay.head, cluster, places, held=False)
+    if (await announced(store, stream.cluster)).get(stream.cluster) != stream:
+        await store.delete([mark_of(one, cluster) for one in (place(replay.head), *places)])
+        raise BackupGone("the continuous backup was turned off during the restore")
+    await replay.catch_up()
+    reached = tuple(replay.reached.values())
+    spared = [text for text in replay.damaged.values() if all(text not in r.lost for r in reached)]
+    notes = [f"{text}; other objects replace it" for text in spared]
+    lineage = [*(who for who, _ in ancestors), stream.cluster, cluster]
+    with suppress(BackupDamaged):
+        others = await with_other_changes(store, lineage, {})
+        known = {*lineage, *await stated(store, stream.volume.volume)}
+        notes += [
+            f"the restored cluster {one.cluster} has changes that this one lacks: unless it was a"
+            f" drill, restore {one.source} instead"
+            for one in others
+            if one.cluster not in known
+        ]
+    notes += _name_new_trees(data_dir, replay.head)
+    return replay.head, replace(made, reached=reached, notes=tuple(notes))
+
+
+def _open_first(
+    data_dir: Path, head: Head, store: ObjectStore, kms_key: str
+) -> tuple[tuple[str, str], ...]:
+    """Set the KMS key, and return the ancestors that may share objects with the backup."""
+    with closing(LmdbKV(_made(data_dir, 0))) as kv:
+        _encrypt(kv, head, store, kms_key)
+        kv.commit()
+        origin = origin_of(kv)
+    return () if origin is None or origin.adopted else origin.lineage
+
+
+async def _take_over(
+    store: ObjectStore,
+    config: NodeConfig,
+    head: Head,
+    lineage: tuple[tuple[str, str], ...],
+    made: Restored,
+) -> Restored:
+    """Turn the states of a backup into those of the new cluster, and look for their objects."""
+    data_dir, volume, identity = Path(config.data_dir), head.volume.volume, made.identity
+    placed: dict[int, bytes] = {}
+    for image in head.images:
+        path, manifests = _made(data_dir, image.shard), None
+        with closing(LmdbKV(path)) as kv:
+            if image.shard:
+                _end_nameless(kv, placed)
+            else:
+                _lead_here(kv, identity.cluster.members[0])
+                placed = placed_paths(kv)
+                made = replace(made, had_tokens=any(tokens_of(kv)), sources=sources_in(kv))
+                manifests = await complete(store, volume) if made.reached else None
+            reap(kv)
+            position, silence_ns = _rewrite(
+                kv, head, image, identity, lineage, made.silence_ns, manifests
+            )
+            lacking, files = await fsck(kv, store, volume, path.with_name("fsck"), image.shard)
+            missing = (*made.missing, *with_paths(kv, lacking, placed))
+        made = replace(made, files=made.files + files, missing=missing, silence_ns=silence_ns)
+        _found_log(data_dir, config, identity, position, image.shard)
+    return replace(made, version=head.version)
+
+
+def sources_in(kv: KV) -> tuple[Source, ...]:
+    """Return the sources of imports in a state of shard 0."""
+    return cast("SourcesReply", StateMachine(kv).read(Caller(), ListSources())[1]).sources
+
+
+def placed_paths(kv: KV) -> dict[int, bytes]:
+    """Return the path of each placed directory in a state of shard 0."""
+    found = cast("PlacedReply", StateMachine(kv).read(Caller(), ListPlaced())[1])
+    return {one.number: one.path for one in found.placed}
+
+
+def with_paths(kv: LmdbKV, missing: list[Missing], placed: dict[int, bytes]) -> list[Missing]:
+    """Add the paths of the files that need each object, from a committed state."""
+
+    def full(shard: int, path: bytes) -> bytes:
+        _, tree, *rest = path.split(b"/")
+        top = placed.get(int(tree)) if shard and tree.isdigit() else None
+        return b"/".join([top, *rest]) if top else path
+
+    with kv.open_reader() as state:
+        name_of = attrgetter("session", "upload", "chunk", "block", "piece")
+        found = paths_using(state, {one.object for one in missing}, name_of)
+    return [
+        replace(one, paths=tuple(text_of(full(one.shard, p)) for p in found.get(one.object, ())))
+        for one in missing
+    ]
 
 
 def _cut_short(data_dir: Path) -> NodeFile | None:
@@ -298,7 +419,9 @@ def _receive(source: Path, data_dir: Path) -> None:
         raise DataDirectoryError(str(error)) from error
 
 
-def _identity(head: Head, before: NodeFile | None, member: MemberAddress, kms_key: str) -> NodeFile:
+def _identity(
+    head: Head | Stream, before: NodeFile | None, member: MemberAddress, kms_key: str
+) -> NodeFile:
     """Return the identity of the new cluster's first node.
 
     An interrupted restore continues with its own identity.
@@ -329,19 +452,13 @@ def _encrypt(kv: KV, head: Head, store: ObjectStore, given: str) -> None:
         store.inner.use_kms_key(given or stored or "")
 
 
-def _lineage(kv: KV) -> tuple[tuple[str, str], ...]:
-    origin = origin_of(kv)
-    return () if origin is None or origin.adopted else origin.lineage
-
-
-def _lead_here(kv: LmdbKV, member: MemberAddress) -> frozenset[int]:
-    """Let the new node begin all shards. Return the numbers of the placed directories."""
+def _lead_here(kv: LmdbKV, member: MemberAddress) -> None:
+    """Let the new node begin all shards."""
     _, found = StateMachine(kv).read(Caller(), ListPlaced())
     assert isinstance(found, PlacedReply), found
     members = (ShardMember(member.node, member.peer, member.rpc),)
     rows = [(keys.shard(one.number), encode((members, one.ending))) for one in found.shards]
     kv.write(Family.META, rows)
-    return frozenset(one.number for one in found.placed)
 
 
 def _run(machine: StateMachine, op: Op, session: int = 0, seq: int = 0) -> Result:
@@ -349,7 +466,7 @@ def _run(machine: StateMachine, op: Op, session: int = 0, seq: int = 0) -> Resul
     at, counters = machine.applied(), machine.counters
     command = Command(COMMAND_FORMAT, session, seq, 0, Caller(), op)
     (answer,) = machine.apply(
-        msgspec.structs.replace(at, index=at.index + 1),
+        replace(at, index=at.index + 1),
         counters.wall_ns,
         counters.cluster_ns,
         [encode_command(command)],
@@ -357,7 +474,7 @@ def _run(machine: StateMachine, op: Op, session: int = 0, seq: int = 0) -> Resul
     return checked(result_codec.decode(answer))
 
 
-def _reap(kv: KV) -> None:
+def reap(kv: KV) -> None:
     """Finish the removals in an image. The backup does not keep the objects of their files."""
     if next(kv.scan(Family.META, keys.JOB_PREFIX, keys.after_prefix(keys.JOB_PREFIX)), None):
         machine, more = StateMachine(kv), True
@@ -366,22 +483,47 @@ def _reap(kv: KV) -> None:
             machine.commit()
 
 
-def _end_nameless(kv: LmdbKV, named: frozenset[int]) -> None:
+def _end_nameless(kv: LmdbKV, named: Container[int]) -> None:
     """Remove the trees that shard 0 does not name.
 
-    Its image is the latest, so their owners had emptied and removed them.
+    It has named them before, so their owners had emptied and removed them.
     """
-    machine = StateMachine(kv)
-    nameless = [number for number in trees_of(kv) if number not in named]
-    if not nameless:
-        return
+    if nameless := [number for number in trees_of(kv) if number not in named]:
+        with _session(StateMachine(kv)) as run:
+            for number in nameless:
+                run(RemoveTree(At(), b"%d" % number))
 
-    run = partial(_run, machine)
-    opened = run(OpenSession(secrets.token_bytes(16), SESSION_TTL_NS_MIN)).value
+
+def _name_new_trees(data_dir: Path, head: Head) -> list[str]:
+    """Name the trees that were placed after the end of shard 0's stream, and describe them."""
+    trees, newest = dict[int, int](), 0
+    for image in head.images[1:]:
+        with closing(LmdbKV(_made(data_dir, image.shard))) as kv:
+            trees |= dict.fromkeys(trees_of(kv), image.shard)
+            newest = max(newest, StateMachine(kv).counters.newest_tree)
+    with closing(LmdbKV(_made(data_dir, 0))) as kv:
+        machine, name = StateMachine(kv), f"lost+found-{head.version}"
+        if newest < machine.counters.next_view:
+            return []
+        new = sorted(number for number in trees if number >= machine.counters.next_view)
+        with _session(machine) as run:
+            if new:  # only for root, because their parents may have been private
+                run(Mkdir(At(), name.encode(), 0o700))
+            for number in new:
+                machine.counters.next_view = number
+                run(Place(At(path=(name.encode(),)), b"%d" % number, 0o700, trees[number]))
+            machine.counters.next_view = newest + 1
+    return [f"a new directory of shard {trees[n]} had no name yet: it is /{name}/{n}" for n in new]
+
+
+@contextmanager
+def _session(machine: StateMachine) -> Iterator[Callable[[Op], Result]]:
+    """Yield a function that applies a command in a session. Commit at the end."""
+    opened = _run(machine, OpenSession(secrets.token_bytes(16), SESSION_TTL_NS_MIN)).value
     assert isinstance(opened, SessionOpened)
-    for seq, number in enumerate(nameless, 1):
-        run(RemoveTree(At(), b"%d" % number), opened.session, seq)
-    run(ExpireSession(opened.session))
+    seqs = count(1)
+    yield lambda op: _run(machine, op, opened.session, next(seqs))
+    _run(machine, ExpireSession(opened.session))
     machine.commit()
 
 
@@ -392,8 +534,12 @@ def _rewrite(
     identity: NodeFile,
     lineage: tuple[tuple[str, str], ...],
     silence_ns: int,
+    manifests: Container[str] | None,
 ) -> tuple[Position, int]:
-    """Turn a shard's state into the new cluster's. Return its position in the log and silence."""
+    """Turn a shard's state into the new cluster's. Return its position in the log and silence.
+
+    With `manifests`, only the backups at these places remain.
+    """
     row = kv.get(Family.META, keys.POSITION)
     assert row is not None, "the backup itself is an applied command"
     member = identity.cluster.members[0]
@@ -423,7 +569,10 @@ def _rewrite(
     for number, record in list(backups_of(kv)):
         # The image was taken before this backup was completed, but its manifest in the bucket
         # proves that.
-        kept = msgspec.structs.replace(record, complete=True, session=0, ended_cluster_ns=0)
+        kept = replace(record, complete=True, session=0, ended_cluster_ns=0)
+        where = place_of(head.volume.volume, record.name, record.cluster, number)
+        if manifests is not None and (record.ended_cluster_ns or where not in manifests):
+            kept = replace(record, session=0, ended_cluster_ns=1)
         rows.append((keys.backup(number), encode(kept)))
     kv.write(Family.META, sorted(rows))
     kv.commit()

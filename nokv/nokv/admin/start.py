@@ -29,11 +29,12 @@ import msgspec
 
 from nokv.admin import init, initial_members
 from nokv.admin.initial_members import Founding, InitialMember
-from nokv.admin.restore import RESTORING_FILE, check_allowed, restore
+from nokv.admin.restore import RESTORING_FILE, Restored, check_allowed, restore
 from nokv.admin.store import ANSWER_S
 from nokv.backup.first_start import first_starts
 from nokv.backup.format import Head, naming_damage, read_head
 from nokv.backup.manage import fetch, find
+from nokv.backup.streams.catalog import Stream, choose, is_stream
 from nokv.client.admin import Admin
 from nokv.errors import (
     BackupDamaged,
@@ -89,7 +90,10 @@ class Wanted(NamedTuple):
     members: tuple[MemberAddress, ...]
     store: init.StoreSpec
     backup: str = ""
-    """Restore this backup instead of creating an empty volume: a name, or `file:PATH`."""
+    """Restore this backup instead of creating an empty volume: a name, `file:PATH`, or
+    `bucket:latest`."""
+    accept_damage: bool = False
+    """Restore a continuous backup up to a damaged segment."""
 
     def __repr__(self) -> str:
         """Leave the token out."""
@@ -287,7 +291,7 @@ class _Attempt:
             message = f"the store has a volume, but no founding of cluster {wanted.cluster}"
             hint = (
                 f"correct {CLUSTER_ENV}, or use another bucket or prefix; to get the volume of a"
-                " lost cluster back, add --restore BACKUP"
+                " lost cluster back, add --restore BACKUP, such as bucket:latest"
             )
             raise ConfigError(message, hint=hint)
         head = await self._backup_head() if wanted.backup else None
@@ -325,52 +329,31 @@ class _Attempt:
 
     # ------------------------------------------------------------ restoring
 
-    async def _backup_head(self) -> Head:
+    async def _backup_head(self) -> Head | Stream:
         """Check that the backup may be restored, before a record commits the cluster's id to it."""
         source = self._wanted.backup
-        if source.startswith("file:"):
-            with _file_of(source).open("rb") as stream, naming_damage(stream, source):
-                head = read_head(stream)
-        else:
-            head = (await find(self._store, source)).head
+        head = await _checked_backup(self._store, self._wanted.store, source)
         if head.cluster == self._wanted.cluster:
             message = f"backup {source} was made by this cluster, but a restore needs a new id"
             raise ConfigError(message, hint=f"change {CLUSTER_ENV} and the certificates")
-        if (there := _location(head.volume)) != _location(self._wanted.store):
-            message = f"the files of backup {source} are in {there}, which is not the given store"
-            raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
-        await check_volume(self._store, head.volume.volume)
-        await check_allowed(self._store, head, held=True)
         return head
 
     async def _restore(self, record: Founding) -> None:
         source = self._wanted.backup or record.backup
         log.info("restoring backup %s", source)
-        store = open_store(record.volume)
-        try:
-            if source.startswith("file:"):
-                path = _file_of(source)
-            else:
-                manifest, path = await find(store, source), self._dir / FETCHED_FILE
-                if not manifest.parts:
-                    message = f"backup {source} is in {manifest.where}"
-                    raise BackupGone(message, hint="name that file: --restore file:PATH")
-                with path.open("wb") as stream:
-                    await fetch(store, manifest, stream)
-            made = await restore(
-                path,
-                store,
-                self._config,
-                node=self._here.node,
-                peer=self._here.peer,
-                rpc=self._here.rpc,
-                silence_ns=SILENCE_NS,
-                name=source,
-                identity=self._initial_identity(record),
-                kms_key=self._wanted.store.kms_key,
-            )
-        finally:
-            await store.close()
+        made = await restore_named(
+            source,
+            record.volume,
+            self._config,
+            self._here,
+            identity=self._initial_identity(record),
+            kms_key=self._wanted.store.kms_key,
+            accept_damage=self._wanted.accept_damage,
+        )
+        for one in made.reached:
+            log.log(logging.WARNING if one.lost else logging.INFO, "%s", one)
+        for text in made.notes:
+            log.warning("%s", text)
         if made.missing:
             log.error("%d objects are missing: nokv fsck names their files", len(made.missing))
         log.info("restored; the cluster deletes no objects until you run: nokv volume adopt")
@@ -426,6 +409,78 @@ class _Attempt:
                 others = [one for one in status.members if one != member]
                 return member.node, [MemberAddress(one.node, one.peer, one.rpc) for one in others]
         raise _NotYet("the other members have not committed the addition of this node yet")
+
+
+async def volume_of(spec: init.StoreSpec, source: str) -> Volume:
+    """Return the volume of a backup, after checking that it may be restored in this store."""
+    store = open_store(spec)
+    try:
+        return (await _checked_backup(store, spec, source)).volume
+    finally:
+        await store.close()
+
+
+async def _checked_backup(store: ObjectStore, spec: init.StoreSpec, source: str) -> Head | Stream:
+    head: Head | Stream
+    if source.startswith("file:"):
+        with _file_of(source).open("rb") as stream, naming_damage(stream, source):
+            head = read_head(stream)
+    else:
+        head = (
+            await choose(store, source) if is_stream(source) else (await find(store, source)).head
+        )
+    if (there := _location(head.volume)) != _location(spec):
+        message = f"the files of backup {source} are in {there}, which is not the given store"
+        raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
+    await check_volume(store, head.volume.volume)
+    if isinstance(head, Head):
+        await check_allowed(store, head, held=True)
+    return head
+
+
+async def restore_named(
+    source: str,
+    volume: Volume,
+    config: NodeConfig,
+    here: MemberAddress,
+    *,
+    silence_ns: int = SILENCE_NS,
+    identity: NodeFile | None = None,
+    kms_key: str = "",
+    accept_damage: bool = False,
+) -> Restored:
+    """Fetch a backup from a file or the volume's store, and `restore` it."""
+    store, fetched = open_store(volume), Path(config.data_dir, FETCHED_FILE)
+    found: Path | Stream = fetched
+    try:
+        if source.startswith("file:"):
+            found = _file_of(source)
+        elif is_stream(source):
+            found = await choose(store, source)
+        else:
+            manifest = await find(store, source)
+            if not manifest.parts:
+                message = f"backup {source} is in {manifest.where}"
+                raise BackupGone(message, hint="name that file: --restore file:PATH")
+            datadir.make_directory(fetched.parent)
+            with fetched.open("wb") as stream:  # noqa: ASYNC230 - nothing else runs
+                await fetch(store, manifest, stream)
+        return await restore(
+            found,
+            store,
+            config,
+            node=here.node,
+            peer=here.peer,
+            rpc=here.rpc,
+            silence_ns=silence_ns,
+            name=source,
+            identity=identity,
+            kms_key=kms_key,
+            accept_damage=accept_damage,
+        )
+    finally:
+        await store.close()
+        fetched.unlink(missing_ok=True)  # noqa: ASYNC240 - quick
 
 
 async def _is_marked(store: ObjectStore) -> bool:

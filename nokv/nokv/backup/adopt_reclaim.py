@@ -29,6 +29,8 @@ from nokv.backup.manage import (
     place_of_row,
     restored,
 )
+from nokv.backup.streams.catalog import copies_of, with_other_changes
+from nokv.client.cluster.shipping import flush
 from nokv.errors import NotPermitted, ObjectStoreUnavailable, UsageError
 from nokv.objects.interface import ObjectStore
 from nokv.types.commands import AdoptVolume, EndBackup
@@ -55,7 +57,8 @@ async def adopt(
 
     Raises:
         NotPermitted: one of them is missing; or, without `abandon`, the bucket has backups that
-            this cluster does not know and therefore does not hold.
+            this cluster does not know and therefore does not hold, or a continuous backup with
+            changes that it lacks.
         UsageError: `named_gone` contains a cluster that never shared the volume.
         ForeignVolume: this cluster itself was declared gone.
     """
@@ -76,8 +79,20 @@ async def adopt(
     others = (copies | {who for who, _ in origin.lineage} | {*before.values()}) - {own}
     _ask(named_gone, others, {original, *before}, "may share the bucket")
     await _unknown(core, store, abandon=abandon)
+    lineage = [*(who for who, _ in origin.lineage), own]
+    versions = {shard.shard: one.version for shard, one in origins}
+    if not abandon:
+        await _check_streams(store, lineage, versions, before.keys() - {original, *named_gone})
+    await flush(core)  # after the declaration, only this cluster's stream can be restored
     gone = {original, *named_gone} - {own}
     await state_gone(store, volume, gone, own)
+    if not abandon:
+        try:
+            await _check_streams(store, lineage, versions, before.keys() - gone)
+        except NotPermitted:
+            for cluster in gone - before.keys():  # so that its stream can be restored
+                await take_back(store, volume, cluster)
+            raise
     # These clusters cannot complete a backup any more. Check for backups and restores from before
     # that.
     await _drop(store, await _unknown(core, store, abandon=abandon))
@@ -89,6 +104,38 @@ async def adopt(
         if one.restored:
             await shard.propose(AdoptVolume(), (), timeout_s)
     return sorted(gone)
+
+
+async def _check_streams(
+    store: ObjectStore, lineage: list[str], versions: dict[int, int], given_up: Collection[str]
+) -> None:
+    """Raise NotPermitted if another cluster's continuous backup has changes that this one lacks."""
+    for one in await with_other_changes(store, lineage, versions):
+        if one.cluster not in given_up:
+            message = (
+                f"the continuous backup of cluster {one.cluster} has changes that this one lacks"
+            )
+            hint = f"restore {one.source} if you need them; otherwise --abandon discards them"
+            raise NotPermitted(message, hint=hint)
+
+
+async def release(
+    store: ObjectStore, volume: str, own: str, named_gone: Collection[str], *, abandon: bool
+) -> tuple[str, ...]:
+    """Declare clusters gone that were restored from the stream of `own`. Return the other ones.
+
+    Raises:
+        UsageError: one was not restored from it.
+        NotPermitted: without `abandon`, one has backups.
+        ForeignVolume: this cluster itself was declared gone.
+    """
+    await check_not_gone(store, volume, own)
+    copies = {*await copies_of(store, volume, own)}
+    _ask({*named_gone} - await stated(store, volume), copies, copies, "")
+    await _theirs(store, volume, {*named_gone}, abandon=abandon)
+    await state_gone(store, volume, copies & {*named_gone}, own)
+    await _drop(store, await _theirs(store, volume, {*named_gone}, abandon=abandon))
+    return await copies_of(store, volume, own)
 
 
 async def end_backup(

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.calls import ask, change, query
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.shipping import flush
 from nokv.client.paths import AnyPath, at, decode_name, join, split
 from nokv.client.reads import Part
 from nokv.client.reserved import NAME as RESERVED
@@ -214,6 +215,7 @@ class ShardSet(Part):
             message = f"shard {number} does not serve yet: {error.message}"
             hint = "all its nodes must run (nokv status); then finish it: nokv shard add"
             raise Unavailable(message, hint=hint) from None
+        await flush(self._core, (number, 0))  # a restore needs an image of each shard in use
         await self._spread(number)
         await self._unmark(number)
 

@@ -206,7 +206,7 @@ class ClusterFolder:
         folder.mkdir()
         tls = (self.path / CERTS).is_dir()
         config, join_file = folder / "node.toml", folder / "join.json"
-        config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
+        config.write_text(node_toml(member, settings or {}, tls=tls), encoding="utf-8")
         export_join_file(self.first_path / "node.toml", join_file)
         made = join(config, join_file, node=member.node)
         join_file.unlink()
@@ -239,7 +239,7 @@ class ClusterFolder:
         self._write(tuple(members))
 
     def _write(self, members: tuple[NodePorts, ...]) -> None:
-        _write_cluster(self.path, members, self.store)
+        write_cluster(self.path, members, self.store)
         self.members = members
 
     def member(self, node: int) -> NodePorts:
@@ -460,7 +460,7 @@ def create(
             folder = path / f"node-{member.node}"
             folder.mkdir(exist_ok=True)
             config = folder / "node.toml"
-            config.write_text(_node_toml(member, settings or {}, tls=tls), encoding="utf-8")
+            config.write_text(node_toml(member, settings or {}, tls=tls), encoding="utf-8")
             if member is members[0]:
                 spec = StoreSpec(**store._asdict())
                 made = init_cluster(
@@ -474,7 +474,7 @@ def create(
                 join(config, join_file, node=member.node)
     if tls:
         _make_certificates(path / CERTS, made.cluster.cluster, members)
-    _write_cluster(path, members, store)
+    write_cluster(path, members, store)
     return ClusterFolder(path)
 
 
@@ -488,13 +488,14 @@ def adopt(
     folder = path / f"node-{member.node}"
     folder.mkdir(parents=True)
     own = {"peer.advertise": member.peer_address, "rpc.advertise": member.rpc_address}
-    text = _node_toml(member, own | dict(settings or {}))
+    text = node_toml(member, own | dict(settings or {}))
     (folder / "node.toml").write_text(text, encoding="utf-8")
-    _write_cluster(path, [member], Store())
+    write_cluster(path, [member], Store())
     return ClusterFolder(path)
 
 
-def _write_cluster(path: Path, members: Sequence[NodePorts], store: Store) -> None:
+def write_cluster(path: Path, members: Sequence[NodePorts], store: Store) -> None:
+    """Write `cluster.json`, which completes a cluster folder."""
     text = {
         "format": FORMAT,
         "members": [member._asdict() for member in members],
@@ -514,9 +515,10 @@ def _make_certificates(folder: Path, cluster: str, members: Sequence[NodePorts])
     certs.make_client(folder, CLIENT)
 
 
-def _node_toml(
+def node_toml(
     member: NodePorts, settings: Mapping[str, str | int | bool], *, tls: bool = False
 ) -> str:
+    """Return the settings file of a member."""
     values: dict[str, str | int | bool] = {"data_dir": "data", **_listens(member)}
     if member.peer_proxy:
         values["peer.advertise"] = member.peer_address

@@ -36,6 +36,8 @@ CLAIMED_FILE: Final = "claimed"
 empty mount point."""
 JOINING_FILE: Final = "joining"
 """Empty. `nokv start` has added the node, which is not a voter of all shards yet."""
+NEW_VOLUME_FILE: Final = "new-volume"
+"""Empty. The node is an initial member of a volume whose continuous backup is on by default."""
 SIGNER_FOLDER: Final = "signer"
 """Has only the socket of the signer's process."""
 REFUSAL_FILE: Final = "refusal"
@@ -241,6 +243,8 @@ def create(
         initialise(OsDisk(path), group, replication_identity(identity, shard), rng, founders)
     except DiskFailed as error:
         raise DataDirectoryError(f"{path}: {error}") from error
+    if not shard and not replication_identity(identity).joining:
+        write_durably(data_dir / NEW_VOLUME_FILE, b"")
     data = msgspec.json.format(msgspec.json.encode(identity), indent=2)
     write_durably(home(data_dir, shard) / IDENTITY_FILE, data)
     give_to_owner(data_dir)

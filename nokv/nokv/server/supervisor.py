@@ -198,8 +198,8 @@ class Supervisor:
     # ------------------------------------------------------------ stopping
 
     def _end_others(self) -> None:
-        """End all processes but that of shard 0."""
-        for kept in self._kept():
+        """End all processes but that of shard 0. The worker ships their logs until then."""
+        for kept in self._further.values():
             kept.terminate()
         for kept in self._further.values():
             kept.end(self._shard_patience_s)
@@ -215,8 +215,11 @@ class Supervisor:
         """Stop all processes within their time limits and return the exit code of shard 0's."""
         assert self._shard is not None, "the shard process was not started"
         self._shard.terminate()
-        self._end_others()
+        for kept in self._kept():
+            if kept is not self._worker:
+                kept.terminate()
         code = _wait(self._shard, "the shard process", self._shard_patience_s)
+        self._end_others()
         if code == -signal.SIGTERM:
             return 0  # SIGTERM arrived before the process could handle it
         return code if code >= 0 else 128 - code

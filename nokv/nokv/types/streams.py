@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from nokv.types.formats import STREAM_FORMAT
 from nokv.types.values import Strict
+
+BEHIND_S: Final = 30.0
+"""From this lag on, the node reports a problem."""
 
 
 class SetStreaming(Strict, frozen=True, tag=115):
@@ -34,3 +37,11 @@ class LogEntry(Strict, frozen=True):
     wall_ns: int
     cluster_ns: int
     commands: tuple[bytes, ...]
+
+
+def held_for(copies: tuple[str, ...]) -> str:
+    """Return why nothing is collected while these clusters exist, and how that ends."""
+    return (
+        f"nothing is collected, because cluster {', '.join(copies)} was restored from the"
+        f" continuous backup. Once it is gone: nokv backup release --gone {copies[0]}"
+    )

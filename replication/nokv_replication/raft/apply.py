@@ -23,6 +23,7 @@ from nokv_replication.types import (
     GroupConfig,
     Outcome,
     ProposeDone,
+    Times,
 )
 
 _HISTORY = 4096
@@ -54,6 +55,8 @@ class Applier:
         """Time from an entry's oldest proposal until it is applied, counted once per proposal."""
         self.commits = Histogram()
         """Durations of the machine's durable commits."""
+        self.busy_ns = 0
+        """Time spent on applying entries."""
         self.applied: Applied = self._machine.open()
         """Position after the last entry that was applied completely."""
         self.skips.opened(self.applied)
@@ -120,7 +123,11 @@ class Applier:
         """
         if self._stepper is None and self.applied.index >= limit_index:
             return
-        deadline_ns = self._clock.monotonic_ns() + self._config.apply_slice_ns
+        started_ns = self._clock.monotonic_ns()
+        self._run(limit_index, on_entry, started_ns + self._config.apply_slice_ns)
+        self.busy_ns += self._clock.monotonic_ns() - started_ns
+
+    def _run(self, limit_index: int, on_entry: Callable[[int], None], deadline_ns: int) -> None:
         while True:
             if self._stepper is None:
                 if self.applied.index >= limit_index:
@@ -219,6 +226,16 @@ class Applier:
         self.applied = self._next
         self._counters.entries_applied += 1
         self._note_fingerprint()
+
+    def entry(self, index: int) -> tuple[int, Times, list[bytes]] | None:
+        """Return term, times and payloads that the machine got for an entry still in the log."""
+        if not self._log.first_index <= index <= self.applied.index:
+            return None
+        term = self._log.term_at(index)
+        if self.skips.at(index) is not None:
+            return term, Times(0, 0), []
+        entry = decode_entry(self._log.entry(index), index)
+        return term, entry.times, [] if entry.kind == EntryKind.MEMBERS else entry.payloads
 
     # ------------------------------------------------------------------ committing
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -54,7 +55,11 @@ class World:
                 volume=SimpleNamespace(volume=VOLUME),
                 read=self._read,
                 propose=self._propose,
-                shards=SimpleNamespace(every=self._every),
+                shard=0,
+                speaks=AsyncMock(return_value=False),
+                shards=SimpleNamespace(
+                    every=self._every, core=AsyncMock(side_effect=lambda _: self.core)
+                ),
             ),
         )
 

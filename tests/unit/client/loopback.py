@@ -48,11 +48,13 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.reads import GetSession, GetVolume, SessionReply, VolumeReply
 from nokv.types.results import Result
+from nokv.types.streams import Switch
 from nokv.types.tokens import GetTokens, TokensReply
 from nokv.types.values import Caller, Marks, Volume
 from nokv.wire.codec import checked, decode_command, encode_command, result_codec
 from nokv.wire.rpc import (
     PROTOCOL,
+    GetStream,
     Hello,
     HelloReply,
     Member,
@@ -69,6 +71,7 @@ from nokv.wire.rpc import (
     ResponseBody,
     Status,
     StatusReply,
+    StreamStatus,
     TransferLeadership,
 )
 from nokv_replication import Committed, Outcome
@@ -171,6 +174,8 @@ class Node:
             call.answer(cluster.status(self))
         elif cluster.leader is not self:
             call.fail(NotLeader("this node does not lead"), cluster.leader_address())
+        elif isinstance(body, GetStream):
+            call.answer(StreamStatus(Switch(), True, 0, 0, 0, 0, "", (), 0, 0))
         elif isinstance(body, Renew):
             cluster.renew(call, body.marks)
         elif isinstance(body, Propose):

@@ -12,10 +12,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from nokv.cli import output
-from nokv.cli.admin.up_down import add_kms_key, add_store, parse_store
+from nokv.cli.admin.continuous import add_actions, print_replayed
+from nokv.cli.admin.up_down import add_accept_damage, add_kms_key, add_store, parse_store
 from nokv.cli.arguments import add_action, add_cluster, add_flag, duration_ns
 from nokv.cli.connection import (
     add_gone,
@@ -33,7 +35,9 @@ from nokv.types.reads import BackupRow, BackupsReply, ListBackups
 from nokv.types.values import Volume
 
 if TYPE_CHECKING:
-    from nokv.backup.format import Manifest
+    from nokv.admin.missing_objects import Missing
+    from nokv.backup.format import Head, Manifest
+    from nokv.backup.streams.catalog import Stream
     from nokv.client.fs import AsyncClient
     from nokv.local.folder import Store
     from nokv.objects.interface import ObjectStore
@@ -45,6 +49,7 @@ OF_A_COPY: Final = "of a restored cluster that has not adopted the volume"
 def add_backup(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv backup`."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+    add_actions(actions)
     create = add_action(
         actions, "create", "store the volume's metadata, and retain the objects that it needs"
     )
@@ -90,6 +95,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     restore = add_action(actions, "restore", "create a new cluster from a backup")
     _add_source(restore)
     add_kms_key(restore)
+    add_accept_damage(restore)
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE",
         help="settings of the new cluster's first node, whose data directory is created",
@@ -123,7 +129,9 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
 
 def _add_source(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "source", metavar="SOURCE", help="a backup's name, NAME/CLUSTER, or file:PATH"
+        "source",
+        metavar="SOURCE",
+        help="a backup's name, NAME/CLUSTER, file:PATH, or bucket:latest for the continuous backup",
     )
     add_store(parser)
 
@@ -186,6 +194,7 @@ async def _list_stored(options: argparse.Namespace) -> int:
     """List the backups in a bucket, oldest first, for an operator whose cluster is lost."""
     from nokv.backup.lost_clusters import unadopted
     from nokv.backup.manage import manifests
+    from nokv.backup.streams.catalog import restorable
 
     store = await _store_of(options)
     damaged: list[BackupDamaged] = []
@@ -193,6 +202,14 @@ async def _list_stored(options: argparse.Namespace) -> int:
         found = await manifests(store, on_damaged=damaged.append)
         if not (found or damaged):
             await _need_volume(store, options.store)
+        try:
+            owners, others = await restorable(store)
+        except BackupDamaged as damage:
+            damaged.append(damage)
+        else:
+            for stream in () if options.json else owners + others:
+                whose = f" ({OF_A_COPY})" if stream in others else ""
+                output.note(f"there is a continuous backup: {stream.source}{whose}")
         volumes = {one.head.volume.volume for one in found}
         copies = {cluster for volume in volumes for cluster in await unadopted(store, volume)}
     finally:
@@ -359,7 +376,63 @@ async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
 
 
 def _verify(options: argparse.Namespace) -> int:
-    return asyncio.run(_verified(options))
+    from nokv.backup.streams.catalog import is_stream
+
+    return asyncio.run((_replayed if is_stream(options.source) else _verified)(options))
+
+
+async def _replayed(options: argparse.Namespace) -> int:
+    from nokv.admin.verify_stream import verify
+    from nokv.backup.streams.catalog import choose
+
+    store = await _store_of(options)
+    try:
+        stream = await choose(store, options.source)
+        with tempfile.TemporaryDirectory() as scratch:
+            found = await verify(store, stream, Path(scratch))
+    except BackupDamaged as error:
+        complain(error)
+        return EXIT_FAILED
+    finally:
+        await store.close()
+    for text in found.damaged:
+        output.warn(text, "other objects replace it")
+    if options.json:
+        fields = {"cluster": stream.cluster, "reached": to_builtins(found.reached)}
+        missing = _missing_fields(found.missing, stream.volume.volume)
+        output.line(fields | {"missing": missing, "uncovered_sources": _urls(found.sources)})
+    else:
+        print_replayed(found.reached, found.missing, stream.volume.volume)
+        _note_sources(found.sources)
+    return EXIT_FAILED if found.missing or found.damaged else 0
+
+
+def _missing_fields(missing: Iterable[Missing], volume: str) -> list[dict[str, Any]]:
+    return [
+        {"inode": one.inode, "chunk": one.chunk, "object": one.name(volume), "paths": one.paths}
+        for one in missing
+    ]
+
+
+async def _source_of(
+    options: argparse.Namespace, scratch: Path
+) -> tuple[Path | Stream, Head | Stream]:
+    """Return the source of a restore, and its description."""
+    from nokv.backup.manage import verify_stream
+    from nokv.backup.streams.catalog import choose, is_stream
+
+    if is_stream(options.source):
+        store = await _store_of(options)
+        try:
+            chosen = await choose(store, options.source)
+        finally:
+            await store.close()
+        return chosen, chosen
+    path = await _fetched(options, scratch)
+    if not path.exists():
+        raise BackupGone(f"file {path} does not exist")
+    with path.open("rb") as stream:
+        return path, verify_stream(stream, options.source)[0]
 
 
 async def _verified(options: argparse.Namespace) -> int:
@@ -406,23 +479,18 @@ def _warn_of_other_store(options: argparse.Namespace, volume: Volume) -> None:
 async def _restore(options: argparse.Namespace) -> int:
     from nokv.admin.restore import restore
     from nokv.backup.lost_clusters import unadopted
-    from nokv.backup.manage import verify_stream
     from nokv.objects.stores.open import open_store
     from nokv.server.config import load
 
     config = load(options.config, {})
     with tempfile.TemporaryDirectory() as scratch:
-        path = await _fetched(options, Path(scratch))
-        if not path.exists():
-            raise BackupGone(f"file {path} does not exist")
-        with path.open("rb") as stream:
-            head, _, sources = verify_stream(stream, options.source)
+        source, head = await _source_of(options, Path(scratch))
         _warn_of_other_store(options, head.volume)
         # The new cluster uses the volume's own store, wherever the backup was read from.
         store = open_store(head.volume)
         try:
             made = await restore(
-                path,
+                source,
                 store,
                 config,
                 node=options.node,
@@ -433,13 +501,16 @@ async def _restore(options: argparse.Namespace) -> int:
                 held=not options.unheld,
                 name=options.source,
                 kms_key=options.kms_key,
+                accept_damage=options.accept_damage,
             )
             if head.cluster in await unadopted(store, head.volume.volume):
                 text = f"this is a backup {OF_A_COPY}"
                 output.note(text, "if that was a drill, restore a backup of the original instead")
         finally:
             await store.close()
-    volume = made.identity.cluster.volume.volume
+    volume, sources = made.identity.cluster.volume.volume, made.sources
+    for text in made.notes:
+        output.warn(text)
     if options.json:
         output.line(
             {
@@ -447,19 +518,14 @@ async def _restore(options: argparse.Namespace) -> int:
                 "version": made.version,
                 "files": made.files,
                 "silence_ns": made.silence_ns,
-                "missing": [
-                    {"inode": one.inode, "chunk": one.chunk, "object": one.name(volume)}
-                    for one in made.missing
-                ],
+                "missing": _missing_fields(made.missing, volume),
+                **({"reached": to_builtins(made.reached)} if made.reached else {}),
                 "uncovered_sources": _urls(sources),
             }
         )
     else:
         print(f"cluster {made.identity.cluster.cluster} has version {made.version} of the volume")
-        for one in made.missing:
-            print(f"missing: inode {one.inode}, chunk {one.chunk}: {one.name(volume)}")
-        if made.missing:
-            print("to see the paths of these files, run nokv fsck when the node serves")
+        print_replayed(made.reached, made.missing, volume)
         if config.tls.enabled:
             print("its id is new, so it needs new certificates: nokv certs init")
         print(f"it serves {output.duration(made.silence_ns / 1e9)} after its start")

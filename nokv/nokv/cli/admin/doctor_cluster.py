@@ -268,6 +268,7 @@ async def _round_trips(
                 on_finding(
                     Finding("warning", "volume", "it is restored, and frees no space", advice)
                 )
+            on_finding(await _continuous(fs))
             kept = await fs.core.read(ListBackups(), BackupsReply)
             for finding in _backups(kept.rows, time.time_ns(), backup_every_ms):
                 on_finding(finding)
@@ -309,6 +310,19 @@ async def _store_with_token(fs: AsyncClient, path: str) -> Finding:
         advice = "ask the operator to run nokv doctor on a node"
         return Finding("failure", "store", f"it did not answer within {STORE_S:g} s", advice)
     return Finding("ok", "store", "a file was written and read without keys")
+
+
+async def _continuous(fs: AsyncClient) -> Finding:
+    """Report the switch. A leader whose backup is behind has a finding of its own."""
+    from nokv.client.cluster.shipping import read_switch, stream_status
+
+    subject = "continuous backup"
+    if not (await read_switch(fs.core)).is_on:
+        text = "it is off, so the bucket alone cannot restore recent work"
+        return Finding("warning", subject, text, "nokv backup continuous on")
+    if problem := (await stream_status(fs.core)).problem:
+        return Finding("warning", subject, problem, "see nokv backup status")
+    return Finding("ok", subject, "it is on")
 
 
 def _backups(rows: tuple[BackupRow, ...], now_ns: int, every_ms: int) -> list[Finding]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
-from nokv.cli.admin.up_down import add_kms_key, new_store
+from nokv.cli.admin.up_down import add_accept_damage, add_kms_key, new_store
 from nokv.cli.arguments import add_action
 from nokv.errors import DataDirectoryError, UsageError
 
@@ -198,8 +198,10 @@ def add_start(parser: argparse.ArgumentParser) -> None:
         "--restore",
         default="",
         metavar="BACKUP",
-        help="if the cluster is new, begin with this backup: NAME, NAME/CLUSTER or file:PATH",
+        help="if the cluster is new, begin with this backup: NAME, NAME/CLUSTER, file:PATH, or"
+        " bucket:latest for the continuous one",
     )
+    add_accept_damage(parser)
     parser.set_defaults(run=_start)
 
 
@@ -227,6 +229,7 @@ def _start(options: argparse.Namespace) -> int:
         tuple(_members(options)),
         init.StoreSpec(**store._asdict()),
         options.restore,
+        options.accept_damage,
     )
     here = start.own_member(config, wanted)
     if not start.is_prepared(config, wanted):

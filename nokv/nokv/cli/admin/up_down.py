@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
@@ -56,6 +56,8 @@ SLOW_S: Final = 30.0
 """After this time `up` says what it waits for."""
 EXITED_S: Final = 10.0
 """How long to wait for another node to report that an exited one was removed."""
+SHIP_S: Final = 10.0
+"""How long `down` waits for continuous backup."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _started: Final[dict[tuple[Path, int], subprocess.Popen[bytes]]] = {}
@@ -128,6 +130,12 @@ def add_kms_key(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_accept_damage(parser: argparse.ArgumentParser) -> None:
+    """Add the option with which a restore ends before a damaged segment."""
+    text = "if bucket:latest has a damaged segment, restore the state before it"
+    add_flag(parser, "--accept-damage", text)
+
+
 def new_store(options: argparse.Namespace) -> Store:
     """Return the store that the options of `add_store` and `add_kms_key` describe."""
     store = parse_store(options.store, options.endpoint, options.region)
@@ -160,6 +168,11 @@ def add_up(parser: argparse.ArgumentParser) -> None:
     )
     add_store(parser)
     add_kms_key(parser)
+    parser.add_argument(
+        "--restore", default="", metavar="BACKUP",
+        help="begin a new cluster with this backup of the volume in --store, such as bucket:latest",
+    )  # fmt: skip
+    add_accept_damage(parser)
     add_flag(
         parser, "--free-ports", "use any free ports instead of 7101, 7201, 7301 and the following"
     )
@@ -189,6 +202,9 @@ def _up(options: argparse.Namespace) -> int:
 
     if ignored := setting_variables(os.environ):
         output.warn(f"the nodes ignore {', '.join(ignored)}; edit their node.toml instead")
+    if options.restore and (options.ephemeral or not options.store):
+        message = "--restore needs --store, and does not work with --ephemeral"
+        raise UsageError(message, hint="name the store of the volume that you restore")
     if options.ephemeral:
         if options.dir is not None:
             raise UsageError(
@@ -197,12 +213,71 @@ def _up(options: argparse.Namespace) -> int:
         return _ephemeral(options)
     path: Path = options.dir or default_folder()
     store = new_store(options)
+    joining = _restore(path, store, options) if options.restore else []
     with _interruptible() as check_interrupt:
         folder = _start(path, store, options, check_interrupt)
+        for member in joining:
+            _join(folder, member, options, check_interrupt)
     _announce(folder, as_json=options.json)
     if not folder.owns_store:
         _warn_of_store(folder)
     return 0
+
+
+def _restore(path: Path, store: Store, options: argparse.Namespace) -> list[NodePorts]:
+    """Create a cluster of one node from a backup. Return the nodes that should join it."""
+    from nokv.admin.store import find_region
+    from nokv.cli.admin.continuous import print_replayed
+    from nokv.local.restoring import restore_first
+
+    with _alone(path):
+        if (path / "cluster.json").exists():
+            hint = "start it without --restore, or choose another directory with --dir"
+            raise ConfigError(f"{path} already contains a cluster", hint=hint)
+        ports = _ports(range(1, (options.nodes or NODES) + 1), free=options.free_ports)
+        _check_ports(ports)
+        store, settings = store._replace(region=find_region(store)), _settings(options)
+        made = asyncio.run(
+            restore_first(
+                path,
+                ports[0],
+                store,
+                options.restore,
+                settings,
+                accept_damage=options.accept_damage,
+            )
+        )
+    with redirect_stdout(sys.stderr):
+        print_replayed(made.reached, made.missing, made.identity.cluster.volume.volume)
+    for text in made.notes:
+        output.warn(text)
+    if made.had_tokens and not options.require_token:
+        output.warn("the original had access tokens, but these nodes accept clients without one")
+    output.note(
+        f"this is the new cluster {made.identity.cluster.cluster}, which frees no space yet",
+        "if the original is permanently gone: nokv volume adopt",
+    )
+    options.nodes = None
+    return ports[1:]
+
+
+def _join(
+    folder: ClusterFolder,
+    member: NodePorts,
+    options: argparse.Namespace,
+    check_interrupt: Callable[[], None],
+) -> None:
+    """Add a node to the running cluster, and wait a while for it to become a voter."""
+    from nokv.local.cluster import POLL_S, READY_S
+    from nokv.local.restoring import add_learner, is_joining
+
+    asyncio.run(add_learner(folder, member, _settings(options)))
+    _started[folder.path, member.node] = folder.spawn(member.node)
+    end_s = time.monotonic() + READY_S
+    while is_joining(folder) and folder.pid(member.node) and time.monotonic() < end_s:
+        check_interrupt()
+        time.sleep(POLL_S)
+    _wait_ready(folder, check_interrupt)
 
 
 def _start(
@@ -628,6 +703,8 @@ def _down(options: argparse.Namespace) -> int:
             text = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
             raise UsageError(text, hint="name the one to delete with --dir")
         output.note("NOKV_CLUSTER names another cluster", "to stop that one, name it with --dir")
+    if not (options.remove and folder.owns_store):
+        _ship(folder)
     stopped = folder.stop()
     for member in folder.members:
         _reap(folder, member.node)
@@ -652,6 +729,26 @@ def _down(options: argparse.Namespace) -> int:
                 " or delete them, if no other cluster uses them"
             )
     return 0
+
+
+def _ship(folder: ClusterFolder) -> None:
+    """Wait until the continuous backup of a running cluster has every change, or warn."""
+    from nokv.client.cluster.core import ClientConfig
+    from nokv.client.cluster.shipping import flush
+    from nokv.client.connect import connect
+    from nokv.wire.tls import files_from_environment
+
+    async def ship() -> None:
+        config, tls = ClientConfig(deadline_s=SHIP_S), files_from_environment(folder.environment)
+        async with connect(folder.addresses, config=config, tls=tls, token=folder.token) as fs:
+            await flush(fs.core)
+
+    running = [member for member in folder.members if folder.pid(member.node)]
+    if 2 * len(running) > len(folder.members) and _serves(folder):
+        try:
+            asyncio.run(ship())
+        except NokvError as error:
+            output.warn(f"the bucket may lack the last changes: {output.shown(error.message)}")
 
 
 def _place(store: Store) -> str:

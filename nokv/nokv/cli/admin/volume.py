@@ -44,7 +44,7 @@ def add_volume(parser: argparse.ArgumentParser) -> None:
     add_flag(
         adopt, "--abandon",
         "discard the backups that the original made after the restored one, and those of"
-        " other restored clusters",
+        " other restored clusters; also later changes in their continuous backups",
     )  # fmt: skip
     reclaim = add_action(
         actions,
@@ -124,10 +124,13 @@ def _confirm(original: str, gone: list[str]) -> None:
 async def _reclaim(fs: AsyncClient, options: argparse.Namespace) -> int:
     from nokv.backup.adopt_reclaim import reclaim
     from nokv.backup.lost_clusters import RECLAIM_S
+    from nokv.client.cluster.shipping import read_switch, set_switch
 
     core = fs.core
     store, own = await core.object_store(), await own_cluster(core, options)
     by = await reclaim(store, core.volume.volume, own, options.gone, abandon=options.abandon)
+    if (await read_switch(core)).is_on:  # that cluster may have deleted this one's stream
+        await set_switch(core, is_on=True)
     print(f"the volume belongs to this cluster again; cluster {by} is declared as gone")
     print(f"its nodes find that out within {RECLAIM_S:g} s, and refuse requests until then")
     print("to find objects that it deleted: nokv fsck --deep")

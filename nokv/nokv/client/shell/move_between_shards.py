@@ -17,6 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from nokv.client.cluster.calls import change
+from nokv.client.cluster.shipping import flush
 from nokv.client.copying.move_between_views import move_tree
 from nokv.client.entries import file_type
 from nokv.client.paths import at, encode_name, split
@@ -37,6 +38,7 @@ from nokv.errors import (
     PredicateFailed,
     SourceChanged,
     Stale,
+    Unavailable,
     quoted,
 )
 from nokv.types.commands import Atomic, RemoveTree, Unlink, VersionIs
@@ -104,17 +106,32 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
         await _need_removable(fs, RemoveTree(At(0, 1, parent), name))
         async with _claimed(fs, source, target, tree=True) as mark:
             await _copy_aside(fs, mark, source, target, attr, replace=replace)
+            await _back_up(fs, source, target)
             # Nothing is written to the old path from now on.
             await fs.rename(source, _hidden(source, f"{mark}.old"))
         return
     await _need_removable(fs, Unlink(At(0, 1, parent), name))
     async with _claimed(fs, source, target, tree=False) as mark:
         await _copy_aside(fs, mark, source, target, attr, replace=replace)
+        await _back_up(fs, source, target)
         where = at(source, follow=False)
         try:
             await fs.unlink(source, predicates=(VersionIs(where, attr.version),))
         except PredicateFailed:
             raise _changed(source, target) from None
+
+
+async def _back_up(fs: AsyncClient, source: str, target: str) -> None:
+    """Wait until continuous backup has the copy, or a restore might have neither."""
+    here, there = [
+        (await fs.core.shards.find(at(one, follow=False)))[0] for one in (source, target)
+    ]
+    if here != there:
+        try:
+            await flush(fs.core, {0, there})  # shard 0 has the way to it
+        except Unavailable as error:
+            message = f"{source} was copied to {target}, but remains: {error.message}"
+            raise error.reworded(message) from None
 
 
 async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree) -> None:

@@ -191,6 +191,8 @@ class NodeView:
             "watches_open",
             "watches_lagging",
             "bucket_failing",
+            "backup_lag_seconds",
+            "backup_copies",
             "delegations",
             "delegation_holders",
         )

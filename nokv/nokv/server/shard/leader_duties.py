@@ -34,6 +34,7 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.results import Reaped, Result
+from nokv.types.streams import SetStreaming
 from nokv.types.trash import ExpireTrash
 from nokv.types.values import Caller, Marks
 from nokv.types.views import ExpireSnapshots, Flatten
@@ -77,7 +78,10 @@ class LeaderDuties:
         common_format: Callable[[], int] = lambda: FIRST_STATE_FORMAT,
         disks_full: Callable[[], bool] = lambda: False,
         disks_low: Callable[[], bool] = lambda: False,
+        is_new: bool = False,
     ) -> None:
+        self._is_new = is_new
+        """Whether the volume was created with continuous backup as the default."""
         self._machine = machine
         self._ages = ages
         self._propose_bytes = propose
@@ -214,6 +218,8 @@ class LeaderDuties:
             if "format" in self._busy:
                 # In the same entry: clients that see the new format find the directory.
                 self._reserve_names(common)
+                if self._is_new and in_force < SetStreaming.SINCE <= common:
+                    self._propose("stream", SetStreaming(is_on=True, if_unset=True))
 
     def _reserve_names(self, state_format: int) -> None:
         """Create the reserved directory if it is missing, once after each election."""

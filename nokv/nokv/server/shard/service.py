@@ -46,6 +46,7 @@ from nokv.server.shard.proposals import Proposals
 from nokv.server.shard.read_tickets import with_tickets
 from nokv.server.shard.route_changes import WayChanges
 from nokv.server.shard.session_expiry import SessionAges
+from nokv.server.shard.streaming import Streaming
 from nokv.server.shard.watches.streams import Watches
 from nokv.types.commands import (
     INTERNAL_OPS,
@@ -60,18 +61,22 @@ from nokv.types.limits import BATCH_MAX, LEASES_MAX, SESSIONS_PER_TOKEN_MAX, UIN
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
+from nokv.types.streams import SetStreaming
 from nokv.types.values import Caller, Marks
+from nokv.wire.codec import decode_command
 from nokv.wire.rpc import (
     PROTOCOL,
     CloseBackup,
     Consistency,
     GetForeign,
     GetObject,
+    GetStream,
     Hello,
     HelloReply,
     MakeDigest,
     NodeAddress,
     OpenBackup,
+    OpenImage,
     OpenStore,
     OpenWatch,
     PollRecalls,
@@ -81,10 +86,12 @@ from nokv.wire.rpc import (
     Query,
     QueryReply,
     ReadBackup,
+    ReadLog,
     Renew,
     RenewReply,
     ReportGc,
     ReportStore,
+    ReportStream,
     RequestBody,
     ResultsReply,
     Role,
@@ -98,6 +105,8 @@ from nokv_replication import Group, ReadOutcome, ReplicationError
 log = logging.getLogger("nokv.service")
 
 R = TypeVar("R")
+_Confirmed = Query | Renew | OpenWatch | PollRecalls | GetStream | OpenImage
+"""Requests that wait for a ReadIndex."""
 
 NO_SPACE: Final = "no space: it stores nothing while less than half of its reserve is free"
 """Begins the reason why a node with a full disk is not ready."""
@@ -108,6 +117,11 @@ _NOTHING_OVER: Final = LocksWaited(())
 
 def _later(delay_s: float, then: Callable[[], None]) -> None:
     asyncio.get_running_loop().call_later(delay_s, then)
+
+
+def _is_switch(commands: tuple[bytes, ...]) -> bool:
+    """Return whether a batch only sets the switch, which can end a refusal of writes."""
+    return all(isinstance(decode_command(one).op, SetStreaming) for one in commands)
 
 
 class Space:
@@ -192,6 +206,7 @@ class Service:
         self._store_problem = ""
         """Why this node's worker cannot use the object store, or empty."""
         self.backups: Final = backups
+        self.streaming: Final = Streaming(group, port, shard, now_s)
         self._watches = watches
         self.gc: Final = gc
         self._build = build
@@ -218,10 +233,12 @@ class Service:
         """Returns the node that leads, as far as this node knows."""
         self.not_ready: Callable[[], str] = lambda: ""
         """Returns why clients should not use this node; empty if they may."""
-        self._reads: list[tuple[Call, Query | Renew | OpenWatch | PollRecalls]] = []
+        self._reads: list[tuple[Call, _Confirmed]] = []
         """Reads that arrived since the last ReadIndex and will share the next one."""
         self._checkpoint_calls: list[Call] = []
         """Requests at the leader that wait for the checkpoint in flight."""
+        self.is_closing = False
+        """Whether commands are refused, so that the last ones can be shipped."""
         self.commands_total = 0
         self.reads_total = 0
         self.renewals_total = 0
@@ -303,6 +320,8 @@ class Service:
             self._make_digest(call, body)
         elif isinstance(body, OpenBackup | ReadBackup | CloseBackup):
             self._backup(call, body)
+        elif isinstance(body, GetStream | ReportStream | ReadLog | OpenImage):
+            self._stream(call, body)
         elif isinstance(body, ReportGc | RunGc):
             self._gc(call, body)
         elif isinstance(body, ReportStore):
@@ -323,20 +342,43 @@ class Service:
     # ------------------------------------------------------------ backups
 
     def _backup(self, call: Call, body: OpenBackup | ReadBackup | CloseBackup) -> None:
-        if not self._port.between_entries:
+        is_streamed = not body.backup and call.role == Role.WORKER
+        if not (is_streamed or self._port.between_entries):
             raise NotReady("an entry is being applied")
+        images = self.streaming.images if is_streamed else self.backups
         version = self._machine.version
         if isinstance(body, OpenBackup):
-            opened = self.backups.open(body.backup, version)
+            opened = images.open(body.backup, version)
             if opened.format > max(body.format_max, READER_FORMAT - 1):
                 message = f"this program cannot read state format {opened.format}"
                 raise NotSupported(message, hint="install the version of nokv that the nodes run")
             call.answer(opened)
         elif isinstance(body, ReadBackup):
-            call.answer(self.backups.read(body.backup, body.offset, version))
+            call.answer(images.read(body.backup, body.offset, version))
         else:
-            self.backups.close(body.backup)
+            images.close(body.backup)
             call.answer(Pong())
+
+    def _stream(self, call: Call, body: GetStream | ReportStream | ReadLog | OpenImage) -> None:
+        if isinstance(body, ReportStream):
+            self.streaming.report(call, body)
+        elif isinstance(body, ReadLog):
+            call.answer(self.streaming.read_log(body.first_index))
+        elif isinstance(body, GetStream) and body.is_local:
+            self._stream_status(call, body)
+        elif self.streaming.is_shipping:
+            self._check_serving()
+            self._reads.append((call, body))
+        else:
+            call.fail(NotLeader("this node does not lead"), self.leader_address())
+
+    def _stream_status(self, call: Call, body: GetStream) -> None:
+        if body.flush:
+            self.streaming.flush()
+        status = self.streaming.status()
+        if call.connection.caller is not None:
+            status = msgspec.structs.replace(status, problem="", copies=())
+        call.answer(status)
 
     # ------------------------------------------------------------ the collector
 
@@ -377,10 +419,12 @@ class Service:
         if self.leader_node() != self._identity.node:
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
-        if self.gc.gone and call.role != Role.WORKER:
+        if self.gc.gone and call.role != Role.WORKER and not _is_switch(commands):
             raise ForeignVolume(
                 self.gc.gone, hint="stop this cluster; run `nokv doctor` for details"
             )
+        if self.is_closing:
+            raise NotReady("this node is stopping")
         self.commands_total += len(commands)
         check, caller = partial(self._check, call), call.connection.caller
         self.proposals.submit(call, commands, check, caller, self._share(call))
@@ -469,7 +513,7 @@ class Service:
 
     def _confirmed(
         self,
-        reads: list[tuple[Call, Query | Renew | OpenWatch | PollRecalls]],
+        reads: list[tuple[Call, _Confirmed]],
         asked_s: float,
         outcome: ReadOutcome,
     ) -> None:
@@ -490,6 +534,10 @@ class Service:
                 self._in_turn(self._open_watch, call, request)
             elif isinstance(request, PollRecalls):
                 self.recalls.poll(call, request, call.connection.caller)
+            elif isinstance(request, GetStream):
+                self._stream_status(call, request)
+            elif isinstance(request, OpenImage):
+                self.streaming.open_image(call)
             else:
                 self._renewed(call, request.marks)
 
@@ -599,6 +647,7 @@ class Service:
 
     def counters(self) -> dict[str, int]:
         """Return this process's counters."""
+        stream = self.streaming.status()
         return {
             "commands": self.commands_total,
             "reads": self.reads_total,
@@ -614,6 +663,8 @@ class Service:
             "gc_orphans": self.gc.totals.orphans,
             "gc_orphan_bytes": self.gc.totals.orphan_bytes,
             "bucket_failing": int(bool(self._store_problem)),
+            "backup_lag_seconds": stream.lag_ms // 1000,
+            "backup_copies": len(stream.copies),
             "marks": self._duties.marks_total,
             "snapshots_expired": self._duties.snapshots_expired_total,
             "trash_expired": self._duties.trash_expired_total,
@@ -655,7 +706,7 @@ class Service:
             )
             for peer in status.peers
         )
-        problems = self._store_problem, naming_nodes(status.problem)
+        problems = self._store_problem, self.streaming.problem(), naming_nodes(status.problem)
         not_ready = self.not_ready()
         return StatusReply(
             node=node_of(status.node),
@@ -691,5 +742,5 @@ class Service:
             incarnation=self._identity.incarnation,
             commands_per_s=self._commands_per_s,
             is_full=not_ready.startswith(NO_SPACE),
-            warning="; ".join(filter(None, problems[:1] if status.only_slow_disk else problems)),
+            warning="; ".join(filter(None, problems[:-1] if status.only_slow_disk else problems)),
         )

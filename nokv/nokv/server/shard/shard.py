@@ -33,6 +33,7 @@ from nokv.kv.errors import StoreBusy
 from nokv.kv.lmdb_store import LmdbKV
 from nokv.server.config import NodeConfig, reserve_warning
 from nokv.server.datadir import (
+    NEW_VOLUME_FILE,
     home,
     lock,
     log_path,
@@ -274,6 +275,7 @@ class Shard:
             common_format=self.membership.common_format,
             disks_full=lambda: self.space.exhausted,
             disks_low=lambda: self.space.low,
+            is_new=self.config.worker.enabled and (self.home / NEW_VOLUME_FILE).exists(),
         )
         self.ages = ages
         self.space = Space(self.config.disk.reserve_bytes)
@@ -392,6 +394,10 @@ class Shard:
         if self.role == Role.LEADER:
             await self.membership.hand_over(HAND_OVER_S)
         self.watches.close()
+        self.service.is_closing = True
+        if self.config.worker.enabled and not self.service.gc.gone:
+            await self.service.streaming.finish()
+        self.service.streaming.wake()
         await self.rpc.stop(self.config.timing.stop_ms / 1000)
 
     async def close(self) -> None:
@@ -404,6 +410,7 @@ class Shard:
             self._loop.remove_reader(self._channel_end.fileno())
         self.port.hold_until = None
         self.backups.close_all()
+        self.service.streaming.images.close_all()
         await self._own_node.close()
         await self.driver.close()
         self.kv.close()
@@ -425,6 +432,7 @@ class Shard:
         log.info("role changes: %s", reason, extra={"fields": fields})
         if self.duties.active:
             self.duties.step_down()
+        self.service.streaming.is_shipping &= self.stopping
         self.service.recalls.step_down()
         self.service.lock_waits.fail_all(NotLeader("the leader is changing"))
         if role == Role.LEADER:
@@ -436,6 +444,7 @@ class Shard:
                 log.debug("leader starts its duties", extra={"fields": {"term": term}})
                 self.duties.start_leading()
                 self.service.recalls.start_leading()
+                self.service.streaming.start_leading()
 
         if self.role == Role.LEADER and not self.stopping:
             self.group.read_index(confirmed)
@@ -480,6 +489,7 @@ class Shard:
         self.service.lock_waits.fail_all(NotReady("this node installed a state image"))
         self.service.way_changes.restart()
         self.backups.close_all()
+        self.service.streaming.images.close_all()
         self.digests.state_replaced()
         self.watches.state_replaced()
         position = machine.applied()
@@ -489,6 +499,7 @@ class Shard:
     def applied(self) -> None:
         """Wake watches, holders of recalled directories and waiting reads after each entry."""
         self.watches.applied()
+        self.service.streaming.applied()
         self.service.recalls.applied()
         self.service.shares.read_now()
 
@@ -509,6 +520,7 @@ class Shard:
             self._confirm_leadership(self.group.status().term)
         self.digests.tick()
         self.backups.tick()
+        self.service.streaming.tick()
         self.service.lock_waits.tick(self.port.machine.version, self.now_s())
         if self.watches.count:
             self.watches.tick(self._loop.time(), self.service.not_ready())

@@ -106,13 +106,15 @@ class Collector:
         grace_ns: int,
         pace: Callable[[int], Awaitable[None]] | None = None,
         check: Callable[[], Awaitable[None]] | None = None,
+        protect: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Create a collector.
 
         `pace(rows)` waits until more rows may be collected after this many. `check()` runs right
         before each batch of deletions and raises an error if this cluster no longer owns the
-        volume.
+        volume. `protect()` returns when continuous backup needs nothing that is free now.
         """
+        self._protect = protect
         self._pace = pace
         self._check = check
         self._node = node
@@ -211,6 +213,8 @@ class Collector:
             }
             by_row.append((drop, list(own)))
             lengths.update(own)
+        if lengths and self._protect is not None:
+            await self._protect()
         failed = await self._delete(list(lengths))
         gone = [length for name, length in lengths.items() if name not in failed]
         self.objects += len(gone)

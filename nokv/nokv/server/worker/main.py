@@ -25,11 +25,13 @@ import msgspec
 from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
-from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone
+from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone, stated
+from nokv.backup.streams.catalog import remove_ended
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
     NokvError,
+    NotPermitted,
     NotReady,
     NotSupported,
     ObjectStoreError,
@@ -56,6 +58,7 @@ from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
 from nokv.server.worker.learner_promotion import finish_joining
 from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
+from nokv.server.worker.shipper import Shipper
 from nokv.types.commands import Op
 from nokv.types.encryption import SetKmsKey
 from nokv.types.reads import (
@@ -69,6 +72,7 @@ from nokv.types.reads import (
     VolumeReply,
 )
 from nokv.types.results import Result
+from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
@@ -197,6 +201,19 @@ class Worker:
         self._tls = tls
         self.shard: Final = shard
         self.client: Final = NodeClient(config.rpc.listen, identity, self._tls, shard)
+        self.first: Final = NodeClient(config.rpc.listen, identity, tls) if shard else self.client
+        """The connection to shard 0."""
+        self.shipper: Final = Shipper(
+            self.client,
+            self.first,
+            store,
+            identity.cluster,
+            shard=shard,
+            now_s=now_s,
+            wall_ns=wall_ns,
+        )
+        self._ended_shards: set[int] = set()
+        """Shards whose end the bucket has."""
         self.collector: Final = Collector(
             self.client,
             store,
@@ -205,6 +222,7 @@ class Worker:
             grace_ns=config.worker.grace_ms * _MS,
             pace=self._pace,
             check=self._check_mine,
+            protect=self.shipper.protect,
         )
         self._copies = PrivateCopies(partial(connect_to, config, identity))
         self._busy = False
@@ -248,12 +266,14 @@ class Worker:
             await self._await_verdict()
             if self._lost:
                 return  # the tasks above go on
+            tasks.create_task(self.shipper.run(lambda: bool(self._gone)))
             tasks.create_task(self._repeat("collect", worker.interval_ms, self._collect))
             if not self.shard:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._backups))
                 tasks.create_task(
                     self._repeat("copies", worker.sweep_interval_ms, self._copies.remove)
                 )
+                tasks.create_task(self._repeat("streams", worker.sweep_interval_ms, self._streams))
                 rarely_ms = 60 * worker.sweep_interval_ms
                 tasks.create_task(self._repeat("tokens", rarely_ms, self._copies.delete_snapshots))
                 tasks.create_task(self._repeat("shards", worker.sweep_interval_ms, self._shards))
@@ -430,6 +450,22 @@ class Worker:
             if not keeper.made(rows, slot):
                 await make_scheduled(self.config, self.identity, self.store, slot)
 
+    async def _streams(self) -> None:
+        """Look for restored clusters, and delete the streams that nobody can restore any more."""
+        origin = await self.client.read(GetOrigin(), OriginReply)
+        if self._gone or not ((await self.shipper.check()).number or origin.restored):
+            return
+        await self.shipper.look_for_copies()
+        found = await self.client.read(ListPlaced(), PlacedReply)
+        ended = set(range(1, found.newest + 1)) - {one.number for one in found.shards}
+        switch = await self.shipper.check(flush=ended != self._ended_shards)
+        self._ended_shards, own = ended, self.identity.cluster
+        gone = await stated(self.store, own.volume.volume)
+        if own.cluster not in gone:
+            await remove_ended(
+                self.store, own.cluster, switch.number, ended, gone if origin.adopted else ()
+            )
+
     async def _release(self) -> None:
         """Release what this shard holds for backups that shard 0 has deleted."""
         cluster = self.identity.cluster
@@ -462,6 +498,7 @@ class Worker:
     async def _sweep(self) -> None:
         if not await self._may_delete():
             return
+        await self.shipper.check()  # a state that was set back takes published uploads for orphans
         async with self._collecting:
             await self._counted(self.collector.sweep())
         if self._now_s() >= self._stale_due_s:
@@ -474,8 +511,8 @@ class Worker:
     async def _counted(self, work: Awaitable[int]) -> int:
         try:
             freed = await work
-        except NokvError:
-            self.collector.failures += 1
+        except NokvError as error:
+            self.collector.failures += not isinstance(error, NotPermitted)  # as during a drill
             raise
         self.collector.rounds += 1
         return freed
@@ -493,9 +530,8 @@ class Worker:
                 if problem != reported:
                     await self.client.call(ReportStore(reported))
                     problem = reported
-                reply = await self.client.call(
-                    ReportGc(self.collector.totals(), *self._run, self._lost or self._gone)
-                )
+                stop = self._lost or self.shipper.lost or self._gone
+                reply = await self.client.call(ReportGc(self.collector.totals(), *self._run, stop))
                 assert isinstance(reply, GcOrders), reply
                 last_logged = ""
                 self._busy = reply.busy
@@ -539,6 +575,8 @@ class Worker:
                 return reason
             if not await self._may_delete():
                 return "the restored volume is not adopted, so its original may need the objects"
+            await self.shipper.check(flush=True)
+            await self.shipper.look_for_copies()
             for _ in range(RUN_ROUNDS_MAX):
                 freed = await self._free()
                 waiting = await self.client.read(GetPending(), PendingReply)
@@ -559,8 +597,9 @@ class Worker:
 async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    loop.add_signal_handler(signal.SIGTERM, stop.set)
+    # Ctrl-C reaches all processes. The supervisor ends this one after the shards have shipped.
+    loop.add_signal_handler(signal.SIGINT, lambda: None)
     outcomes = Outcomes()
     cluster, first = identity.cluster, NodeClient(spec.config.rpc.listen, identity, tls.client, 0)
     ask = partial(first.read, GetVolume(), VolumeReply)
@@ -587,6 +626,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
         await digester.stop()
     for worker in workers:
         await worker.client.close()
+        await worker.first.close()
     await first.close()
     await store.close()
     failure = results[0]

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -270,6 +271,8 @@ def test_remains_of_interrupted_puts_are_looked_for_now_and_then(tmp_path: Path)
     store = FaultyStore(MemoryStore())
     worker = make_worker(tmp_path, store)
     worker._gone = ""
+
+    worker.shipper.check = AsyncMock()
 
     async def main() -> None:
         worker.client.read = LocalShard().read  # type: ignore[method-assign]

@@ -1,0 +1,149 @@
+"""The objects of one shard's stream, and which of them a restore needs (see `../FORMAT.md`).
+
+Their names have all numbers, so that one listing shows how far a stream reaches.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Container
+from functools import partial
+from typing import Final, NamedTuple
+
+import crc32c
+import msgspec
+
+from nokv.errors import BackupDamaged
+from nokv.objects.interface import ObjectInfo, ObjectStore
+from nokv.paging import Pages
+from nokv.types.streams import LogEntry
+from nokv.wire.rpc import ImageOpened
+
+MAGIC: Final = b"NoKVlog1"
+LAST: Final = ".last"
+_NUMBER: Final = "-([0-9a-f]{16})"
+_SEGMENT: Final = re.compile("log" + 4 * _NUMBER)
+_PART: Final = re.compile("image" + 7 * _NUMBER + r"(?:\.last)?")
+
+
+class Segment(NamedTuple):
+    """An object with consecutive log entries."""
+
+    first: int
+    last: int
+    wall_ns: int
+    """The time of the last entry."""
+    changed: int
+    """The version of the newest event."""
+    name: str
+    size_bytes: int
+
+
+class Image(NamedTuple):
+    """The objects of a state image. `ImageOpened` describes its numbers."""
+
+    last: int
+    taken_ns: int
+    """By the worker's clock. It keeps apart the parts of two images of one state."""
+    wall_ns: int
+    changed: int
+    restored: int
+    format: int
+    parts: tuple[str, ...]
+    size_bytes: int
+
+
+class Listing(NamedTuple):
+    """The objects of a stream, oldest first."""
+
+    images: list[Image]
+    unfinished: list[Image]
+    segments: list[Segment]
+
+    def chain(self, index: int) -> list[Segment]:
+        """Return the segments that continue a state without a gap. They may overlap."""
+        found = []
+        for one in self.segments:
+            if one.first <= index + 1 <= one.last:
+                found.append(one)
+                index = one.last
+        return found
+
+    def end(self) -> Image | Segment | None:
+        """Return the last object that a restore reads; None without an image."""
+        if not self.images:
+            return None
+        return (self.chain(self.images[-1].last) or self.images)[-1]
+
+    def furthest(self) -> Image | Segment | None:
+        """Return the object with the newest entry, also if it lies behind a gap."""
+        found: list[Image | Segment] = [*self.images, *self.segments]
+        return max(found, key=lambda one: one.last, default=None)
+
+    def without(self, names: Container[str]) -> Listing:
+        """Leave out these segments, and the images that begin with these parts."""
+        images = [one for one in self.images if one.parts[0] not in names]
+        segments = [one for one in self.segments if one.name not in names]
+        return Listing(images, self.unfinished, segments)
+
+    def superseded(self) -> list[str]:
+        """Return the objects that no restore needs, even if the newest image is damaged."""
+        if not self.images:
+            return []
+        images = self.images[:-2] + [one for one in self.unfinished if one < self.images[-1]]
+        segments = [one.name for one in self.segments if one.last <= self.images[-2:][0].last]
+        return [part for one in images for part in one.parts] + segments
+
+
+def _hex(*numbers: int) -> str:
+    return "".join(f"-{number:016x}" for number in numbers)
+
+
+def segment_name(folder: str, first: int, last: int, wall_ns: int, changed: int) -> str:
+    """Return the name of a segment in the folder of a stream."""
+    return f"{folder}log{_hex(first, last, wall_ns, changed)}"
+
+
+def part_name(folder: str, image: ImageOpened, taken_ns: int, number: int) -> str:
+    """Return the name of a part of an image. The last part has LAST appended."""
+    numbers = image.index, taken_ns, image.wall_ns, image.changed, image.restored, image.format
+    return f"{folder}image{_hex(*numbers, number)}"
+
+
+async def list_stream(store: ObjectStore, folder: str) -> Listing:
+    """List the folder of a stream, and ignore other files. Raises ObjectStoreError."""
+    found = Listing([], [], [])
+    images: dict[tuple[int, ...], dict[int, ObjectInfo]] = defaultdict(dict)
+    async for page in Pages(partial(store.list, folder), ""):
+        for info in page.objects:
+            if match := _SEGMENT.fullmatch(info.name, len(folder)):
+                numbers = [int(one, 16) for one in match.groups()]
+                found.segments.append(Segment._make([*numbers, info.name, info.length]))
+            elif match := _PART.fullmatch(info.name, len(folder)):
+                *numbers, part = (int(one, 16) for one in match.groups())
+                images[tuple(numbers)][part] = info
+    for key, parts in images.items():
+        names = tuple(one.name for one in parts.values())
+        image = Image._make([*key, names, sum(one.length for one in parts.values())])
+        is_complete = names[-1].endswith(LAST) and max(parts) == len(parts) - 1
+        (found.images if is_complete else found.unfinished).append(image)
+    return found
+
+
+def _header(name: str, body: bytes) -> bytes:
+    return MAGIC + crc32c.crc32c(body, crc32c.crc32c(name.encode())).to_bytes(4, "little")
+
+
+def encode_segment(name: str, entries: list[LogEntry], fingerprint: bytes) -> bytes:
+    """Return the bytes of a segment. Its checksum includes its name."""
+    body = msgspec.msgpack.encode((entries, fingerprint))
+    return _header(name, body) + body
+
+
+def decode_segment(name: str, data: bytes) -> tuple[list[LogEntry], bytes]:
+    """Return a segment's entries, and the fingerprint after them. Raises BackupDamaged."""
+    body = data[len(MAGIC) + 4 :]
+    if not data.startswith(_header(name, body)):
+        raise BackupDamaged("its checksum is wrong")
+    return msgspec.msgpack.decode(body, type=tuple[list[LogEntry], bytes])

@@ -1,0 +1,105 @@
+"""The actions of `nokv backup` that concern continuous backup, and the output of a replay."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from nokv.cli import output
+from nokv.cli.arguments import add_action, add_cluster, add_flag
+from nokv.cli.connection import add_gone, add_node, own_cluster, set_for_operators, with_client
+from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.errors import UsageError
+from nokv.types.streams import BEHIND_S, held_for
+
+if TYPE_CHECKING:
+    from nokv.admin.missing_objects import Missing
+    from nokv.backup.streams.replay import Reached
+    from nokv.client.fs import AsyncClient
+
+
+def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add `status`, `continuous` and `release`."""
+    status = add_action(actions, "status", "show how far continuous backup is behind, by shard")
+    add_flag(status, "--wait", "first wait until the bucket has all acknowledged changes")
+    add_flag(status, "--json", "print one JSON object per shard")
+    add_cluster(status)
+    add_node(status)
+    status.set_defaults(run=with_client(_status))
+    switch = add_action(actions, "continuous", "turn continuous backup on or off")
+    switch.add_argument("state", choices=("on", "off"), help="off also deletes what it has stored")
+    add_flag(switch, "--new", "if it is on already: discard what it has stored, and begin anew")
+    set_for_operators(switch, _switch)
+    release = add_action(
+        actions, "release", "collect garbage again after a restore from the continuous backup"
+    )
+    set_for_operators(release, _release)
+    add_gone(
+        release, "a cluster that was restored from it and is permanently gone; may be repeated"
+    )
+    add_flag(release, "--abandon", "discard the backups that those clusters made")
+
+
+async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.cluster.shipping import flush, read_switch, stream_status
+
+    if options.wait:
+        await flush(fs.core)
+    switch, code, copies = await read_switch(fs.core), 0, set[str]()
+    async for shard in fs.core.shards.every():
+        status = await stream_status(shard) if switch.number else None
+        lag_s, problem = (status.lag_ms / 1000, status.problem) if status else (0.0, "")
+        is_stored = bool(status and status.switch == switch and status.shipped_index)
+        copies.update(status.copies if status else ())
+        if options.json:
+            fields = {"shard": shard.shard, "on": switch.is_on, "restorable": is_stored}
+            output.line(fields | {"lag_s": lag_s, "problem": problem, "copies": sorted(copies)})
+        elif switch.is_on:
+            state = f"is {lag_s:.1f} s behind" if lag_s else "has every change"
+            state = state if is_stored else "has no confirmed state yet"
+            print(
+                f"shard {shard.shard}: the bucket {state}{problem and '; '}{output.shown(problem)}"
+            )
+        if problem or lag_s >= BEHIND_S:
+            code = EXIT_FAILED
+    if not (switch.is_on or options.json):
+        print("continuous backup is off; turn it on: nokv backup continuous on")
+    if copies:
+        output.note(held_for(tuple(sorted(copies))))
+    return EXIT_FAILED if options.wait and not switch.is_on else code
+
+
+async def _switch(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.client.cluster.shipping import read_switch, set_switch
+
+    is_on = options.state == "on"
+    if options.new or (await read_switch(fs.core)).is_on != is_on:
+        await set_switch(fs.core, is_on=is_on)
+    then = (
+        "see its progress: nokv backup status" if is_on else "the nodes delete what it has stored"
+    )
+    print(f"continuous backup is {options.state}; {then}")
+    return 0
+
+
+async def _release(fs: AsyncClient, options: argparse.Namespace) -> int:
+    from nokv.backup.adopt_reclaim import release
+
+    core = fs.core
+    store, own = await core.object_store(), await own_cluster(core, options)
+    left = await release(store, core.volume.volume, own, options.gone, abandon=options.abandon)
+    if left and not options.gone:
+        raise UsageError(held_for(left))
+    print(held_for(left) if left else "no restored cluster is left; garbage collection continues")
+    return 0
+
+
+def print_replayed(reached: Iterable[Reached], missing: Iterable[Missing], volume: str) -> None:
+    """Print until when each shard has its history, and the files that lack objects."""
+    for one in reached:
+        print(one)
+    for lacking in missing:
+        print(f"missing: inode {lacking.inode}, chunk {lacking.chunk}: {lacking.name(volume)}")
+        for path in lacking.paths:
+            print(f"  needed by {output.shown(path)}")

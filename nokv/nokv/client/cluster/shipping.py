@@ -1,0 +1,73 @@
+"""Asks the nodes about continuous backup, and waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from nokv.errors import NotSupported, Unavailable
+from nokv.types.formats import STREAM_FORMAT
+from nokv.types.streams import SetStreaming, Switch
+from nokv.wire.codec import expect
+from nokv.wire.rpc import GetStream, StreamStatus
+from nokv.wire.sessionless import proposal, result_of
+
+if TYPE_CHECKING:
+    from nokv.client.cluster.core import Core
+
+PAUSE_S: Final = 0.005
+PAUSE_MAX_S: Final = 0.1
+
+
+async def stream_status(core: Core, *, flush: bool = False) -> StreamStatus:
+    """Return the status of a shard, in a cluster whose switch has been set."""
+    reply = await core.router.call_leader(GetStream(flush), core.config.deadline_s)
+    return expect(reply, StreamStatus)
+
+
+async def read_switch(core: Core) -> Switch:
+    """Return whether continuous backup is on."""
+    first = await core.shards.core(0)
+    return (await stream_status(first)).switch if await first.speaks(STREAM_FORMAT) else Switch()
+
+
+async def set_switch(core: Core, *, is_on: bool) -> None:
+    """End the present stream, and begin a new one if `is_on`. Needs the admin secret."""
+    first = await core.shards.core(0)
+    if not await first.speaks(STREAM_FORMAT):
+        raise NotSupported(
+            "this cluster is too old for continuous backup", hint="upgrade all nodes"
+        )
+    # Without a session, because nodes that refuse writes open none.
+    command = proposal(SetStreaming(is_on))
+    result_of(await first.router.call_leader(command, core.config.deadline_s))
+
+
+async def flush(core: Core, shards: Iterable[int] | None = None) -> None:
+    """Wait until the bucket has all that some shards, by default all, have acknowledged.
+
+    Does nothing while continuous backup is off. Raises Unavailable after the client's deadline.
+    """
+    switch = await read_switch(core)
+    if not switch.is_on:
+        return
+    if shards is None:
+        shards = [0, *(one.number for one in await core.shards.listed())]
+    for shard in shards:
+        await _flush(await core.shards.core(shard), switch.number)
+
+
+async def _flush(core: Core, number: int) -> None:
+    loop = asyncio.get_running_loop()
+    end_s, pause_s = loop.time() + core.config.deadline_s, PAUSE_S
+    status = await stream_status(core, flush=True)
+    index = status.due_index
+    while status.switch.number < number or (status.switch.is_on and status.shipped_index < index):
+        if loop.time() > end_s:
+            message = f"the continuous backup of shard {core.shard} lacks the latest changes"
+            reason = status.problem and f": {status.problem}"
+            raise Unavailable(message + reason, hint="see nokv backup status")
+        await asyncio.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, PAUSE_MAX_S)
+        status = await stream_status(core, flush=status.due_index < index)

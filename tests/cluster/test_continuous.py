@@ -1,0 +1,246 @@
+"""Continuous backup with real nodes and the command line."""
+
+import json
+import os
+import shutil
+import time
+from contextlib import contextmanager
+
+import pytest
+from tests.cluster.conftest import Done
+
+from nokv import connect_sync
+from nokv.cli.main import main
+from nokv.errors import ForeignVolume
+from nokv.local.cluster import LocalCluster
+from nokv.local.folder import ClusterFolder
+from nokv.server.datadir import read_identity
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+BODY = os.urandom(100_000)
+
+
+class Laptop:
+    """A cluster of `nokv up`, which collects at once."""
+
+    def __init__(self, path, capfd):
+        self.path, self.store, self._capfd = path, path.with_name("bucket"), capfd
+
+    def main(self, *arguments, fails=False):
+        self._capfd.readouterr()
+        done = Done(main([*map(str, arguments)]), *self._capfd.readouterr())
+        assert bool(done.code) == fails, done
+        return done
+
+    def up(self, *arguments, fails=False):
+        place = "--dir", self.path, "--store", f"local:{self.store}"
+        return self.main("up", "--free-ports", *place, *arguments, fails=fails)
+
+    def restore(self, *arguments, fails=False):
+        return self.up("--restore", "bucket:latest", "--nodes", 1, *arguments, fails=fails)
+
+    def __call__(self, *arguments, fails=False):
+        return self.main(*arguments, "--config", self.path / "node-1/node.toml", fails=fails)
+
+    @property
+    def folder(self):
+        return ClusterFolder(self.path)
+
+    @property
+    def id(self):
+        return read_identity(self.path / "node-1/data").cluster.cluster
+
+    def connect(self):
+        return connect_sync(self.folder.addresses, token=self.folder.token)
+
+    def write(self, *paths):
+        with self.connect() as fs:
+            for path in paths:
+                fs.write_bytes(path, BODY)
+
+    def read(self, path):
+        with self.connect() as fs:
+            return fs.read_bytes(path) if fs.exists(path) else None
+
+    def client(self, *arguments, fails=False):
+        return self.main(*arguments, "--cluster", self.folder.addresses, fails=fails)
+
+    def kill(self):
+        for member in self.folder.members:
+            self.folder.signal(member.node, 9)
+            self.folder.wait_gone(member.node)
+        self.main("down", "--dir", self.path)
+
+    def objects(self, pattern):
+        return sorted(path for path in self.store.glob(pattern) if path.is_file())
+
+    @contextmanager
+    def blocked(self, shard):
+        """Let all requests for a shard's stream fail."""
+        (folder,) = self.store.glob(f"streams/{self.id}-*/{shard:04x}")
+        aside = folder.rename(self.store.with_name("aside"))
+        folder.touch()
+        yield
+        folder.unlink()
+        aside.rename(folder)
+
+
+@pytest.fixture
+def laptops(tmp_path, capfd, monkeypatch):
+    settings = {"worker.grace_ms": 1, "worker.sweep_interval_ms": 500, "log.segment_bytes": 8 << 20}
+    monkeypatch.setattr("nokv.cli.admin.up_down._settings", lambda _: settings)
+    monkeypatch.delenv("NOKV_CLUSTER", raising=False)
+    made = [Laptop(tmp_path / name, capfd) for name in "abc"]
+    yield made
+    for one in made:
+        if (one.path / "cluster.json").exists():
+            one.kill()
+
+
+def wait_until(condition):
+    end_s = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(0.1)
+
+
+def test_stopped_nodes_have_shipped_all_and_another_machine_continues(laptops):
+    old, new, newest = laptops
+    old.up("--shards", 2)
+    old("mkdir", "--shard", 1, "/far")
+    old.write("/a", "/far/b")
+    old.folder.stop()
+    new.restore("--nodes", 2)
+    assert new.read("/a") == new.read("/far/b") == BODY
+    with new.connect() as fs:
+        assert [one.nodes for one in fs.shards.list()] == [(1, 2), (1, 2)]
+    new("volume", "adopt", "--gone", old.id)
+    wait_until(lambda: not new.objects(f"streams/{old.id}-*/*/*"))
+    new.write("/far/c")
+    wait_until(lambda: not any(one["lag_s"] for one in new("backup", "status", "--json").json()))
+    new.kill()
+    newest.restore()
+    assert newest.read("/a") == newest.read("/far/c") == BODY
+    newest("fsck", "--deep")
+
+
+def test_a_drill_stops_the_collector_until_it_is_gone_and_is_never_chosen(laptops):
+    original, drill, other = laptops
+    original.up("--nodes", 1)
+    original.write("/a")
+    (block,) = original.objects("blocks/**/*")
+    original("backup", "status", "--wait")
+    original("backup", "verify", "bucket:latest")
+    drill.restore()
+    original.write("/a", "/b")
+    assert drill.id in "".join(original("gc", "run", fails=True)[1:])
+    wait_until(lambda: drill.id in "".join(original("status")[1:]))
+    assert drill.read("/a") == BODY
+    drill.write("/drill")
+    drill("backup", "status", "--wait")
+    assert "--abandon" in drill("volume", "adopt", "--gone", original.id, fails=True).err
+    assert drill.id in other.restore().err
+    assert (other.read("/b"), other.read("/drill")) == (BODY, None)
+    drill.kill()
+    other.kill()
+    original("backup", "release", "--gone", "0" * 32, fails=True)
+    original("backup", "release", "--gone", drill.id, "--gone", other.id)
+    original("gc", "run")
+    assert not block.exists()
+
+
+def test_while_shipping_fails_nothing_is_collected_and_a_move_keeps_its_source(laptops):
+    old, new, _ = laptops
+    old.up("--nodes", 1, "--shards", 2)
+    old("mkdir", "--shard", 1, "/far")
+    old.write("/a", "/far/b")
+    old("backup", "status", "--wait")
+    with old.blocked(1):
+        old.write("/far/b")
+        old("gc", "run", fails=True)
+        old.client("mv", "/a", "/far/a", "--timeout", 3, fails=True)
+        old("backup", "status", fails=True)
+        old.folder.stop()
+    lines = map(json.loads, old.folder.log_tail(1, 100).splitlines())
+    assert any(one["level"] == "warning" and "continuous" in one["message"] for one in lines)
+    new.restore()
+    assert new.read("/a") == new.read("/far/b") == BODY
+
+
+def test_the_state_before_damage_names_its_broken_files_and_keeps_new_directories(laptops):
+    old, new, _ = laptops
+    old.up("--nodes", 1, "--shards", 2)
+    old.write("/kept", "/replaced")
+    old("gc", "run")
+    before = old.objects("streams/*/0000/log-*")
+    old.write("/replaced")
+    old("mkdir", "--shard", 1, "/far")
+    old.write("/far/b")
+    old("gc", "run")
+    old.kill()
+    segment = old.objects("streams/*/0000/log-*")[len(before)]
+    segment.write_bytes(segment.read_bytes()[:-1])
+    verify = "backup", "verify", "bucket:latest", "--store", f"local:{old.store}"
+    assert segment.name in new.main(*verify, fails=True).err
+    assert segment.name in new.restore(fails=True).err
+    assert not old.objects("backups/**/*")
+    report = new.restore("--accept-damage").err
+    assert "/replaced" in report
+    (found,) = (word for word in report.split() if word.startswith("/lost+found"))
+    assert new.read("/kept") == new.read(f"{found}/b") == BODY
+    new("mkdir", "--shard", 1, "/next")
+    new.write("/next/c")
+
+
+def test_a_shard_without_a_stream_is_restored_only_if_that_is_accepted(laptops):
+    old, new, _ = laptops
+    old.up("--nodes", 1, "--shards", 2)
+    old("mkdir", "--shard", 1, "/far")
+    old.main("down", "--dir", old.path)
+    shutil.rmtree(*old.store.glob("streams/*/0001"))
+    new.restore(fails=True)
+    new.restore("--accept-damage")
+    wait_until(lambda: not main(["mkdir", "/far/a", "--cluster", new.folder.addresses]))
+    new("volume", "adopt", "--gone", old.id)
+    new("fsck", "--deep")
+
+
+def test_off_withdraws_the_stream_and_survives_a_restart(laptops):
+    old, new, _ = laptops
+    old.up("--nodes", 1)
+    old.write("/a", "/a")
+    old("backup", "continuous", "off")
+    old("gc", "run")
+    new.restore(fails=True)
+    wait_until(lambda: not old.objects("streams/*/0000/*"))
+    old.main("down", "--dir", old.path)
+    old.up()
+    assert "nokv backup continuous on" in old.client("doctor").out
+    old("backup", "continuous", "on")
+    old.main("down", "--dir", old.path)
+    new.restore()
+    assert new.read("/a") == BODY
+
+
+def test_a_disk_that_was_set_back_refuses_writes_until_the_operator_decides(laptops, tmp_path):
+    old, _, _ = laptops
+    old.up("--nodes", 1)
+    old.main("down", "--dir", old.path)
+    shutil.copytree(old.path / "node-1/data", tmp_path / "copy")
+    old.up()
+    old.write("/a")
+    old.main("down", "--dir", old.path)
+    shutil.rmtree(old.path / "node-1/data")
+    (tmp_path / "copy").rename(old.path / "node-1/data")
+    stored = old.objects("**/*")
+    with LocalCluster(old.folder) as cluster:
+        cluster.start_node(1)
+        wait_until(lambda: "bucket:latest" in str(cluster.status(1)))
+        with pytest.raises(ForeignVolume):
+            old.write("/b")
+        assert old.objects("**/*") == stored
+        old("backup", "continuous", "on", "--new")
+        cluster.wait_ready()
+        old.write("/b")
+        old("backup", "status", "--wait")
