@@ -114,7 +114,7 @@ def test_a_static_volume_shows_a_snapshot_through_the_disk_cache(machines):
     cached = re.compile(r'\nnokv_mount_cache_misses_total{volume="v1"} [1-9]')
     until(lambda: cached.search(cluster.metrics(mounter, 9567)), "the metrics of the volume")
     device = shell("reader", "grep ' /data ' /proc/self/mountinfo").split()[2]
-    assert shell(mounter, f"cat /sys/class/bdi/{device}/read_ahead_kb") == "4096\n"
+    assert shell(mounter, f"cat /sys/class/bdi/{device}/read_ahead_kb") == "2048\n"
 
 
 def test_only_the_driver_can_be_installed():

@@ -157,7 +157,9 @@ def plural(count: int, one: str, many: str = "") -> str:
 
 
 @contextmanager
-def progress(what: str, total_bytes: int | None) -> Iterator[Callable[[int], None]]:
+def progress(
+    what: str, total: int | None, *, in_bytes: bool = True
+) -> Iterator[Callable[[int], None]]:
     """Show a progress bar if standard error is a terminal. Yield a function that advances it."""
     if not sys.stderr.isatty():
         yield lambda _: None
@@ -166,6 +168,7 @@ def progress(what: str, total_bytes: int | None) -> Iterator[Callable[[int], Non
     from rich.progress import (
         BarColumn,
         DownloadColumn,
+        MofNCompleteColumn,
         Progress,
         TextColumn,
         TimeRemainingColumn,
@@ -175,10 +178,13 @@ def progress(what: str, total_bytes: int | None) -> Iterator[Callable[[int], Non
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),
-        DownloadColumn(binary_units=True),
-        TransferSpeedColumn(),
+        *(
+            (DownloadColumn(binary_units=True), TransferSpeedColumn())
+            if in_bytes
+            else (MofNCompleteColumn(),)
+        ),
         TimeRemainingColumn(),
     )
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=total_bytes)
-        yield lambda n_bytes: bar.advance(task, n_bytes)
+        task = bar.add_task(what, total=total)
+        yield lambda done: bar.advance(task, done)

@@ -239,6 +239,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "OnError": Rule(callable, "a function that takes an error"),
     "OnInvalid": Rule(callable, "a function that takes a key and a reason"),
     "OnExported": Rule(callable, "a function that takes an outcome"),
+    "OnFile": Rule(callable, "a function that takes a path and a FileInfo"),
     "OnOutcome": Rule(callable, "a function that takes an outcome"),
     "OnStart": Rule(callable, "a function that takes a number of files and one of bytes"),
     "OnStep": Rule(callable, "a function that takes the name of a step and two numbers"),

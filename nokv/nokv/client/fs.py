@@ -32,10 +32,11 @@ from nokv.client.files.compaction import append_or_create, propose_part
 from nokv.client.files.file_objects import AsyncWriter
 from nokv.client.files.foreign_origins import need_origins
 from nokv.client.files.locks import AsyncLock
-from nokv.client.files.publish import Mode, publish_files, run
+from nokv.client.files.publish import Mode, OnFile, publish_files, run
 from nokv.client.files.publish import Published as PublishedSet
 from nokv.client.files.publish_plan import Plan, PlannedFile, plan_files
 from nokv.client.files.quota_check import ROOM_BYTES, check_room
+from nokv.client.files.umask import umask_in
 from nokv.client.files.upload import (
     BodyUpload,
     FileInfo,
@@ -78,7 +79,6 @@ from nokv.client.versions.clones_workspaces import (
     followed,
     pin_view,
     replace_contents,
-    umask_in,
 )
 from nokv.client.versions.diff import Comparison, Difference
 from nokv.client.versions.file_history import Generation, history
@@ -878,6 +878,7 @@ class AsyncClient(ReadHandle):
         preserve: bool = False,
         keep_links: bool = False,
         force: bool = False,
+        on_start: OnStart | None = None,
         on_outcome: OnOutcome | None = None,
     ) -> None:
         """Copy files and directories like `nokv cp -r`.
@@ -899,7 +900,7 @@ class AsyncClient(ReadHandle):
             await snapshot.info()  # raise once if it is missing
         with reporting(on_outcome) as report:
             tree = CopyTree(shown, at, self, rules, report)
-            await tree.run(texts(sources), texts(target)[0], preserve=preserve)
+            await tree.run(texts(sources), texts(target)[0], on_start, preserve=preserve)
 
     async def export_tree(
         self,
@@ -1000,6 +1001,7 @@ class AsyncClient(ReadHandle):
         progress: Progress | None = None,
         trash: bool = False,
         reuse: bool = True,
+        on_file: OnFile | None = None,
     ) -> PublishedSet:
         """Publish a local directory in one atomic change.
 
@@ -1011,13 +1013,17 @@ class AsyncClient(ReadHandle):
             mode, trash, reuse: as in `publish`.
             skip_special: skip FIFOs, sockets and devices; otherwise raise NotSupported.
             progress: called with the number of bytes of each stored block.
+            on_file: after the publish, called with the relative path and the `FileInfo` of each
+                file. `files` of the result is then empty, so memory does not grow with the tree.
 
         Raises:
             SourceChanged: a file changed during the upload; nothing was published.
             NotSupported: the tree contains a FIFO, socket or device.
         """
         plan = await asyncio.to_thread(local_tree.scan, os.fspath(local), skip_special=skip_special)
-        return await self._publish_plan(path, plan, mode, progress, trash=trash, reuse=reuse)
+        return await self._publish_plan(
+            path, plan, mode, progress, trash=trash, reuse=reuse, on_file=on_file
+        )
 
     @on_its_shard(first=True)
     async def _publish_plan(
@@ -1029,11 +1035,21 @@ class AsyncClient(ReadHandle):
         *,
         trash: bool,
         reuse: bool,
+        on_file: OnFile | None = None,
     ) -> PublishedSet:
+        given = plan.files if isinstance(plan.files, list) else []  # a scan finds only paths
         return await self._in_one_session(
-            [file.source for file in plan.files],
+            [file.source for file in given],
             lambda: run(
-                self._core, self._options, path, plan, mode, progress, trash=trash, reuse=reuse
+                self._core,
+                self._options,
+                path,
+                plan,
+                mode,
+                progress,
+                trash=trash,
+                reuse=reuse,
+                on_file=on_file,
             ),
         )
 

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, set_command
 from nokv.cli.connection import with_client
 from nokv.cli.namespace.outcomes import Failures
 from nokv.cli.paths import CREATE, READ, add_path
 
 if TYPE_CHECKING:
+    from nokv.client import Outcome
     from nokv.client.fs import AsyncClient
 
 
@@ -45,15 +49,28 @@ def add_cp(parser: argparse.ArgumentParser) -> None:
 
 async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
     failures = Failures()
-    await fs.copy_tree(
-        options.sources,
-        options.target,
-        at=options.at or None,
-        recursive=options.recursive or options.archive,
-        replace=not options.no_replace,
-        preserve=options.preserve or options.archive,
-        keep_links=options.archive,
-        force=options.force,
-        on_outcome=failures,
-    )
+    advance: Callable[[int], None] | None = None
+
+    def start(files: int, _: int) -> None:
+        nonlocal advance
+        advance = bar.enter_context(output.progress("cp", files, in_bytes=False))
+
+    def seen(outcome: Outcome) -> None:
+        failures(outcome)
+        if advance is not None:
+            advance(1)
+
+    with ExitStack() as bar:
+        await fs.copy_tree(
+            options.sources,
+            options.target,
+            at=options.at or None,
+            recursive=options.recursive or options.archive,
+            replace=not options.no_replace,
+            preserve=options.preserve or options.archive,
+            keep_links=options.archive,
+            force=options.force,
+            on_start=start,
+            on_outcome=seen,
+        )
     return failures.finish()

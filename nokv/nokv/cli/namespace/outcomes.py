@@ -41,16 +41,16 @@ class Failures:
 
 def note_links_out(top: str, links: Iterable[str]) -> None:
     """Print a note if one of some links below a local directory leads out of it."""
-    leaving = []
+    count, example = 0, None
     for link in map(Path, links):
         with suppress(OSError):  # it has disappeared, or leads to a closed directory
             target = link.readlink()
             first = os.path.normpath(link.relative_to(top).parent / target).partition("/")[0]
             if first == ".." or (target.is_absolute() and target.exists()):
-                leaving.append(link)
-    if len(leaving) == 1:
-        text = f"the link {leaving[0]} leads out of {top}"
+                count, example = count + 1, example or link
+    if count == 1:
+        text = f"the link {example} leads out of {top}"
         output.note(text, "to store its target: cp -rL first")
-    elif leaving:
-        text = f"{len(leaving):,} links lead out of {top}, such as {leaving[0]}"
+    elif count:
+        text = f"{count:,} links lead out of {top}, such as {example}"
         output.note(text, "to store their targets: cp -rL first")

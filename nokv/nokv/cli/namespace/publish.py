@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import stat
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from nokv.cli import output
 from nokv.cli.arguments import add_flag, filled, set_command
@@ -21,6 +23,7 @@ from nokv.cli.paths import CREATE, add_path
 from nokv.errors import AlreadyExists, NotADirectory, UsageError
 
 if TYPE_CHECKING:
+    from nokv.client import FileInfo
     from nokv.client.fs import AsyncClient
     from nokv.types.values import Attr
 
@@ -62,7 +65,7 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
     count = await _entries_there(fs, options)
     if options.parents:
         await make_parents(fs, options.path)
-    started_s = time.monotonic()
+    started_s, files = time.monotonic(), _Files(as_json=options.json)
     trash, name = False, ""
     if options.replace and not options.no_trash:
         trash, name = await keep_replaced(fs, options.path, count or 0)
@@ -80,28 +83,45 @@ async def _publish(fs: AsyncClient, options: argparse.Namespace) -> int:
                 progress=done,
                 trash=trash,
                 reuse=not options.no_reuse,
+                on_file=files.add,
             )
     took_s = time.monotonic() - started_s
-    n_bytes = sum(info.size for info in published.files.values())
     if options.json:
-        files = [
-            output.named("name", name)
-            | {"generation": info.generation, "size": info.size, "sha256": info.sha256}
-            for name, info in published.files.items()
-        ]
         fields = {**output.named("path", published.path), "version": published.version}
-        fields |= {"bytes": n_bytes, "files": files}
-        output.line(fields | {"replaced": replaced_fields(published.replaced)})
+        files.end(
+            fields | {"bytes": files.n_bytes, "replaced": replaced_fields(published.replaced)}
+        )
         return 0
     print(
         f"published {output.shown(published.path)} at version {published.version}: "
-        f"{output.plural(len(published.files), 'file')}, {output.size(n_bytes)} in {took_s:.1f} s"
+        f"{output.plural(files.count, 'file')}, {output.size(files.n_bytes)} in {took_s:.1f} s"
     )
     if published.replaced is not None:
         print_replaced(options, published.replaced)
     elif options.no_trash and count:  # below state format 2
         print(f"replaced {output.plural(count, 'entry', 'entries')}, deleted permanently")
     return 0
+
+
+class _Files:
+    """Counts the published files. Prints the JSON object in pieces, because it may be huge."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        self.count = self.n_bytes = 0
+        self._as_json = as_json
+        self._write = sys.stdout.write  # a progress bar replaces sys.stdout
+        self._encode = json.JSONEncoder(separators=(",", ":")).encode
+
+    def add(self, name: str, info: FileInfo) -> None:
+        if self._as_json:
+            fields = {"generation": info.generation, "size": info.size, "sha256": info.sha256}
+            self._write("," if self.count else '{"files":[')
+            self._write(self._encode(output.named("name", name) | fields))
+        self.count += 1
+        self.n_bytes += info.size
+
+    def end(self, fields: dict[str, Any]) -> None:
+        self._write(("]," if self.count else '{"files":[],') + self._encode(fields)[1:] + "\n")
 
 
 async def _entries_there(fs: AsyncClient, options: argparse.Namespace) -> int | None:
@@ -163,9 +183,15 @@ def _size_of(local: Path) -> int:
         if not local.exists():
             hint = "it does not exist; the local directory comes first, then the path in NoKV"
         raise NotADirectory(message, hint=hint)
-    found = list(walk(os.fspath(local), lambda _: None))  # the publish raises the errors
-    links = (
-        local / os.fsdecode(b"/".join(path)) for path, one in found if stat.S_ISLNK(one.st_mode)
-    )
-    note_links_out(os.fspath(local), map(str, links))
-    return sum(one.st_size for _, one in found if stat.S_ISREG(one.st_mode))
+    total = 0
+
+    def links() -> Iterator[str]:
+        nonlocal total
+        for path, one in walk(os.fspath(local), lambda _: None):  # the publish raises the errors
+            if stat.S_ISLNK(one.st_mode):
+                yield str(local / os.fsdecode(b"/".join(path)))
+            elif stat.S_ISREG(one.st_mode):
+                total += one.st_size
+
+    note_links_out(os.fspath(local), links())
+    return total

@@ -23,10 +23,10 @@ from nokv.client.buckets.export_overlap import refuse_overlap
 from nokv.client.buckets.export_results import Exported, ExportResult, OnExported
 from nokv.client.buckets.export_tree import FILLED, Tree, Versions, folders_of, tree_at
 from nokv.client.buckets.s3_urls import own_place
-from nokv.client.buckets.scratch_tables import open_scratch, scratch_errors
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
+from nokv.client.scratch import open_scratch, scratch_errors
 from nokv.client.trees.outcomes import concerns_all
 from nokv.client.trees.walk import OnStart
 from nokv.concurrency.tasks import all_or_none, in_parallel

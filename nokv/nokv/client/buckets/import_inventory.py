@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.client.buckets.s3_urls import MANIFEST
-from nokv.client.buckets.scratch_tables import open_scratch, scratch_errors
+from nokv.client.scratch import open_scratch, scratch_errors
 from nokv.types.limits import IMPORT_BYTES_MAX
 from nokv.types.sources import (
     ForeignObject,

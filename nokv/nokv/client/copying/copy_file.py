@@ -16,6 +16,7 @@ from nokv.client.cluster.session import Session
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.entries import copied_mode, is_same
 from nokv.client.files.stage import staged
+from nokv.client.files.umask import umask_in
 from nokv.client.files.upload import FileInfo, propose_uploads
 from nokv.client.paths import (
     AnyPath,
@@ -25,7 +26,7 @@ from nokv.client.paths import (
 from nokv.client.paths import at as address
 from nokv.client.readonly import SnapshotView
 from nokv.client.reads import ReadHandle
-from nokv.client.versions.clones_workspaces import followed, umask_in
+from nokv.client.versions.clones_workspaces import followed
 from nokv.errors import (
     CopyTooLarge,
     GenerationMismatch,

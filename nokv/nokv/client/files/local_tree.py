@@ -8,13 +8,16 @@ import stat
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from nokv.client.entries import copied_mode
 from nokv.client.files.publish_plan import Plan, PlannedDirectory, PlannedFile, PlannedLink
 from nokv.client.paths import Components, decode_name
+from nokv.client.scratch import Spool, sort_names
 from nokv.errors import (
     IsADirectory,
     NameTooLong,
+    NoSpace,
     NotADirectory,
     NotSupported,
     Remedy,
@@ -50,19 +53,36 @@ def walk(
 
     Links below it are not followed. `onerror` gets each directory that cannot be read to its end.
     """
-    waiting: list[Components] = [()]
+    waiting: Spool[Components] = Spool(tuple, tuple)
+    waiting.append(())
     while waiting:
-        directory = waiting.pop()
-        found: dict[Components, os.stat_result] = {}
+        directory, below = waiting.pop(), Spool[Components](tuple, tuple)
+        here = b"/".join((os.fsencode(local), *directory))
         try:
-            with os.scandir(b"/".join((os.fsencode(local), *directory))) as entries:
-                for entry in entries:
-                    found[(*directory, entry.name)] = entry.stat(follow_symlinks=False)
+            with os.scandir(here) as entries:
+                for name in sort_names(entry.name for entry in entries):
+                    path, info = (*directory, name), os.lstat(here + b"/" + name)
+                    yield path, info
+                    if stat.S_ISDIR(info.st_mode):
+                        below.append(path)
+        except NoSpace:
+            raise
         except OSError as error:
             onerror((directory, error))
-        ordered = sorted(found.items())
-        yield from ordered
-        waiting += [path for path, info in reversed(ordered) if stat.S_ISDIR(info.st_mode)]
+        waiting.extend(reversed(below))
+
+
+def _pack(file: PlannedFile) -> tuple[object, ...]:
+    path, source, size, mode, mtime_ns, before = file
+    assert before is not None
+    named = before.st_mtime_ns, before.st_ctime_ns, before.st_blocks
+    return path, str(source), size, mode, mtime_ns, tuple(before), *named
+
+
+def _unpack(row: tuple[Any, ...]) -> PlannedFile:
+    path, source, size, mode, mtime_ns, status, modified_ns, changed_ns, blocks = row
+    named = {"st_mtime_ns": modified_ns, "st_ctime_ns": changed_ns, "st_blocks": blocks}
+    return PlannedFile(path, Path(source), size, mode, mtime_ns, os.stat_result(status, named))
 
 
 def scan(local: str, *, skip_special: bool) -> Plan:
@@ -85,7 +105,9 @@ def scan(local: str, *, skip_special: bool) -> Plan:
         raise NotADirectory("{!r} is not a local directory", local) from None
     if not stat.S_ISDIR(found.st_mode):
         raise NotADirectory("{!r} is not a local directory", local, hint=Remedy.PUT_FILE)
-    plan = Plan(PlannedDirectory((), found.st_mode & MODE_BITS, mtime_of(found)))
+    plan = Plan(
+        PlannedDirectory((), found.st_mode & MODE_BITS, mtime_of(found)), Spool(_pack, _unpack)
+    )
 
     def fail(unread: tuple[Components, OSError]) -> None:
         directory, error = unread

@@ -12,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 from nokv.client.cluster.calls import query, query_version
@@ -39,6 +40,7 @@ from nokv.client.files.small_file_packs import Bundle
 from nokv.client.files.stage import Stage, staged
 from nokv.client.files.upload import BodyUpload, Carried, FileInfo, propose_uploads
 from nokv.client.paths import AnyPath, Components, decode_name, join, split
+from nokv.client.scratch import Spool, in_pages, scratch_errors
 from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     AlreadyExists,
@@ -79,6 +81,9 @@ from nokv.wire.codec import encode, expect, failure_of
 
 Mode = Literal["create", "replace", "merge"]
 
+OnFile = Callable[[str, FileInfo], object]
+"""Receives the relative path of each published file, with its details."""
+
 _Sent = tuple[Iterable[Bundle], Iterable[object]]
 """Bundles that one command published, and its results."""
 
@@ -108,7 +113,7 @@ class _Published(NamedTuple):
     """The version at which the directory became visible."""
     path: str
     files: dict[str, FileInfo]
-    """The published files by relative path."""
+    """The published files by relative path; empty if `on_file` has received them."""
 
 
 class Published(_Published):
@@ -128,6 +133,7 @@ async def run(
     *,
     trash: bool = False,
     reuse: bool = True,
+    on_file: OnFile | None = None,
 ) -> Published:
     """Publish a plan; see `AsyncClient.publish` and `publish_tree`.
 
@@ -149,9 +155,8 @@ async def run(
         message = "this cluster is too old to move replaced contents to the trash"
         raise NotSupported(message, hint="upgrade all nodes, or publish without trash")
     parent, name = split(path)
-    job = _Job(core, options, plan, parent, name, progress)
+    job = _Job(core, options, plan, parent, name, progress, on_file)
     await job.look_first(mode)
-    job.groups = await small_file_packs.arrange(core, plan.files)
     session = await core.session(options.deadline_s)
     fits = job.fits()
     await core.fault_point("upload")
@@ -205,7 +210,9 @@ class _Job:
         parent: Components,
         name: bytes,
         progress: Progress | None,
+        on_file: OnFile | None,
     ) -> None:
+        self._on_file = on_file
         self._core = core
         self._options = options
         self._plan = plan
@@ -215,9 +222,12 @@ class _Job:
         self._progress = progress
         self._view = 0
         """The view of the parent. The staged directory must lie in the same view."""
-        self.groups: list[list[PlannedFile]] = []
-        """The files of each upload."""
-        self._files: dict[str, FileInfo] = {}
+        self._page: dict[Components, FileInfo] = {}
+        """The results of the files in progress, in any order."""
+        self._results: Spool[tuple[bytes, FileInfo]] = Spool(
+            lambda one: (one[0], *one[1]), lambda row: (row[0], FileInfo(*row[1:]))
+        )
+        """Those of earlier files, in the order of the plan."""
 
     # ------------------------------------------------------------ before
 
@@ -234,16 +244,17 @@ class _Job:
                 path = decode_name(join(self._parent.path))
                 raise NotFound("directory {!r} does not exist", path, hint=Remedy.CREATE_PARENTS)
             self._view = attr.view
-        self._check_paths()
+        if self._plan.op_count() > ATOMIC_MAX:
+            await asyncio.to_thread(self._check_paths)
+        else:
+            self._check_paths()
         there = await self._attr(self._target) if mode == "create" else None
         if there is not None:
             raise AlreadyExists("{!r} already exists", self._shown(), hint=await self._hint(there))
 
     def _check_paths(self) -> None:
         """Raise NameTooLong for the first path that the cluster would refuse."""
-        plan = self._plan
-        planned = [one.path for one in plan.directories] + [one.path for one in plan.links]
-        for below_target in planned + [one.path for one in plan.files]:
+        for below_target in self._plan.paths():
             path = self._target.path + below_target
             if len(join(path)) > PATH_BYTES_MAX or len(path) > DEPTH_MAX + 1:
                 message = f"{decode_name(join(path))!r} is too long or too deep"
@@ -262,11 +273,13 @@ class _Job:
 
     def fits(self) -> bool:
         """Return whether the whole set probably fits into one command."""
+        if self._plan.op_count() > ATOMIC_MAX:
+            return False
         inline_max = self._core.volume.inline_max
         base_bytes = 16 + sum(len(part) + 5 for part in self._target.path)
         estimated = self._plan.estimate_bytes(base_bytes, inline_max)
         large = any((file.size or 0) > segmented_upload.SEGMENT_BYTES for file in self._plan.files)
-        return not large and self._plan.op_count() <= ATOMIC_MAX and estimated <= ATOMIC_BYTES
+        return not large and estimated <= ATOMIC_BYTES
 
     async def _attr(self, where: At) -> Attr | None:
         try:
@@ -296,7 +309,8 @@ class _Job:
             except TooLarge:
                 return await self.staged(session, StageMode.CREATE, stored)
             self._note(stored, values[first_file:])
-            return self._published(version)
+            self._end_page(plan.files)
+            return await self._published(version)
         finally:
             await _release(stored)
 
@@ -305,11 +319,19 @@ class _Job:
         left = iter(values)
         for bundle in stored:
             for file, info in bundle.infos(left):
-                self._files[decode_name(b"/".join(file.path))] = info
+                self._page[file.path] = info
 
-    def _published(self, version: int) -> Published:
-        names = [decode_name(b"/".join(file.path)) for file in self._plan.files]
-        files = {name: self._files[name] for name in names}
+    def _end_page(self, files: Iterable[PlannedFile]) -> None:
+        self._results.extend((b"/".join(one.path), self._page.pop(one.path)) for one in files)
+
+    async def _published(self, version: int) -> Published:
+        files: dict[str, FileInfo] = {}
+        on_file = self._on_file or files.__setitem__
+        for number, page in enumerate(in_pages(self._results)):
+            if number:
+                await asyncio.sleep(0)  # the session needs its heartbeats
+            for name, info in page:
+                on_file(decode_name(name), info)
         return Published(version, self._shown(), files)
 
     async def _send(
@@ -348,13 +370,14 @@ class _Job:
                     version, _ = await query_version(
                         self._core, self._options, GetAttr(self._target)
                     )
-                    return Published(version, self._shown(), self._files)
+                    return Published(version, self._shown(), {})
                 with suppress(AlreadyExists, NotFound):
                     version, values = await self._send(
                         session, ops, _uploads(stored), is_whole=True
                     )
                     self._note(stored, values[first_file:])
-                    return self._published(version)
+                    self._end_page(self._plan.files)
+                    return await self._published(version)
             message = f"{self._shown()!r} kept changing while files were merged into it"
             raise Stale(message, hint="publish again")
         finally:
@@ -422,7 +445,7 @@ class _Job:
 
     async def _store_all(self, session: Session) -> list[Bundle]:
         """Upload all files, several in parallel. After a failure, delete what was uploaded."""
-        stored = self._bundles(session)
+        stored = await self._bundles(session, list(self._plan.files))
         try:
             await in_parallel(stored, self._store, 2 * self._core.config.parallel)
         except BaseException:
@@ -430,10 +453,9 @@ class _Job:
             raise
         return stored
 
-    def _bundles(self, session: Session) -> list[Bundle]:
-        return [
-            Bundle(self._core, session, files, self._options.deadline_s) for files in self.groups
-        ]
+    async def _bundles(self, session: Session, files: Sequence[PlannedFile]) -> list[Bundle]:
+        groups = await small_file_packs.arrange(self._core, files)
+        return [Bundle(self._core, session, one, self._options.deadline_s) for one in groups]
 
     async def _store(self, bundle: Bundle) -> None:
         await bundle.store(self._progress)
@@ -457,32 +479,40 @@ class _Job:
         async with session.staging, staging as stage:
             base = stage.root
             swap = StageSwap(base.view, base.inode, self._parent, self._name, int(mode), trash)
-            made: list[InnerOp] = [directory_op(base, one) for one in self._plan.directories]
-            for link in self._plan.links:
-                made += link_ops(base, link)
+            directories = (directory_op(base, one) for one in self._plan.directories)
+            links = (op for one in self._plan.links for op in link_ops(base, one))
             try:
-                for batch in batches(made):
+                for batch in batches(chain(directories, links)):
                     await self._send(session, batch)
-                if reuse:
-                    await self._reuse(stage)
-                await self._fill(session, base, stored)
+                if stored is None:
+                    await self._fill_in_pages(stage, reuse=reuse)
+                else:
+                    await self._fill(session, base, stored, is_stored=True)
+                    self._end_page(self._plan.files)
             except QuotaExceeded as error:
                 raise await self._over_quota() from error
-            *early, last = batches([*finish_ops(base, self._plan), swap])
-            for batch in early:
-                await self._send(session, batch)
-            version, values = await self._send(session, last, [stage])
-        published = self._published(version)
+            for batch in batches(chain(finish_ops(base, self._plan), [swap])):
+                carried = [stage] if batch[-1] is swap else []
+                version, values = await self._send(session, batch, carried)
+        published = await self._published(version)
         published.replaced = expect(values[-1], PublishedValue).replaced
         return published
 
-    async def _reuse(self, stage: Stage) -> None:
-        """Copy the unchanged files from the target, and leave only the others to upload."""
-        files, reuse = self._plan.files, Reuse(self._core, self._options, stage, self._progress)
-        copied = await reuse.run(self._target, files)
-        self._files |= {decode_name(b"/".join(path)): info for path, info in copied.items()}
-        left = [one for one in files if one.path not in copied]
-        self.groups = await small_file_packs.arrange(self._core, left)
+    async def _fill_in_pages(self, stage: Stage, *, reuse: bool) -> None:
+        """Upload all files to the staged tree. With `reuse`, copy those that the target has."""
+        with (
+            scratch_errors(),
+            closing(Reuse(self._core, self._options, stage, self._progress)) as old,
+        ):
+            if reuse:
+                await old.search(self._target, self._plan)
+            for page in in_pages(self._plan.files):
+                self._page = await old.copy(page)
+                left = [one for one in page if one.path not in self._page]
+                await self._fill(
+                    stage.session, stage.root, await self._bundles(stage.session, left)
+                )
+                self._end_page(page)
 
     async def _over_quota(self) -> QuotaExceeded:
         """Return the error for a staged tree that outgrows the room at its target.
@@ -503,31 +533,32 @@ class _Job:
                         limits.append(f"the quota of {where} allows {limit} {unit} ({used} used)")
         plan = self._plan
         entries = len(plan.directories) + len(plan.links) + len(plan.files)
-        sizes = [one.size for one in plan.files if one.size is not None]
-        n_bytes = f" with {sum(sizes)} bytes" if len(sizes) == len(plan.files) else ""
+        is_known = all(one.size is not None for one in plan.files)
+        n_bytes = f" with {sum(one.size or 0 for one in plan.files)} bytes" if is_known else ""
         message = f"{entries} entries{n_bytes} do not fit into {self._shown()}"
         message += f": {'; '.join(limits) or 'a quota'}"
         return QuotaExceeded(message, hint="publish less, delete something, or raise the quota")
 
-    async def _fill(self, session: Session, base: At, stored: Sequence[Bundle] | None) -> None:
-        """Upload the files that are missing, and publish all to the staged tree in batches."""
+    async def _fill(
+        self, session: Session, base: At, bundles: Sequence[Bundle], *, is_stored: bool = False
+    ) -> None:
+        """Upload files unless they are stored, and publish them to the staged tree in batches."""
         filler = _Filler(partial(self._send, session))
-        all_stored = stored or self._bundles(session)
 
         async def one(bundle: Bundle) -> None:
             file = bundle.files[0]
             if (file.size or 0) > segmented_upload.SEGMENT_BYTES and file.before is not None:
                 await self._upload_large(session, base, file)
                 return
-            if stored is None:
+            if not is_stored:
                 await self._store(bundle)
             self._note(*await filler.add(bundle, bundle.ops(base, PublishMode.CREATE)))
 
         try:
-            await in_parallel(all_stored, one, 2 * self._core.config.parallel)
+            await in_parallel(bundles, one, 2 * self._core.config.parallel)
             self._note(*await filler.flush())
         finally:
-            await _release(all_stored)
+            await _release(bundles)
 
     async def _upload_large(self, session: Session, base: At, file: PlannedFile) -> None:
         """Upload a large file to the staged tree, segment by segment."""
@@ -545,7 +576,7 @@ class _Job:
         )
         await self._core.fault_point("uploaded")
         info = FileInfo(value.generation, "", file.before.st_size, value.inode)
-        self._files[decode_name(b"/".join(file.path))] = info
+        self._page[file.path] = info
 
 
 class _Filler:
@@ -601,21 +632,19 @@ def _values(result: Result, sent: Atomic, target: At) -> tuple[InnerValue, ...]:
     raise error
 
 
-def batches(ops: Iterable[InnerOp]) -> list[tuple[InnerOp, ...]]:
+def batches(ops: Iterable[InnerOp]) -> Iterator[tuple[InnerOp, ...]]:
     """Split operations into commands within BATCH_OPS and BATCH_BYTES, keeping their order."""
-    found: list[tuple[InnerOp, ...]] = []
     batch: list[InnerOp] = []
     n_bytes = 0
     for op in ops:
         size = _weight(op)
         if batch and (len(batch) == BATCH_OPS or n_bytes + size > BATCH_BYTES):
-            found.append(tuple(batch))
+            yield tuple(batch)
             batch, n_bytes = [], 0
         batch.append(op)
         n_bytes += size
     if batch:
-        found.append(tuple(batch))
-    return found
+        yield tuple(batch)
 
 
 def _weight(op: InnerOp) -> int:

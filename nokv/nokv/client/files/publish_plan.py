@@ -6,10 +6,12 @@ import os
 import stat
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from nokv.client.paths import Components, decode_name, join, relative
+from nokv.client.scratch import Spool
 from nokv.errors import InvalidArgument, IsADirectory, NotFound
 from nokv.objects.transfer.upload_sources import SourceLike, refuse_text
 from nokv.types.commands import TIME_NOW, InnerOp, Mkdir, SetAttr, Symlink
@@ -64,9 +66,16 @@ class Plan:
     """A tree to publish. Each directory comes before its entries."""
 
     root: PlannedDirectory
-    directories: list[PlannedDirectory] = field(default_factory=list)
-    links: list[PlannedLink] = field(default_factory=list)
-    files: list[PlannedFile] = field(default_factory=list)
+    files: list[PlannedFile] | Spool[PlannedFile] = field(default_factory=list)
+    directories: Spool[PlannedDirectory] = field(
+        default_factory=lambda: Spool(tuple, PlannedDirectory._make)
+    )
+    links: Spool[PlannedLink] = field(default_factory=lambda: Spool(tuple, PlannedLink._make))
+
+    def paths(self) -> Iterator[Components]:
+        """Yield the paths of all entries."""
+        for kind in (self.directories, self.links, self.files):
+            yield from (one.path for one in kind)
 
     def op_count(self) -> int:
         """Return the maximum number of operations for the whole plan, including its root."""
@@ -74,8 +83,7 @@ class Plan:
 
     def levels(self, depth: int) -> int:
         """Return the path components of all entries, below a directory that is `depth` deep."""
-        paths = [one.path for kind in (self.directories, self.links, self.files) for one in kind]
-        return depth * len(paths) + sum(map(len, paths))
+        return sum(depth + len(path) for path in self.paths())
 
     def estimate_bytes(self, base_bytes: int, inline_max: int) -> int:
         """Return the approximate size of all operations in bytes.
@@ -200,7 +208,7 @@ def finish_op(base: At, directory: PlannedDirectory) -> SetAttr | None:
 
 def finish_ops(base: At, plan: Plan) -> Iterator[InnerOp]:
     """Yield `finish_op` of all directories, deepest first, while each can still be reached."""
-    for directory in [*reversed(plan.directories), plan.root]:
+    for directory in chain(reversed(plan.directories), [plan.root]):
         op = finish_op(base, directory)
         if op is not None:
             yield op

@@ -8,18 +8,23 @@ import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from itertools import zip_longest
+from typing import Final, LiteralString, TypeVar
+
+from msgspec import msgpack
+from msgspec.structs import astuple
 
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.prefetch import MAPS_FORMAT
-from nokv.client.files.publish_plan import PlannedFile, below
+from nokv.client.files.publish_plan import Plan, PlannedFile, below
 from nokv.client.files.read import fetch_map
 from nokv.client.files.stage import Stage
 from nokv.client.files.upload import FileInfo, propose_uploads
 from nokv.client.paths import Components
-from nokv.concurrency.tasks import all_or_none, in_parallel
+from nokv.client.scratch import Spool, in_pages, open_scratch
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import (
     CrossesShard,
     NotADirectory,
@@ -36,7 +41,7 @@ from nokv.paging import Pages
 from nokv.types.commands import Atomic, GenerationIs, InnerOp, SetAttr
 from nokv.types.copies import Copy, CopyMode
 from nokv.types.limits import BLOCK_BYTES, COPY_HOLDS_MAX, PREDICATES_MAX, SUM_BYTES
-from nokv.types.reads import DirPage, ReadDir
+from nokv.types.reads import BodyMaps, BodyMapsReply, DirPage, ReadDir
 from nokv.types.results import AtomicDone, Published
 from nokv.types.values import At, Attr, FileType, StoredObject
 from nokv.wire.codec import expect
@@ -50,6 +55,13 @@ EXTRA_ENTRIES: Final = 100_000
 """The search lists the target until it has seen this many entries more than there are new files."""
 
 GROUPS_PARALLEL: Final = 4
+
+_TABLES: Final = """
+CREATE TABLE sizes (size INTEGER PRIMARY KEY);  -- of the new files
+CREATE TABLE files (size, sha256, attr, PRIMARY KEY (size, sha256));
+-- The first checksum of each large file; empty if it is unknown.
+CREATE TABLE starts (size, start, PRIMARY KEY (size, start)) WITHOUT ROWID;
+"""
 
 _GONE: Final = (NotFound, NotADirectory, PermissionDenied, Stale, CrossesShard)
 
@@ -81,41 +93,64 @@ class Reuse:
         self._options = options
         self._stage = stage
         self._progress = progress
-        self._old: dict[int, dict[bytes, Attr]] = {}
-        """The target's files by size and SHA-256."""
-        self._starts: set[tuple[int, bytes]] = set()
-        """The size and first checksum of its large files; empty where that is unknown."""
+        self._old = open_scratch()
+        """The target's files."""
+        self._has_old = False
         self._copied: dict[Components, FileInfo] = {}
 
-    async def run(self, target: At, files: Sequence[PlannedFile]) -> dict[Components, FileInfo]:
-        """Return the files that were copied."""
-        least = self._core.volume.inline_max
-        sizes = {one.size for one in files if least < (one.size or 0) <= COPY_BYTES_MAX}
-        if sizes and await self._core.speaks(MAPS_FORMAT):
+    def close(self) -> None:
+        """Drop the list of the target's files."""
+        self._old.close()
+
+    async def search(self, target: At, plan: Plan) -> None:
+        """List the files of the target that have the size of a planned one."""
+        old, least = self._old, self._core.volume.inline_max
+        old.executescript(_TABLES)
+        for page in in_pages(plan.files):
+            sizes = {(one.size,) for one in page if least < (one.size or 0) <= COPY_BYTES_MAX}
+            old.executemany("INSERT OR IGNORE INTO sizes VALUES (?)", sizes)
+            await asyncio.sleep(0)
+        if old.total_changes and await self._core.speaks(MAPS_FORMAT):
             with suppress(*_GONE):
-                await self._list(target, sizes, len(files) + EXTRA_ENTRIES)
-            similar = [one for one in files if one.size in self._old]
+                await self._list(target, len(plan.files) + len(plan.directories) + EXTRA_ENTRIES)
+
+    async def copy(self, files: Sequence[PlannedFile]) -> dict[Components, FileInfo]:
+        """Copy those files that `search` has found, and return them."""
+        self._copied = {}
+        if self._has_old:
+            similar = [one for one in files if self._has("files WHERE size = ?", one.size)]
             groups = list(copy_groups(similar, lambda one: one.size or 0))
             await in_parallel(groups, self._copy_equal, GROUPS_PARALLEL)
         return self._copied
 
-    async def _list(self, target: At, sizes: set[int | None], count: int) -> None:
+    def _has(self, rows: LiteralString, *values: object) -> bool:
+        return bool(self._old.execute(f"SELECT 1 FROM {rows} LIMIT 1", values).fetchall())  # noqa: S608
+
+    async def _list(self, target: At, count: int) -> None:
         async for attr in self._below(target):
             if (count := count - 1) < 0:
                 return
-            if attr.size in sizes and attr.sha256 and not attr.is_imported:
-                self._old.setdefault(attr.size, {})[attr.sha256] = attr
+            if (
+                attr.sha256
+                and not attr.is_imported
+                and self._has("sizes WHERE size = ?", attr.size)
+            ):
                 if attr.size > BLOCK_BYTES:
-                    self._starts.add((attr.size, _first_sum(await self._map(attr, 1))))
+                    start = attr.size, _first_sum(await self._map(attr, 1))
+                    self._old.execute("INSERT OR IGNORE INTO starts VALUES (?, ?)", start)
+                row = attr.size, attr.sha256, msgpack.encode(attr)
+                self._old.execute("INSERT OR REPLACE INTO files VALUES (?, ?, ?)", row)
+                self._has_old = True
 
     async def _below(self, top: At) -> AsyncIterator[Attr]:
         async def read(directory: At, after: bytes) -> DirPage:
             request = ReadDir(directory, after, plus=True)
             return await query(self._core, self._options, request, DirPage)
 
-        directories = [top]
-        for directory in directories:
-            async for page in Pages(partial(read, directory), b""):
+        directories: Spool[At] = Spool(astuple, lambda row: At(*row))
+        directories.append(top)
+        while directories:
+            async for page in Pages(partial(read, directories.pop()), b""):
                 for entry in page.entries:
                     if entry.attr is not None:
                         yield entry.attr
@@ -125,38 +160,40 @@ class Reuse:
     async def _map(self, attr: Attr, n_bytes: int) -> Chunks:
         return (await fetch_map(self._core, self._options, _handle(attr), 0, n_bytes)).chunks
 
-    def _equal(self, file: PlannedFile) -> Attr | None:
-        """Return the old file with the same contents. Blocking."""
-        source, size = file.source, file.size or 0
-
-        def may_match(start: bytes) -> bool:  # it saves hashing a changed checkpoint twice
-            return (size, b"") in self._starts or (size, sums_of(start)) in self._starts
-
-        if isinstance(source, bytes | bytearray | memoryview):
-            if size <= BLOCK_BYTES or may_match(bytes(bytes_of(source)[:SUM_BYTES])):
-                return self._old[size].get(hashlib.sha256(source).digest())
-        elif isinstance(source, os.PathLike) and file.before is not None:
-            with suppress(OSError), open(os.open(source, os.O_NONBLOCK), "rb", 0) as local:
-                if size <= BLOCK_BYTES or may_match(os.pread(local.fileno(), SUM_BYTES, 0)):
-                    digest = hashlib.file_digest(local, "sha256").digest()
-                    if is_unchanged(source, file.before):
-                        return self._old[size].get(digest)
-        return None
+    async def _large_digest(self, file: PlannedFile) -> bytes:
+        """Return a file's SHA-256, unless its start has changed: a checkpoint is hashed once."""
+        if (file.size or 0) > BLOCK_BYTES:
+            start = await asyncio.to_thread(_digest, file, is_start=True)
+            if not self._has("starts WHERE size = ? AND start IN (?, x'')", file.size, start):
+                return b""
+        return await asyncio.to_thread(_digest, file)
 
     async def _copy_equal(self, files: list[PlannedFile]) -> None:
         if any((file.size or 0) > BLOCK_BYTES for file in files):
-            found = await asyncio.gather(*[asyncio.to_thread(self._equal, one) for one in files])
+            digests = await asyncio.gather(*map(self._large_digest, files))
         else:
-            found = await asyncio.to_thread(lambda: [self._equal(one) for one in files])
-        pairs = [(file, attr) for file, attr in zip(files, found, strict=True) if attr is not None]
+            digests = await asyncio.to_thread(lambda: [_digest(one) for one in files])
+        select = "SELECT attr FROM files WHERE size = ? AND sha256 = ?"
+        pairs = [
+            (file, msgpack.decode(attr, type=Attr))
+            for file, digest in zip(files, digests, strict=True)
+            for (attr,) in self._old.execute(select, (file.size, digest))
+        ]
         if pairs and await self._are_stored([attr for _, attr in pairs]):
             await self._copy(pairs)
 
     async def _are_stored(self, files: list[Attr]) -> bool:
         with suppress(*_GONE, ObjectStoreError):
-            async with all_or_none() as tasks:
-                maps = [(tasks.create_task(self._map(one, one.size)), one.size) for one in files]
-            plans = [plan_read(task.result(), 0, size) for task, size in maps]
+            request = BodyMaps(tuple(map(_handle, files)))
+            maps = (await query(self._core, self._options, request, BodyMapsReply)).maps
+            plans = []
+            for attr, found in zip_longest(files, maps):
+                chunks: Chunks
+                if found is None or found.next_chunk:
+                    chunks = await self._map(attr, attr.size)
+                else:
+                    chunks = {one.index: one.chunk for one in found.chunks}
+                plans.append(plan_read(chunks, 0, attr.size))
             await (await self._core.reader()).check_stored(plans)
             return True
         return False
@@ -181,6 +218,23 @@ class Reuse:
             self._copied[file.path] = info
             if self._progress is not None:
                 self._progress(made.size)
+
+
+def _digest(file: PlannedFile, *, is_start: bool = False) -> bytes:
+    """Return a file's SHA-256, or its first checksum; empty if it cannot be read. Blocking."""
+    source = file.source
+    if isinstance(source, bytes | bytearray | memoryview):
+        return (
+            sums_of(bytes_of(source)[:SUM_BYTES]) if is_start else hashlib.sha256(source).digest()
+        )
+    if isinstance(source, os.PathLike) and file.before is not None:
+        with suppress(OSError), open(os.open(source, os.O_NONBLOCK), "rb", 0) as local:
+            if is_start:
+                return sums_of(os.pread(local.fileno(), SUM_BYTES, 0))
+            digest = hashlib.file_digest(local, "sha256").digest()
+            if is_unchanged(source, file.before):
+                return digest
+    return b""
 
 
 def _handle(attr: Attr) -> At:

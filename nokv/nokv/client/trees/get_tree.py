@@ -3,6 +3,7 @@
 # ruff: noqa: D102 - the methods of the protocols are described where they are defined
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
@@ -11,10 +12,13 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Protocol
 
+from msgspec.structs import replace as changed
+
 from nokv.client.entries import is_same
 from nokv.client.paths import AnyPath, basename
+from nokv.client.scratch import in_pages
 from nokv.client.trees.local_files import LocalFiles
-from nokv.client.trees.outcomes import Item, Report
+from nokv.client.trees.outcomes import Item, Report, item_list
 from nokv.client.trees.overwrite_rules import Rules, refuse_same_names
 from nokv.client.trees.walk import Lister, OnStart, TreeCopy, listed, look_up
 from nokv.errors import NotADirectory, NotFound, Remedy, Stale, UsageError
@@ -42,8 +46,8 @@ class GetTree(TreeCopy):
         self._needs_directory = False
         self._tops: list[Item] = []
         """The directories that the caller has named, as they were at the start."""
-        self._opened: list[tuple[Item, int]] = []
-        """Directories that are writable while they are filled, and their final permission bits."""
+        self._opened = item_list()
+        """Directories that are writable while they are filled, with their final modes."""
 
     async def run(
         self, paths: list[str], local: str, on_start: OnStart | None, progress: Progress | None
@@ -54,12 +58,16 @@ class GetTree(TreeCopy):
         try:
             await self.plan(paths, target, into=into)
             self.start(on_start)
-            await self._download(progress)
+            for page in in_pages(self.files):
+                if self.report.stopped_by:
+                    self.report.fail(page, self.report.stopped_by, "")
+                else:
+                    await self._download(page, progress)
         finally:
             # Inner directories first, because writing into a directory changes its times.
-            for item, mode in reversed(self._opened):
+            for item in reversed(self._opened):
                 try:
-                    Path(item.target).chmod(mode)  # noqa: ASYNC240 - also when cancelled
+                    Path(item.target).chmod(stat.S_IMODE(item.attr.mode))  # noqa: ASYNC240 - also when cancelled
                     os.utime(item.target, ns=(item.attr.atime_ns, item.attr.mtime_ns))
                 except OSError as error:
                     self.report.add(item, "failed", error)
@@ -93,10 +101,13 @@ class GetTree(TreeCopy):
     async def items(self, top: Item) -> AsyncIterator[Item]:
         """List everything first: through a mount, the copy may lie inside its source."""
         self._tops.append(top)
-        for item in [
-            one async for one in listed(self._fs, top, self.report, force=self.rules.force)
-        ]:
-            yield item
+        found = item_list()
+        async for item in listed(self._fs, top, self.report, force=self.rules.force):
+            found.append(item)
+        for page in in_pages(found):
+            await asyncio.sleep(0)  # nothing else in the plan waits, and the client has other work
+            for item in page:
+                yield item
 
     async def make_directory(self, item: Item) -> None:
         """Create it with the mode of its source, so that the kernel applies the umask."""
@@ -112,7 +123,7 @@ class GetTree(TreeCopy):
                 return
         mode = stat.S_IMODE((await self.target.stat(item.target)).mode)
         Path(item.target).chmod(mode | 0o700)  # noqa: ASYNC240 - quick
-        self._opened.append((item, mode))
+        self._opened.append(item._replace(attr=changed(item.attr, mode=stat.S_IFDIR | mode)))
 
     async def make_link(self, item: Item, text: str, *, replace: bool) -> None:
         """Create a link, unless it would replace the file that it leads to."""
@@ -132,8 +143,8 @@ class GetTree(TreeCopy):
         if not is_checked or await self.is_needed(item, follow=item.is_named):
             await super().add_file(item)
 
-    async def _download(self, progress: Progress | None) -> None:
-        left = {item.target: item for item in self.files}
+    async def _download(self, page: list[Item], progress: Progress | None) -> None:
+        left = {item.target: item for item in page}
         files = [(item, item.target) for item in left.values()]
         async with aclosing(self._fs.get_files(files, progress=progress)) as results:
             async for item, found in results:

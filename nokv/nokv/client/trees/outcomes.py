@@ -6,13 +6,18 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
+from msgspec.structs import astuple
+
 from nokv.client.entries import file_type
+from nokv.client.scratch import Spool
 from nokv.concurrency.tasks import all_or_none
 from nokv.errors import (
+    DeadlineExceeded,
     ForeignVolume,
     ObjectStoreDenied,
     ObjectStoreUnavailable,
     ObjectUnreadable,
+    OutcomeUnknown,
     SnapshotGone,
     Unavailable,
     UploadFailed,
@@ -27,6 +32,9 @@ CONCERNS_ALL: Final = (
     Unavailable,
 )
 """Errors that every other file would meet too, some of them after a minute."""
+
+UNDECIDED: Final = (*CONCERNS_ALL, DeadlineExceeded, OutcomeUnknown, UploadFailed)
+"""Errors after which files must not be sent again at once."""
 
 State = Literal["done", "equal", "newer", "failed", "abandoned"]
 
@@ -72,6 +80,14 @@ class Item(NamedTuple):
     def __fspath__(self) -> str:
         """Return the source."""
         return self.source
+
+
+def item_list() -> Spool[Item]:
+    """Return an empty list for any number of items."""
+    return Spool(
+        lambda one: (one.source, one.target, astuple(one.attr), one.is_named),
+        lambda row: Item(row[0], row[1], Attr(*row[2]), row[3]),
+    )
 
 
 class Report:
@@ -133,14 +149,16 @@ class Report:
 @contextmanager
 def reporting(on_outcome: OnOutcome | None) -> Iterator[Report]:
     """Return a report for `on_outcome`. Without that, raise the first error after the work."""
-    errors: list[OSError] = []
+    first: OSError | None = None
+    count = 0
 
     def keep_error(outcome: Outcome) -> None:
+        nonlocal first, count
         if outcome.error is not None:
-            errors.append(outcome.error)
+            first, count = first or outcome.error, count + 1
 
     yield Report(on_outcome or keep_error)
-    if len(errors) > 1:
-        errors[0].add_note(f"{len(errors) - 1:,} more failed; on_outcome receives each of them")
-    if errors:
-        raise errors[0]
+    if first is not None:
+        if count > 1:
+            first.add_note(f"{count - 1:,} more failed; on_outcome receives each of them")
+        raise first

@@ -13,18 +13,16 @@ from typing import Final, TypeAlias
 from nokv.client.files import local_tree, small_file_packs
 from nokv.client.files.publish_plan import BATCH_LEVELS
 from nokv.client.paths import Components, child, decode_name
+from nokv.client.scratch import in_pages
 from nokv.client.trees.local_files import LocalFiles, attr_of
 from nokv.client.trees.namespace_target import PARALLEL, IntoNamespace, Writer
-from nokv.client.trees.outcomes import CONCERNS_ALL, Item, Outcome, Report
+from nokv.client.trees.outcomes import UNDECIDED, Item, Outcome, Report, item_list
 from nokv.client.trees.overwrite_rules import Rules, refuse_same_names
 from nokv.client.trees.walk import OnStart, look_up
 from nokv.errors import (
-    DeadlineExceeded,
     NotFound,
     NotSupported,
-    OutcomeUnknown,
     Remedy,
-    UploadFailed,
     quoted,
 )
 from nokv.objects.transfer.upload import Progress
@@ -32,9 +30,6 @@ from nokv.types.values import FileType
 
 Locals: TypeAlias = "str | os.PathLike[str] | list[str] | list[Path]"
 """One local path, or several."""
-
-UNDECIDED: Final = (*CONCERNS_ALL, DeadlineExceeded, OutcomeUnknown, UploadFailed)
-"""Errors after which files must not be sent again at once."""
 
 LOOKUPS: Final = 64
 """Targets looked up in parallel."""
@@ -72,31 +67,42 @@ class PutTree(IntoNamespace):
             await self.fs.mkdir(parent, parents=True, exist_ok=True)
         await self.plan_at(sources, target, tree=tree)
         if self.rules.update or not self.rules.replace:
-            needed: set[str] = set()
-
-            async def check(item: Item) -> None:
-                if await self.is_needed(item, follow=True):
-                    needed.add(item.target)
-
-            await self.report.each(self.files, check, _TARGET, LOOKUPS)
-            self.files = [item for item in self.files if item.target in needed]
+            planned, self.files, self.files_bytes = self.files, item_list(), 0
+            for page in in_pages(planned):
+                await self._keep_needed(page)
         self.start(on_start)
-        await self.report.each_batch(_batches(self.files), self._store, _TARGET, PARALLEL)
+        batches = (batch for page in in_pages(self.files) for batch in _batches(page))
+        await self.report.each_batch(batches, self._store, _TARGET, PARALLEL)
+
+    async def _keep_needed(self, page: list[Item]) -> None:
+        needed: set[str] = set()
+
+        async def check(item: Item) -> None:
+            if await self.is_needed(item, follow=True):
+                needed.add(item.target)
+
+        await self.report.each(page, check, _TARGET, LOOKUPS)
+        for item in page:
+            if item.target in needed:
+                self.keep(item)
 
     async def items(self, top: Item) -> AsyncIterator[Item]:
         """List everything first: through a mount, the copy may lie inside its source."""
         unread: list[tuple[Components, OSError]] = []
-        found = await asyncio.to_thread(list, local_tree.walk(top.source, unread.append))
+        found, walk = item_list(), local_tree.walk(top.source, unread.append)
 
         def paths(below: Components) -> tuple[str, str]:
             path = b"/".join(below)
             return child(top.source, os.fsdecode(path)), child(top.target, decode_name(path))
 
+        await asyncio.to_thread(found.extend, (Item(*paths(at), attr_of(one)) for at, one in walk))
         for below, error in unread:
             self.report.on_outcome(Outcome(*paths(below), FileType.DIRECTORY, "failed", error))
         yield top
-        for below, status in found:
-            yield Item(*paths(below), attr_of(status))
+        for page in in_pages(found):
+            await asyncio.sleep(0)  # the session needs its heartbeats
+            for item in page:
+                yield item
 
     async def make_directory(self, item: Item) -> None:
         """Explain a missing parent."""
@@ -105,7 +111,7 @@ class PutTree(IntoNamespace):
 
     async def add_file(self, item: Item) -> None:
         """Accept special files too, which `_store_one` refuses with its own advice."""
-        self.files.append(item._replace(source=str(Path(item.source))))
+        self.keep(item._replace(source=str(Path(item.source))))
 
     async def _store(self, batch: Sequence[Item]) -> None:
         if len(batch) == 1:

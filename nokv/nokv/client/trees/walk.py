@@ -15,18 +15,19 @@ from typing import ClassVar, Protocol
 from nokv.client.entries import SKIPPED, Entry, file_type
 from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, basename, child
-from nokv.client.trees.outcomes import Item, Outcome, Report
+from nokv.client.trees.outcomes import Item, Outcome, Report, item_list
 from nokv.client.trees.overwrite_rules import Rules, decide, link_in_the_way
 from nokv.errors import (
     AlreadyExists,
     IsADirectory,
+    NoSpace,
     NotADirectory,
     NotFound,
     NotPermitted,
     NotSupported,
     Remedy,
 )
-from nokv.types.values import Attr, FileType
+from nokv.types.values import At, Attr, FileType
 
 OnStart = Callable[[int, int], object]
 """Called with the number of files to transfer and their bytes, before the first one."""
@@ -43,6 +44,7 @@ class Reader(Protocol):
 class Lister(Reader, Protocol):
     """The namespace as a source: a `ReadHandle`."""
 
+    async def locate(self, path: str) -> tuple[At, int]: ...
     async def is_dir(self, path: str) -> bool: ...
     async def is_incomplete(self, path: str) -> bool: ...
     async def listxattr(self, path: AnyPath) -> list[str]: ...
@@ -69,9 +71,10 @@ async def listed(
     if top.file_type != FileType.DIRECTORY:
         yield top
         return
-    waiting, views = [top], set[int]()
+    waiting, views = item_list(), set[int]()
+    waiting.append(top)
     while waiting:
-        directory, below = waiting.pop(), []
+        directory, below = waiting.pop(), item_list()
         try:
             if not force and directory.attr.view not in views:
                 if await fs.is_incomplete(directory.source):
@@ -93,7 +96,7 @@ async def listed(
                 raise
             if isinstance(error, (NotPermitted, *SKIPPED)):
                 report.add(directory, "failed", error, directory.source)
-        waiting += reversed(below)
+        waiting.extend(reversed(below))
 
 
 class TreeCopy(ABC):
@@ -106,8 +109,9 @@ class TreeCopy(ABC):
 
     def __init__(self, source: Reader, target: Reader, rules: Rules, report: Report) -> None:
         self.source, self.target, self.rules, self.report = source, target, rules, report
-        self.files: list[Item] = []
+        self.files = item_list()
         """The files that remain to be copied."""
+        self.files_bytes = 0
 
     @abstractmethod
     def items(self, top: Item) -> AsyncIterator[Item]:
@@ -172,6 +176,8 @@ class TreeCopy(ABC):
         try:
             await (self._make(item) if is_made else self.add_file(item))
         except OSError as error:
+            if isinstance(error, NoSpace) and not is_made:  # for the list of files
+                raise
             self.report.add(item, "failed", error, item.target if is_made else "")
             return False
         return True
@@ -180,7 +186,12 @@ class TreeCopy(ABC):
         """Plan the copy of what is neither a directory nor a link."""
         if item.file_type != FileType.REGULAR and not item.is_named:
             raise NotSupported("{} is a device, FIFO or socket", item.source, hint="it was skipped")
+        self.keep(item)
+
+    def keep(self, item: Item) -> None:
+        """Add a file to `files`."""
         self.files.append(item)
+        self.files_bytes += item.attr.size
 
     async def _make(self, item: Item) -> None:
         """Create a directory or link. Most names are free, so look only if it is taken."""
@@ -220,4 +231,4 @@ class TreeCopy(ABC):
     def start(self, on_start: OnStart | None) -> None:
         """Announce the files."""
         if on_start is not None:
-            on_start(len(self.files), sum(item.attr.size for item in self.files))
+            on_start(len(self.files), self.files_bytes)

@@ -6,7 +6,6 @@ docs/reference/rules.md (Views) defines what they do.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,6 +22,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.entries import file_type
+from nokv.client.files.umask import umask_in
 from nokv.client.incomplete_mark import write_back_of
 from nokv.client.paths import (
     AnyPath,
@@ -35,10 +35,8 @@ from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
 from nokv.errors import (
     InvalidArgument,
-    NotADirectory,
     NotFound,
     NotSupported,
-    PermissionDenied,
     PredicateFailed,
 )
 from nokv.paging import Pages
@@ -68,10 +66,6 @@ from nokv.types.views import (
     WorkspaceCreate,
 )
 from nokv.wire.codec import expect
-
-HAS_DEFAULT_ACL: Final = 2
-"""A bit of `Attr.acls`."""
-
 
 DIRECTORY_MODE: Final = 0o755
 
@@ -104,16 +98,6 @@ async def view_pages(core: Core, options: Options) -> AsyncIterator[tuple[ViewRe
         yield page.rows
         if not page.rows:
             return
-
-
-async def umask_in(core: Core, options: Options, directory: Components) -> int:
-    """Return the umask for a command that cannot carry one: 0 below a default ACL."""
-    if core.config.umask:
-        with suppress(NotFound, NotADirectory, PermissionDenied):  # the command reports it
-            found = await ask(core, options, GetAttr(At(0, 1, directory)), AttrReply)
-            if found.attr.acls & HAS_DEFAULT_ACL:
-                return 0
-    return core.config.umask
 
 
 @checked_methods

@@ -474,9 +474,9 @@ def test_get_fails_if_a_publish_replaces_its_tree(nokv, tmp_path: Path, monkeypa
     nokv("publish", tmp_path, "/flipped")
     download = GetTree._download
 
-    async def late(tree, progress) -> None:
+    async def late(tree, *rest) -> None:
         await tree.source.publish("/flipped", {"w": b"new"}, "replace")
-        await download(tree, progress)
+        await download(tree, *rest)
 
     assert nokv("get", "-r", "/flipped", tmp_path / "calm").code == 0
     monkeypatch.setattr(GetTree, "_download", late)

@@ -8,13 +8,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.client.loopback import served
+from tests.unit.client.loopback import client, served
 
 from nokv import Client, connect_sync
-from nokv.client import Outcome
+from nokv.client import ClientConfig, Outcome
+from nokv.client.trees.copy_tree import CopyTree
 from nokv.client.trees.local_files import attr_of
 from nokv.client.trees.outcomes import Item, Report
 from nokv.errors import NotFound, NotSupported, ObjectStoreDenied, Remedy, UploadFailed, UsageError
+from nokv.types.commands import Atomic
 
 WAYS = ("put", "get", "copy")
 ITEMS = [Item(str(n), "", attr_of(os.lstat(__file__))) for n in range(100)]
@@ -22,8 +24,8 @@ ITEMS = [Item(str(n), "", attr_of(os.lstat(__file__))) for n in range(100)]
 
 @pytest.fixture(scope="module")
 def fs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    with served(tmp_path_factory.mktemp("bucket")) as address, connect_sync(address) as client:
-        yield client
+    with served(tmp_path_factory.mktemp("bucket")) as address, connect_sync(address) as made:
+        yield made
 
 
 def make(path: Path, what: str) -> None:
@@ -159,3 +161,38 @@ def test_work_ends_when_the_store_refuses_everything() -> None:
     asyncio.run(Report(found.append).each(ITEMS, work, str, 4))
     assert [one.state for one in found] == ["failed"] * 11 + ["abandoned"] * 89
     assert len(tried) < 20
+
+
+@pytest.mark.parametrize("at", [None, "before"])
+def test_copies_share_commands(at):
+    async def main():
+        async with client(1, config=ClientConfig(umask=0o027)) as (cluster, fs):
+            await fs.publish("/a", {f"{n % 2}/{n}": b"%d" % n for n in range(70)})
+            await fs.snapshots.create("/a", "before")
+            await fs.write_bytes("/a/0/0", b"new")
+            await fs.copy_tree("/a", "/b", at=at, on_start=lambda *_: cluster.commands.clear())
+            assert [len(c.op.ops) for c in cluster.commands if isinstance(c.op, Atomic)] in (
+                [64, 6],
+                [6, 64],
+            )
+            assert await fs.read_bytes("/b/0/0") == (b"0" if at else b"new")
+            assert (await fs.stat("/b/1/69")).mode & 0o777 == 0o640
+
+    asyncio.run(main())
+
+
+def test_a_file_that_has_become_private_gets_a_private_copy(monkeypatch):
+    async def main():
+        async with client(1) as (_, fs):
+
+            async def plan_then_change(*arguments, **options):
+                await plan(*arguments, **options)
+                await fs.chmod("/a/x", 0o600)
+
+            plan = CopyTree.plan
+            monkeypatch.setattr(CopyTree, "plan", plan_then_change)
+            await fs.publish("/a", {"x": b"secret", "y": b"public"})
+            await fs.copy_tree("/a", "/b")
+            assert [(await fs.stat(f"/b/{one}")).mode & 0o777 for one in "xy"] == [0o600, 0o644]
+
+    asyncio.run(main())
