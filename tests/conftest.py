@@ -173,6 +173,13 @@ def s3(shared_s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> S3Server:
     return shared_s3
 
 
+@pytest.fixture(params=["obstore", pytest.param("aioboto3", marks=pytest.mark.long)])
+def s3_client(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Each value of NOKV_S3_CLIENT."""
+    monkeypatch.setenv("NOKV_S3_CLIENT", request.param)
+    return request.param
+
+
 # --- LMDB -----------------------------------------------------------------------------------------
 
 

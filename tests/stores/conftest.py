@@ -1,4 +1,4 @@
-"""The three object stores, as fixtures: each test that takes `open_store` runs against all.
+"""The object stores, as fixtures: each test that takes `open_store` runs against all.
 
 `pytest tests/stores --s3-server garage` runs the tests of S3 on another server than MinIO.
 """
@@ -16,7 +16,7 @@ from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
 from nokv.objects.stores.local import LocalStore
 from nokv.objects.stores.memory import MemoryStore
-from nokv.objects.stores.s3 import S3Store
+from nokv.objects.stores.open import open_s3
 from nokv.testing.programs import ProgramUnavailable
 from nokv.testing.s3server import S3Server
 
@@ -44,7 +44,14 @@ def shared_s3(
     server.stop()
 
 
-@pytest.fixture(params=["local", "memory", pytest.param("s3", marks=pytest.mark.s3)])
+@pytest.fixture(
+    params=[
+        "local",
+        "memory",
+        pytest.param("s3", marks=pytest.mark.s3),
+        pytest.param("aioboto3", marks=[pytest.mark.s3, pytest.mark.long]),
+    ]
+)
 def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
     """Open a store that is empty at first; call it in the event loop that uses the store.
 
@@ -56,5 +63,7 @@ def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
         memory = MemoryStore()
         return lambda: memory
     server: S3Server = request.getfixturevalue("s3")
+    if request.param == "aioboto3":
+        request.getfixturevalue("monkeypatch").setenv("NOKV_S3_CLIENT", "aioboto3")
     bucket = f"bucket-{secrets.token_hex(6)}"
-    return lambda: RetryingStore(S3Store(bucket, prefix="some/where", endpoint=server.endpoint))
+    return lambda: RetryingStore(open_s3(bucket, prefix="some/where", endpoint=server.endpoint))

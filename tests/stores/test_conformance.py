@@ -1,4 +1,4 @@
-"""What every object store does: one suite, three implementations."""
+"""What every object store does: one suite for all implementations."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from nokv.local.ports import free_ports
 from nokv.objects.external.export_target import PART_BYTES
 from nokv.testing.programs import ProgramUnavailable, program
 
-pytestmark = [pytest.mark.s3, pytest.mark.long]
+pytestmark = [pytest.mark.s3, pytest.mark.long, pytest.mark.usefixtures("s3_client")]
 
 KEY = "volume-key"
 DATA = os.urandom(PART_BYTES + 1)

@@ -29,11 +29,12 @@ from nokv.errors import (
 from nokv.local.ports import free_ports
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore, RetryPolicy
+from nokv.objects.stores.open import open_s3
 from nokv.objects.stores.s3 import S3Store
 from nokv.testing.minio import MinIO
 from nokv.testing.s3server import S3Server, S3ServerError
 
-pytestmark = pytest.mark.s3
+pytestmark = [pytest.mark.s3, pytest.mark.usefixtures("s3_client")]
 
 CALLS = ("put", "get", "head", "list", "delete", "ensure_bucket")
 
@@ -77,7 +78,7 @@ def expect(
 
 def test_wrong_keys_are_denied(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong" * 8)
-    for found in expect(S3Store(bucket_name(), endpoint=s3.endpoint), ObjectStoreDenied):
+    for found in expect(open_s3(bucket_name(), endpoint=s3.endpoint), ObjectStoreDenied):
         assert "credentials" in found.hint
 
 
@@ -87,7 +88,7 @@ def test_no_keys_are_denied(s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_p
             monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "none"))
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "none"))
-    expect(S3Store(bucket_name(), endpoint=s3.endpoint), ObjectStoreDenied)
+    expect(open_s3(bucket_name(), endpoint=s3.endpoint), ObjectStoreDenied)
 
 
 def test_keys_come_from_a_profile_too(
@@ -103,7 +104,7 @@ def test_keys_come_from_a_profile_too(
     monkeypatch.setenv("AWS_PROFILE", "there")
 
     async def main() -> None:
-        store = S3Store(bucket_name(), endpoint=s3.endpoint, region=s3.region)
+        store = open_s3(bucket_name(), endpoint=s3.endpoint, region=s3.region)
         await store.ensure_bucket()
         await store.put("x", b"y")
         assert await store.get("x") == b"y"
@@ -115,7 +116,7 @@ def test_keys_come_from_a_profile_too(
 
 def test_a_server_that_is_not_there_is_unavailable(s3: S3Server) -> None:
     assert s3.endpoint
-    store = S3Store(bucket_name(), endpoint=f"http://127.0.0.1:{free_ports(1)[0]}")
+    store = open_s3(bucket_name(), endpoint=f"http://127.0.0.1:{free_ports(1)[0]}")
     for found in expect(store, ObjectStoreUnavailable):
         assert "endpoint" in found.hint
 
@@ -123,7 +124,7 @@ def test_a_server_that_is_not_there_is_unavailable(s3: S3Server) -> None:
 def test_a_bucket_that_is_not_there_is_no_missing_object(s3: S3Server) -> None:
     name = bucket_name()
     operations = ("get", "list", "delete")
-    for found in expect(S3Store(name, endpoint=s3.endpoint), ObjectStoreError, operations):
+    for found in expect(open_s3(name, endpoint=s3.endpoint), ObjectStoreError, operations):
         assert f"bucket {name} does not exist" in found.message
 
 
@@ -175,14 +176,14 @@ def test_answers_become_typed_errors(
 ) -> None:
     assert s3.endpoint
     with answering(status, code) as endpoint:
-        expect(S3Store(bucket_name(), endpoint=endpoint), error)
+        expect(open_s3(bucket_name(), endpoint=endpoint), error)
 
 
 def test_an_object_larger_than_any_block_is_not_read(s3: S3Server) -> None:
     assert s3.endpoint
     big = b"x" * (9 * 1024 * 1024)
     with answering(200, body=big) as endpoint:
-        store = S3Store(bucket_name(), endpoint=endpoint)
+        store = open_s3(bucket_name(), endpoint=endpoint)
 
         async def main() -> None:
             with pytest.raises(ObjectCorrupt, match="more than any block"):
@@ -196,7 +197,7 @@ def test_an_object_larger_than_any_block_is_not_read(s3: S3Server) -> None:
 
 def test_ranges_work_on_a_server_that_ignores_them(s3: S3Server) -> None:
     async def main(endpoint: str) -> None:
-        store = S3Store(bucket_name(), endpoint=endpoint)
+        store = open_s3(bucket_name(), endpoint=endpoint)
         assert await store.get("name", 2, 4) == b"2345"
         with pytest.raises(ObjectCorrupt):
             await store.get("name", 8, 4)
@@ -214,7 +215,7 @@ def test_a_silent_server_meets_the_deadline(s3: S3Server) -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
             policy = RetryPolicy(attempts=2, deadline_s=0.4, attempt_deadline_s=0.2)
-            store = RetryingStore(S3Store(bucket_name(), endpoint=endpoint), policy)
+            store = RetryingStore(open_s3(bucket_name(), endpoint=endpoint), policy)
             for operation in CALLS:
                 if operation == "delete":
                     failed = await store.delete(["name"])
@@ -233,7 +234,7 @@ def test_a_server_that_comes_back_is_found_again(tmp_path: Path, s3: S3Server) -
     with MinIO(tmp_path, keys=(s3.access_key, s3.secret_key)) as server:
 
         async def main() -> None:
-            raw = S3Store("bucket", endpoint=server.endpoint)
+            raw = open_s3("bucket", endpoint=server.endpoint)
             refused = 0
 
             async def restart(_: float) -> None:
@@ -257,9 +258,9 @@ def test_prefixes_do_not_see_each_other(s3: S3Server) -> None:
     bucket = bucket_name()
 
     async def main() -> None:
-        one = S3Store(bucket, prefix="one", endpoint=s3.endpoint)
-        two = S3Store(bucket, prefix="two/", endpoint=s3.endpoint)
-        plain = S3Store(bucket, endpoint=s3.endpoint)
+        one = open_s3(bucket, prefix="one", endpoint=s3.endpoint)
+        two = open_s3(bucket, prefix="two/", endpoint=s3.endpoint)
+        plain = open_s3(bucket, endpoint=s3.endpoint)
         await one.ensure_bucket()
         await one.put("x", b"1")
         await two.put("x", b"2")
@@ -275,9 +276,24 @@ def test_prefixes_do_not_see_each_other(s3: S3Server) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
+def test_create_does_not_replace_an_object(tmp_path: Path, s3: S3Server) -> None:
+    async def main() -> None:
+        store = open_s3("bucket", endpoint=server.endpoint)
+        await store.ensure_bucket()
+        await store.create("x", b"first")
+        await store.create("x", b"second")
+        await store.close()  # MinIO breaks the connection after its refusal
+        assert await store.get("x") == b"first"
+        await store.close()
+
+    with MinIO(tmp_path, keys=(s3.access_key, s3.secret_key)) as server:
+        asyncio.run(main())
+
+
 def test_a_deleted_object_read_by_range_is_missing(s3: S3Server) -> None:
     async def main() -> None:
-        store = S3Store(bucket_name(), endpoint=s3.endpoint)
+        store = open_s3(bucket_name(), endpoint=s3.endpoint)
         await store.ensure_bucket()
         await store.put("x", b"0123456789")
         assert await store.get("x", 2, 4) == b"2345"
@@ -295,13 +311,13 @@ def test_a_deleted_object_read_by_range_is_missing(s3: S3Server) -> None:
 @pytest.mark.parametrize("bucket", ["", "A", "a", "under_score", "a/b", "x" * 64, "../up"])
 def test_what_is_no_bucket_name_is_refused(bucket: str) -> None:
     with pytest.raises(InvalidArgument):
-        S3Store(bucket)
+        open_s3(bucket)
 
 
 @pytest.mark.parametrize("argument", [{"endpoint": "ftp://x"}, {"prefix": "../x"}])
 def test_what_is_no_location_is_refused(argument: dict[str, str]) -> None:
     with pytest.raises(InvalidArgument):
-        S3Store("bucket", **argument)  # type: ignore[arg-type]
+        open_s3("bucket", **argument)  # type: ignore[arg-type]
 
 
 def test_the_s3_libraries_are_imported_only_when_used() -> None:
@@ -335,7 +351,7 @@ def test_keys_that_expire_are_asked_for_again(
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "none"))
 
     async def main() -> None:
-        store = S3Store(bucket_name(), endpoint=s3.endpoint)
+        store = open_s3(bucket_name(), endpoint=s3.endpoint)
         await store.ensure_bucket()
         await store.put("x", b"y")
         given = await store._credentials()

@@ -36,6 +36,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.objects.layout import VOLUME_OBJECT
+from nokv.objects.stores.open import open_s3
 from nokv.types.formats import FOREIGN_FORMAT
 from nokv.types.reads import AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.shards import shard_of
@@ -361,13 +362,11 @@ class Sources(Part):
 
     async def _check_overlap(self, source: Source) -> None:
         """Refuse the volume's own prefix, also at another address of its server."""
-        from nokv.objects.stores.s3 import S3Store
-
         own, place = own_place(self._core.volume), source.place
         if own is None or not own.overlaps(place._replace(endpoint=own.endpoint)):
             return
         if not own.overlaps(place):
-            store = S3Store(
+            store = open_s3(
                 own.bucket, prefix=own.prefix, endpoint=place.endpoint, region=source.region
             )
             try:
@@ -375,6 +374,8 @@ class Sources(Part):
                     return
             except ObjectStoreError:
                 return
+            finally:
+                await store.close()
         message = "{} overlaps {}, where the volume keeps its own objects"
         raise InvalidArgument(message, place.url, own.url, hint="choose another prefix")
 

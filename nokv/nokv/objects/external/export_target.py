@@ -24,7 +24,7 @@ from nokv.objects.memory_budget import ByteBudget
 from nokv.objects.retry import Retries, RetryPolicy
 from nokv.objects.s3.boto_client import BotoClient, Untyped, typed_errors
 from nokv.objects.s3.obstore_client import S3Client
-from nokv.objects.s3.settings import AwsSettings, wants_checksums
+from nokv.objects.s3.settings import AwsSettings, checksum_algorithm
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
 
@@ -87,7 +87,7 @@ class _Blocks(io.IOBase):
 
     def checksum(self) -> dict[str, str]:
         """Return the argument with the checksum of the bytes, if the settings ask for one."""
-        if not wants_checksums():
+        if not checksum_algorithm():
             return {}
         # With SHA-256 of parts, Garage reports a checksum that its readers refuse.
         digest = hashlib.md5(usedforsecurity=False)

@@ -33,7 +33,7 @@ from nokv.objects.s3.bucket_urls import (
     is_protected,
     without_bucket,
 )
-from nokv.objects.s3.errors import Answer, refusal
+from nokv.objects.s3.errors import Answer, refusal, tls_error
 from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S
 from nokv.objects.s3.settings import AwsSettings, encryption, payer_headers, proxy_for, tls_context
 from nokv.types.sources import Source
@@ -143,11 +143,8 @@ def _connections(url: str, authorities: bytes, parallel: int) -> Untyped:
     )
 
 
-def _open(place: Source, settings: AwsSettings, attempts: int, parallel: int) -> Untyped:
-    check_location(place.bucket, place.endpoint, is_external=True)
-    if not place.anonymous:
-        settings.keys()
-    region = place.region or settings.region
+def client_arguments(place: Source, region: str, attempts: int) -> dict[str, Untyped]:
+    """Return the arguments of `create_client` for a bucket."""
     url = bucket_url(place.bucket, place.endpoint, region)
     style = "virtual" if BUCKET_MARK in place.endpoint else "path"
     config = Config(
@@ -161,9 +158,18 @@ def _open(place: Source, settings: AwsSettings, attempts: int, parallel: int) ->
         request_checksum_calculation="when_required",  # many servers refuse the others
         response_checksum_validation="when_required",
     )
+    endpoint = without_bucket(place.endpoint) or None
+    return {"region_name": region, "endpoint_url": endpoint, "config": config}
+
+
+def _open(place: Source, settings: AwsSettings, attempts: int, parallel: int) -> Untyped:
+    check_location(place.bucket, place.endpoint, is_external=True)
+    if not place.anonymous:
+        settings.keys()
+    region = place.region or settings.region
+    url = bucket_url(place.bucket, place.endpoint, region)
     try:
-        endpoint = without_bucket(place.endpoint) or None
-        client = settings.s3_client(region_name=region, endpoint_url=endpoint, config=config)
+        client = settings.s3_client(**client_arguments(place, region, attempts))
         client._endpoint.http_session = _connections(url, settings.authorities(), parallel)  # noqa: SLF001
     except (BotoCoreError, ValueError, ssl.SSLError) as error:
         message = f"the settings for {place.url} are invalid: {error}"
@@ -188,12 +194,18 @@ def typed_errors(operation: str, url: str, bucket: str) -> Iterator[None]:
         yield
     except ObjectStoreError:
         raise
-    except ClientError as error:
-        raise refusal(operation, url, bucket, answer_of(error)) from error
-    except SSLError as error:
-        hint = "check the endpoint; name the file of a private authority in AWS_CA_BUNDLE"
-        raise ObjectStoreDenied(f"{operation} {url}: {error}", hint=hint) from error
-    except (NoConnection, HTTPClientError, IncompleteReadError) as error:
-        raise ObjectStoreUnavailable(f"{operation} {url}: {error}") from error
     except Exception as error:  # its parser raises classes of its own
-        raise ObjectStoreError(f"{operation} {url}: {error}"[:400]) from error
+        raise typed_error(operation, url, bucket, error) from error
+
+
+def typed_error(operation: str, url: str, bucket: str, error: Exception) -> ObjectStoreError:
+    """Return the `ObjectStoreError` for an error of botocore."""
+    if isinstance(error, ClientError):
+        return refusal(operation, url, bucket, answer_of(error))
+    if isinstance(error, SSLError):
+        hint = "check the endpoint; name the file of a private authority in AWS_CA_BUNDLE"
+        known = tls_error(f"{operation} {url}", str(error))
+        return known or ObjectStoreDenied(f"{operation} {url}: {error}", hint=hint)
+    if isinstance(error, NoConnection | HTTPClientError | IncompleteReadError):
+        return ObjectStoreUnavailable(f"{operation} {url}: {error}")
+    return ObjectStoreError(f"{operation} {url}: {error}"[:400])

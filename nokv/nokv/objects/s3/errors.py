@@ -57,17 +57,21 @@ _OTHER_CAUSES |= {"create": _OTHER_CAUSES["put"], "list": _OTHER_CAUSES["get"]}
 _ENDPOINT = "check the endpoint"
 _FAILED_CONNECTIONS = (
     (
-        "UnknownIssuer",
+        "UnknownIssuer|unable to get local issuer",
         "an unknown authority signed its certificate",
         "name its file: AWS_CA_BUNDLE",
     ),
-    ("NotValidForName", "its certificate is for another name", _ENDPOINT),
-    ("NotValidYet", "its certificate is not valid yet", f"renew it, or {_CLOCK}"),
-    ("Expired", "its certificate has expired", f"renew it, or {_CLOCK}"),
+    ("NotValidForName|is not valid for", "its certificate is for another name", _ENDPOINT),
+    ("NotValidYet|is not yet valid", "its certificate is not valid yet", f"renew it, or {_CLOCK}"),
+    ("Expired|has expired", "its certificate has expired", f"renew it, or {_CLOCK}"),
     ("InvalidCertificate", "its certificate is invalid", "replace it"),
-    ("InvalidContentType", "it does not use TLS", "write the endpoint with http://"),
+    (
+        "InvalidContentType|WRONG_VERSION_NUMBER",
+        "it does not use TLS",
+        "write the endpoint with http://",
+    ),
 )
-"""The permanent ones: a word in the dump, the reason, and what to do."""
+"""The permanent ones: the words of obstore and of OpenSSL, the reason, and what to do."""
 
 
 class Answer(NamedTuple):
@@ -93,17 +97,31 @@ class Answer(NamedTuple):
         return self.blames_key or is_forbidden or (self.status == 400 and not self.code)
 
 
+class Refused(Exception):
+    """The error of a client that does not hide the server's answer in a text."""
+
+    def __init__(self, answer: Answer) -> None:
+        super().__init__(answer)
+        self.answer = answer
+
+
 def answer_in(error: Exception) -> Answer:
-    """Return the server's answer in an error of obstore."""
+    """Return the server's answer in a `Refused` or in an error of obstore."""
+    if isinstance(error, Refused):
+        return error.answer
     text = str(error).partition(_DUMP)[0]
     found = _STATUS.search(text)
     if found is None:
         return Answer(0, "", "", "")
-    status, reason, body = found.groups()
+    return parse_answer(int(found[1]), found[2], found[3])
+
+
+def parse_answer(status: int, reason: str, body: str) -> Answer:
+    """Return the refusal in an HTTP response."""
     region = _REGION.search(html.unescape(body))
     message = _element(body, "Message") or ("" if "<" in body else body)
     return Answer(
-        int(status),
+        status,
         _element(body, "Code"),
         " ".join((message or reason).split())[:_TEXT_MAX],
         region[region.lastindex or 0] if region else "",
@@ -152,12 +170,19 @@ def refusal(operation: str, name: str, bucket: str, answer: Answer) -> ObjectSto
     return ObjectStoreError(text)
 
 
+def tls_error(where: str, text: str) -> ObjectStoreDenied | None:
+    """Return the error for a failed handshake, if a library's text names a known reason."""
+    for words, reason, advice in _FAILED_CONNECTIONS:
+        if re.search(words, text):
+            return ObjectStoreDenied(f"{where}: no connection, {reason}", hint=advice)
+    return None
+
+
 def _without_answer(where: str, error: Exception) -> ObjectStoreError:
     text, _, dump = str(error).partition(_DUMP)
     dump = dump.rpartition("inner: ")[2]  # the URL is before it
-    for word, reason, advice in _FAILED_CONNECTIONS:
-        if word in dump:
-            return ObjectStoreDenied(f"{where}: no connection, {reason}", hint=advice)
+    if denied := tls_error(where, dump):
+        return denied
     text = (text.splitlines() or [type(error).__name__])[0]
     if "HTTP error" not in text:
         return ObjectStoreError(f"{where}: {text}")

@@ -79,7 +79,9 @@ class _Body(aiohttp.Payload):
         return str(self._value, encoding, errors)
 
 
-class _Connector(aiohttp.TCPConnector):
+class Connector(aiohttp.TCPConnector):
+    """A pool of connections that a forked child may drop."""
+
     def __del__(self, _warnings: object = None) -> None:
         """Leave the connections alone: in a forked child, they are the parent's."""
 
@@ -118,7 +120,7 @@ class HttpClient:
             OSError: there is no answer. The message does not contain the URL.
         """
         self._session = self._session or aiohttp.ClientSession(
-            connector=_Connector(ssl=self._tls or True, limit=0, force_close=not self._reuse),
+            connector=Connector(ssl=self._tls or True, limit=0, force_close=not self._reuse),
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type"),

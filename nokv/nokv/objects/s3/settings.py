@@ -98,9 +98,9 @@ def encryption(kms_key: str) -> Encryption:
     return Encryption(method, _clean(kms_key, "KMS key"), bucket_key)
 
 
-def wants_checksums() -> bool:
-    """Return whether each upload must have a checksum, as Object Lock requires."""
-    return bool(_variable("AWS_CHECKSUM_ALGORITHM"))
+def checksum_algorithm() -> str:
+    """Return the checksum that each upload must have, as Object Lock requires; "" for none."""
+    return _variable("AWS_CHECKSUM_ALGORITHM")
 
 
 def payer_headers() -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Protocol
 
 from nokv.errors import ConfigError
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from nokv.objects.stores.s3 import S3Store
 
 KINDS = ("local", "s3", "memory")
+S3_CLIENT_ENV = "NOKV_S3_CLIENT"
 
 
 class Location(Protocol):
@@ -58,7 +60,7 @@ def open_store(
     S3 encrypts new objects with `kms_key`, until the record that `ask` reads names another one.
 
     Raises:
-        ConfigError: this version does not support the kind of store.
+        ConfigError: this version does not support the kind of store, or see `open_s3`.
         InvalidArgument: the bucket, prefix or endpoint is invalid.
     """
     return RetryingStore(open_plain(location, kms_key=kms_key, ask=ask), policy, outcomes)
@@ -73,9 +75,7 @@ def open_plain(
     if location.kind == "memory":
         return MemoryStore()
     if location.kind == "s3":
-        from nokv.objects.stores.s3 import S3Store
-
-        store = S3Store(
+        store = open_s3(
             location.bucket,
             prefix=location.prefix,
             endpoint=location.endpoint,
@@ -86,3 +86,24 @@ def open_plain(
     raise ConfigError(
         f"unknown kind of object store: {location.kind!r}", hint=f"use one of {KINDS}"
     )
+
+
+def open_s3(bucket: str, *, prefix: str = "", endpoint: str = "", region: str = "") -> S3Store:
+    """Return an `S3Store` with the client that NOKV_S3_CLIENT names.
+
+    Raises:
+        ConfigError: that client is unknown, or not installed.
+    """
+    from nokv.objects.stores.s3 import S3Store
+
+    client = os.environ.get(S3_CLIENT_ENV, "").strip().lower()
+    if client in ("", "obstore"):
+        return S3Store(bucket, prefix=prefix, endpoint=endpoint, region=region)
+    if client != "aioboto3":
+        raise ConfigError(f"{S3_CLIENT_ENV} is {client[:80]!r}", hint="write obstore or aioboto3")
+    try:
+        from nokv.objects.stores.aioboto3 import Aioboto3Store
+    except ImportError as error:
+        message = f"{S3_CLIENT_ENV} is aioboto3, which cannot be imported: {error}"
+        raise ConfigError(message, hint="install NoKV with the extra aioboto3") from error
+    return Aioboto3Store(bucket, prefix=prefix, endpoint=endpoint, region=region)

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 _Untyped: TypeAlias = Any
 T = TypeVar("T")
 
+LISTING = re.compile(rb"<(\w+:)?List")
+"""Distinguishes a listing from other documents."""
 LISTINGS_MAX = 8
 """Unfinished listings that are remembered."""
 SINGLE_DELETIONS_MAX = 32
@@ -163,10 +165,7 @@ class S3Store(S3Client):
         """Store an object with one PutObject."""
         key = self.key_of(name)
         assert len(data) <= OBJECT_BYTES_MAX
-        await self._store(
-            name,
-            lambda client: self._obstore.put_async(client, key, data, use_multipart=False),
-        )
+        await self._store(name, lambda client: self._put(client, key, data))
 
     async def create(self, name: str, data: Data) -> None:
         """Store an object unless it exists. Some servers ignore that condition, or refuse it."""
@@ -174,30 +173,41 @@ class S3Store(S3Client):
 
         async def request(client: Obstore) -> None:
             try:
-                await self._obstore.put_async(client, key, data, mode="create", use_multipart=False)
-            except self._obstore.exceptions.AlreadyExistsError as error:
-                if "status code: 409" in str(error):  # the other PUT may still fail
+                await self._put(client, key, data, if_absent=True)
+            except Exception as error:
+                status = answer_in(error).status
+                if status == 409:  # the other PUT may still fail
                     raise ObjectStoreUnavailable(f"put {name}: it is being stored") from error
+                if status not in (304, 412):
+                    raise
 
         await self._store(name, request)
+
+    async def _put(self, client: Obstore, key: str, data: Data, *, if_absent: bool = False) -> None:
+        await self._obstore.put_async(
+            client, key, data, mode="create" if if_absent else None, use_multipart=False
+        )
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> Data:
         """Return a range of an object with one GetObject."""
         assert offset >= 0
         assert length is None or length > 0
-        key = self.key_of(name)
+        self.key_of(name)  # checks the name
         if length is not None and length > OBJECT_BYTES_MAX:
             raise ObjectCorrupt(f"get {name}: cannot read {length} bytes, more than a block has")
-        ranges = self._ranges[offset == 0]
+        return await self._find("get", name, lambda client: self._get(client, name, offset, length))
 
-        async def whole(client: Obstore) -> Data:
+    async def _get(self, client: Obstore, name: str, offset: int, length: int | None) -> Data:
+        key, ranges = self._prefix + name, self._ranges[offset == 0]
+
+        async def whole() -> Data:
             found = await self._obstore.get_async(client, key)
             size = found.range[1]
             if size > OBJECT_BYTES_MAX:
                 raise ObjectCorrupt(f"get {name}: it has {size} bytes, more than any block")
             return exact_range("get", name, memoryview(await found.bytes_async()), offset, length)
 
-        async def part(client: Obstore) -> Data:
+        async def part() -> Data:
             # A range beyond the end returns a whole object with one call of obstore, not two.
             wanted = length or OBJECT_BYTES_MAX + 1
             try:
@@ -207,21 +217,24 @@ class S3Store(S3Client):
                     ranges.refused()
                 elif length is not None or answer_in(error).status != 416:
                     raise  # an empty object has no range
-                return await whole(client)
+                return await whole()
             ranges.worked()
             if length is None and len(data) == wanted:
-                return await whole(client)  # it refuses an object of this size
+                return await whole()  # it refuses an object of this size
             if length is not None and len(data) != length:
                 raise ObjectCorrupt(f"get {name}: {len(data)} of {length} bytes at {offset}")
             return memoryview(data)
 
-        return await self._find("get", name, part if ranges.should_try() else whole)
+        return await (part() if ranges.should_try() else whole())
 
     async def head(self, name: str) -> ObjectInfo:
         """Return an object's size and time."""
         key = self.key_of(name)
-        found = await self._find("head", name, lambda client: self._obstore.head_async(client, key))
+        found = await self._find("head", name, lambda client: self._head(client, key))
         return ObjectInfo(name, found["size"], _ns(found["last_modified"]))
+
+    async def _head(self, client: Obstore, key: str) -> _Untyped:
+        return await self._obstore.head_async(client, key)
 
     async def _find(
         self, operation: str, name: str, request: Callable[[Obstore], Awaitable[T]]
@@ -266,7 +279,7 @@ class S3Store(S3Client):
             return True  # AWS sends listings in chunks, which obstore cannot fetch in this way
         if found.range[1] > OBJECT_BYTES_MAX:
             return False
-        return re.search(rb"<(\w+:)?List", bytes(await found.bytes_async())) is not None
+        return LISTING.search(bytes(await found.bytes_async())) is not None
 
     async def _page(self, client: Obstore, prefix: str, after: str, limit: int) -> Page:
         """Send ListObjectsV2, and again with the continuation token while there are no names.
@@ -281,12 +294,8 @@ class S3Store(S3Client):
                 start = max(start, prefix[:-1])
             if start.endswith("/"):
                 start += "!"  # obstore removes a final slash; "!" sorts before all names
-            listing = self._obstore.list(
-                client,
-                (self._prefix + prefix).rpartition("/")[0] or None,  # it lists whole directories
-                offset=self._prefix + start if start else None,
-                chunk_size=limit,
-            )
+            folder = (self._prefix + prefix).rpartition("/")[0]  # obstore lists whole directories
+            listing = self._listing(client, folder, start and self._prefix + start, limit)
         else:
             after = ""
         async for rows in listing:
@@ -311,6 +320,10 @@ class S3Store(S3Client):
                 return Page(mine, more=more)
         return Page((), more=False)
 
+    def _listing(self, client: Obstore, folder: str, after: str, limit: int) -> _Untyped:
+        """Return an asynchronous iterator over lists of `limit` rows. The last may be shorter."""
+        return self._obstore.list(client, folder or None, offset=after or None, chunk_size=limit)
+
     async def delete(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
         """Delete objects with one DeleteObjects, or one by one if the server refuses that."""
         assert len(names) <= DELETE_NAMES_MAX
@@ -322,12 +335,12 @@ class S3Store(S3Client):
                 await self._ask(
                     "delete",
                     f"{len(names)} objects",
-                    lambda client: self._obstore.delete_async(client, keys),
+                    lambda client: self._delete(client, keys),
                 )
             except ObjectStoreUnavailable:
                 raise
             except ObjectStoreError as error:
-                # These are obstore's texts for errors inside an answer with status 200.
+                # These are the clients' texts for errors inside an answer with status 200.
                 if not re.search("failed for key|returned error response", error.message):
                     if await self._delete_each(names[:1]):
                         raise
@@ -336,6 +349,9 @@ class S3Store(S3Client):
                 self._bulk_deletion.worked()
                 return {}
         return await self._delete_each(names)
+
+    async def _delete(self, client: Obstore, keys: str | Sequence[str]) -> None:
+        await self._obstore.delete_async(client, keys)
 
     async def _delete_each(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
         """Delete objects with a request for each. Return the failures."""
@@ -349,7 +365,7 @@ class S3Store(S3Client):
                     await self._ask(
                         "delete",
                         name,
-                        lambda client: self._obstore.delete_async(client, key),
+                        lambda client: self._delete(client, key),
                         use="single deletions",
                     )
                 except ObjectMissing:
@@ -394,10 +410,14 @@ class S3Store(S3Client):
 
         return await self._ask(operation, self.bucket, request, use="raw listings")
 
+    @property
+    def _needs_location(self) -> bool:
+        return not self.endpoint and self.region != REGION_DEFAULT
+
     async def _create(self, client: Obstore) -> None:
         """Send CreateBucket: a PUT of the bucket's URL."""
         body = ""
-        if not self.endpoint and self.region != REGION_DEFAULT:
+        if self._needs_location:
             body = (
                 '<CreateBucketConfiguration xmlns="http://s3.amazonaws.com/doc/2006-03-01/">'
                 f"<LocationConstraint>{self.region}</LocationConstraint>"

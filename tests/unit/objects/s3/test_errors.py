@@ -15,14 +15,16 @@ from nokv.errors import (
     ObjectStoreFull,
     ObjectStoreUnavailable,
 )
-from nokv.objects.stores.s3 import S3Store
+from nokv.objects.stores.open import open_s3
+
+pytestmark = pytest.mark.usefixtures("s3_client")
 
 
 def get_from(endpoint: str) -> ObjectStoreError:
     """Return the error of a GET."""
 
     async def main() -> ObjectStoreError:
-        store = S3Store("bucket", endpoint=endpoint)
+        store = open_s3("bucket", endpoint=endpoint)
         with pytest.raises(ObjectStoreError) as caught:
             await store.get("x")
         await store.close()
@@ -90,5 +92,5 @@ def test_a_broken_connection_is_worth_a_retry() -> None:
 @pytest.mark.parametrize("prefix", ["a b", "a//b", "../x", "a/.b", "é"])
 def test_a_prefix_that_no_name_may_have_is_refused(prefix: str) -> None:
     with pytest.raises(InvalidArgument, match="prefix") as caught:
-        S3Store("bucket", prefix=prefix)
+        open_s3("bucket", prefix=prefix)
     assert "letters" in caught.value.hint

@@ -14,14 +14,16 @@ from tests.unit.objects.s3_mock import Authority, S3Mock, error, refuse, s3_mock
 from nokv.cli.admin.up_down import parse_store
 from nokv.errors import InvalidArgument, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.s3.settings import AwsSettings
-from nokv.objects.stores.s3 import S3Store
+from nokv.objects.stores.open import open_s3
+
+pytestmark = pytest.mark.usefixtures("s3_client")
 
 
 def use(endpoint: str, region: str = "") -> None:
     """Send one request of each kind."""
 
     async def main() -> None:
-        store = S3Store("bucket", endpoint=endpoint, region=region)
+        store = open_s3("bucket", endpoint=endpoint, region=region)
         try:
             await store.ensure_bucket()
             await store.put("x", b"x")
@@ -49,7 +51,7 @@ def test_all_requests_go_to_the_volume_s_endpoint(
 def test_a_volume_without_endpoint_is_on_aws() -> None:
     urls = {}
     for region, bucket in (("eu-west-1", "abc"), ("cn-north-1", "abc"), ("eu-west-1", "a.bc")):
-        store = S3Store(bucket, region=region)
+        store = open_s3(bucket, region=region)
         urls[store._url("objects")] = store._url("buckets")
     assert urls == {
         "https://abc.s3.eu-west-1.amazonaws.com": "https://s3.eu-west-1.amazonaws.com",
@@ -72,7 +74,7 @@ def test_a_volume_without_endpoint_is_on_aws() -> None:
 def test_a_region_has_the_domain_of_its_partition(region: str) -> None:
     partitions = botocore.session.Session().get_data("partitions")["partitions"]
     (domain,) = [one["outputs"]["dnsSuffix"] for one in partitions if region in one["regions"]]
-    assert S3Store("abc", region=region)._url("objects") == f"https://abc.s3.{region}.{domain}"
+    assert open_s3("abc", region=region)._url("objects") == f"https://abc.s3.{region}.{domain}"
 
 
 @pytest.mark.parametrize(
@@ -85,7 +87,7 @@ def test_a_region_has_the_domain_of_its_partition(region: str) -> None:
 )
 def test_an_unsupported_location_is_refused(bucket: str, endpoint: str) -> None:
     with pytest.raises(InvalidArgument):
-        S3Store(bucket, endpoint=endpoint)
+        open_s3(bucket, endpoint=endpoint)
 
 
 @pytest.mark.parametrize(
@@ -249,7 +251,7 @@ def test_credentials_work_in_their_last_minutes(
         monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
 
     async def main() -> None:
-        store = S3Store("bucket", endpoint=server.url)
+        store = open_s3("bucket", endpoint=server.url)
         await store.put("first", b"")
         await store.close()  # so obstore asks for credentials again
         if source == "failing process":
@@ -270,7 +272,7 @@ def test_a_store_waits_for_a_late_renewal(monkeypatch: pytest.MonkeyPatch, tmp_p
     file.write_text(text.format("old"))
 
     async def main() -> None:
-        store = S3Store("bucket", endpoint=server.url)
+        store = open_s3("bucket", endpoint=server.url)
         await store.put("x", b"")
         server.rules.append(
             lambda _: error(400, "ExpiredToken") if key_of(server) == "old" else None

@@ -22,8 +22,11 @@ from tests.unit.objects.s3_mock import (
 from nokv.errors import ObjectMissing, ObjectStoreDenied, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import ObjectStore
 from nokv.objects.retry import RetryingStore
+from nokv.objects.stores.open import open_s3
 from nokv.objects.stores.s3 import S3Store
 from nokv.objects.volume_marker import claim_volume
+
+pytestmark = pytest.mark.usefixtures("s3_client")
 
 
 def on(
@@ -32,7 +35,7 @@ def on(
     """Run `body` with a store below the prefix `team`."""
 
     async def main() -> S3Store:
-        store = S3Store(bucket, prefix="team", endpoint=server.url)
+        store = open_s3(bucket, prefix="team", endpoint=server.url)
         try:
             await body(store)
         finally:
@@ -314,7 +317,7 @@ def test_one_page_that_is_no_listing_hides_no_name(page: int) -> None:
     names = [f"{i:04}" for i in range(1001)]
 
     async def body(store: S3Store) -> None:
-        assert await all_names(store) == names
+        assert await all_names(RetryingStore(store)) == names
 
     with s3_mock(lambda _: NO_LISTINGS[0] if len(server.seen) == page + 1 else None) as server:
         server.buckets["bucket"] = {f"team/{name}": b"" for name in names}
@@ -332,7 +335,7 @@ def test_a_listing_needs_no_content_length() -> None:
 
 def test_foreign_keys_do_not_disturb_a_volume_without_a_prefix() -> None:
     async def main() -> None:
-        store = S3Store("bucket", endpoint=server.url)
+        store = open_s3("bucket", endpoint=server.url)
         await store.ensure_bucket()
         assert await store.find_region()
         assert await claim_volume(store, "0" * 32)
@@ -397,6 +400,7 @@ def test_bulk_deletion_returns_after_one_odd_answer(answer: Answer, skips: int) 
     assert server.operations[-1] == "DeleteObjects"
 
 
+@pytest.mark.parametrize("s3_client", ["obstore"], indirect=True)  # aioboto3 takes any answer
 def test_ranges_return_when_the_server_supports_them_again() -> None:
     async def body(store: S3Store) -> None:
         async def ranges_in(reads: int, offset: int) -> int:
