@@ -6,6 +6,8 @@
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
     python -m bench commands --against DIR     also beside another checkout of this project
     python -m bench commands programs --charts docs/images
+    python -m bench programs --work create --work tar --work git-clone
+    python -m bench s3-clients                 obstore and aioboto3 at a distance
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
@@ -16,7 +18,7 @@
 
 Nodes, client and peers share this machine. The systems of a table run in turns, and it shows
 medians. A ratio is the median of the turns' ratios. The environment variable JUICEFS names the
-program of JuiceFS; without it, its column is left out.
+program of JuiceFS; without it, its column is left out. The first run with etcd compiles it.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ import uvloop
 
 from bench import features, goals
 from bench.cluster import commands, fair_share, nodes, rust_workloads
-from bench.data import exports, imports, tokens
+from bench.data import exports, imports, s3_clients, tokens
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
@@ -84,6 +86,7 @@ GROUPS: Final = {
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
     "shares": Group(fair_share.run, 1.0),
+    "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
@@ -138,7 +141,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     add(
         "--place",
         action="append",
-        choices=write_back.PLACES,
+        choices=[*write_back.PLACES, "juicefs-etcd"],
         help="only this column of such a group",
     )
     add(

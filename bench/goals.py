@@ -15,7 +15,7 @@ from bench.harness.comparison import Line
 from bench.harness.report import number, print_table
 from bench.mounts.cached_reads import LOCAL
 from bench.mounts.distance import NEEDED, NO_TAIL
-from bench.peers.juicefs import JUICEFS
+from bench.peers.juicefs import JUICEFS, ON_ETCD
 from bench.training.checkpoints import CONNECTOR
 
 AGAINST: Final = "--against"
@@ -63,6 +63,10 @@ GOALS: Final = (
     Goal("plain mount, empty files, time", JUICEFS, "programs", {"create": 2}),
     Goal(
         "plain mount, tar x / git clone, time", JUICEFS, "programs", {"tar": 1.2, "git-clone": 1.5}
+    ),
+    Goal(
+        "plain mount, empty files / tar x / git clone, time",
+        *(ON_ETCD, "programs", dict.fromkeys(("create", "tar", "git-clone"), 0.7)),
     ),
     Goal(
         "live mount, epoch / 256 MiB again, time",

@@ -17,7 +17,9 @@ from bench.harness.run import Bench
 from bench.peers.etcd import PUT, RANGE, Etcd, encode_put, encode_range
 
 TITLE: Final = "Commands on three durable nodes"
-ETCD: Final = "etcd"
+ETCD: Final = "etcd, Python"
+ETCD_GO: Final = "etcd, Go"
+"""The same nodes through grpcio, and through etcd's own client."""
 ALONE: Final = "1 node"
 VALUE: Final = bytes(256)
 
@@ -37,6 +39,7 @@ class Call(NamedTuple):
 CALLS: Final = (
     Call("serial-stat", "serial stat", RANGE, alone=True),
     Call("serial-create", "serial create", PUT, alone=True),
+    Call("serial-publish", "serial write_bytes of 1 KiB", PUT),
     Call("write", "64 outstanding: write_bytes of an empty new file", PUT),
     Call("create", "64 outstanding: create", PUT, alone=True),
     Call("publish", "64 outstanding: write_bytes of 1 KiB", PUT),
@@ -57,7 +60,8 @@ async def run(bench: Bench) -> list[Line]:
         if missing := Etcd.missing():
             print(f"etcd: NOT MEASURED: {missing}")
         else:
-            sides[ETCD] = stack.enter_context(Etcd(path))
+            bench.facts["etcd"] = Etcd.version()
+            sides[ETCD] = sides[ETCD_GO] = stack.enter_context(Etcd(path))
         sides[ALONE] = stack.enter_context(bench.builds[0].cluster(path / "alone", 1))
         listing = _ls(builds, 3 * bench.repeats)
         keys = itertools.count()
@@ -70,7 +74,7 @@ async def run(bench: Bench) -> list[Line]:
         TITLE,
         "For times, shorter is better. etcd gets a key, or puts 256 bytes.",
         compared,
-        [ETCD],
+        [ETCD, ETCD_GO],
     )
     return lines
 
@@ -82,12 +86,15 @@ async def _measure(
     serial = call.name.startswith("serial-")
     speed = Line(call.name, call.label, "ms p50" if serial else "1/s")
     cost = Line(f"{call.name}-nodes", f"processor time of the nodes, {call.label}", "us")
-    wanted = {ETCD: bool(call.etcd), ALONE: call.alone}
+    wanted = {ETCD: bool(call.etcd), ETCD_GO: bool(call.etcd), ALONE: call.alone}
     for turn, column in in_turns((one for one in sides if wanted.get(one, True)), bench.repeats):
         side = sides[column]
         if isinstance(side, Etcd):
             outstanding = 1 if serial else caller.OUTSTANDING
-            figures = await _etcd_turn(side, call.etcd, outstanding, bench.seconds, keys)
+            if column == ETCD_GO:
+                figures = side.measure(call.etcd, outstanding, bench.seconds)
+            else:
+                figures = await _etcd_turn(side, call.etcd, outstanding, bench.seconds, keys)
         else:
             figures = side.measure(call.name, bench.seconds)
         speed.add(turn, column, figures["p50_ms" if serial else "rate"])

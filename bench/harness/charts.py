@@ -13,7 +13,7 @@ from bench.harness.report import number
 WIDTH: Final = 820
 PANEL: Final = 400
 """Width of the chart of one line. Two are side by side."""
-NAMES: Final = 84
+NAMES: Final = 92
 BAR: Final = 200
 """These leave room for names and figures in a wide font, such as DejaVu Sans."""
 ROW: Final = 18

@@ -14,6 +14,7 @@ from bench.harness import comparison, file_loads
 from bench.harness.comparison import Line, in_turns
 from bench.harness.run import Bench
 from bench.peers import juicefs
+from bench.peers.etcd import Etcd
 from nokv import mounts
 from nokv.errors import ConfigError
 
@@ -55,6 +56,8 @@ STEPS: Final = (
     Step("large-reread", "read {:,} MiB, again", "cold", 256, "large-read", "large-read"),
 )
 BY_NAME: Final = {step.name: step for step in STEPS}
+WITH_ETCD: Final = ("create", "tar", "git-clone")
+"""These also run on JuiceFS over etcd, which survives the loss of a node as NoKV does."""
 
 
 def _chain(step: Step) -> list[Step]:
@@ -79,10 +82,10 @@ class Places(NamedTuple):
     """The folder of this checkout's nodes."""
 
 
-def places(bench: Bench, stack: ExitStack, *options: str) -> Places | None:
+def places(bench: Bench, stack: ExitStack, *options: str, etcd: bool = False) -> Places | None:
     """Mount each build and JuiceFS over one MinIO; None if this machine cannot mount.
 
-    The options are for the mount of this checkout.
+    The options are for the mount of this checkout. `etcd` adds a JuiceFS over three nodes of etcd.
     """
     try:
         mounts.check()
@@ -96,8 +99,16 @@ def places(bench: Bench, stack: ExitStack, *options: str) -> Places | None:
         own = () if number else options
         tops[build.name] = stack.enter_context(build.mounted(cluster.addresses, top, *own))
     if program := juicefs.find(bench.facts):
-        mount = juicefs.mounted(program, path / "juicefs", server)
-        tops[juicefs.JUICEFS] = stack.enter_context(mount)
+        if bench.wants("juicefs"):
+            mount = juicefs.mounted(program, path / "juicefs", server)
+            tops[juicefs.JUICEFS] = stack.enter_context(mount)
+        if etcd and (missing := Etcd.missing()):
+            print(f"etcd: NOT MEASURED: {missing}")
+        elif etcd:
+            bench.facts["etcd"], folder = Etcd.version(), bench.scratch(stack)
+            url = f"etcd://{stack.enter_context(Etcd(folder)).addresses}/bench"
+            mount = juicefs.Volume(program, url, server).mounted(folder)
+            tops[juicefs.ON_ETCD] = stack.enter_context(mount)
     tops[bench.facts["filesystem"]] = bench.scratch(stack)
     return Places(tops, [server.directory, path / "juicefs" / "cache"], path / "nokv-0")
 
@@ -115,8 +126,10 @@ def drop_pages(directories: Sequence[Path]) -> None:
 
 async def run(bench: Bench) -> list[Line]:
     """Measure the chosen steps in all places."""
+    steps = chosen(bench.works)
+    etcd = bench.wants("juicefs-etcd") and any(step.name in WITH_ETCD for step in steps)
     with ExitStack() as stack:
-        if not (steps := chosen(bench.works)) or not (found := places(bench, stack)):
+        if not steps or not (found := places(bench, stack, etcd=etcd)):
             return []
         file_loads.prepare(bench.scratch(stack), bench.scaled(FILES))
         # A whole turn of each step would take minutes, so this warms up the writing ones.
@@ -124,8 +137,14 @@ async def run(bench: Bench) -> list[Line]:
             await file_loads.run("write-100k", top / "warm-up", "--count=50")
         lines = [await _measure(bench, step, found) for step in steps]
     comparison.show("programs", TITLE, bench.facts, lines)
-    note = "Shorter is better. JuiceFS uses a Redis that syncs every write."
-    bench.chart("programs", TITLE, note, lines, [juicefs.JUICEFS, bench.facts["filesystem"]])
+    note = "Shorter is better. JuiceFS uses a synced Redis, or three nodes of etcd."
+    bench.chart(
+        "programs",
+        TITLE,
+        note,
+        lines,
+        [juicefs.JUICEFS, juicefs.ON_ETCD, bench.facts["filesystem"]],
+    )
     return lines
 
 
@@ -133,6 +152,8 @@ async def _measure(bench: Bench, step: Step, found: Places) -> Line:
     size, load, again = bench.scaled(step.size), step.load or step.name, step.kind == "again"
     line = Line(step.name, step.label.format(size), "s")
     folders = {column: top / _chain(step)[0].name for column, top in found.tops.items()}
+    if step.name not in WITH_ETCD:
+        folders.pop(juicefs.ON_ETCD, None)
     options = [f"--count={size}", f"--processes={file_loads.READERS if load == 'epoch' else 1}"]
     options += ["--settle"] * (step.kind == "write")
     if load == "import":

@@ -1,4 +1,7 @@
-"""Three etcd nodes on loopback, for the row beside: durable puts through its own gRPC API."""
+"""Three etcd nodes on loopback, with a client in Python and with etcd's own client in Go.
+
+The Go module `etcd-client` pins the version of server and client. Its first use compiles both.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import json
 import subprocess
 import time
 import urllib.request
+from functools import cache
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -13,10 +17,20 @@ from typing import Self
 import grpc
 import grpc.aio
 
+from bench.harness.caller import POSTPONED_S
+from bench.harness.processes import cpu_s
 from nokv.local.ports import free_ports
-from nokv.testing.programs import ProgramUnavailable, program
+from nokv.testing.programs import FOLDER, ProgramUnavailable, run_go
 
 START_TIMEOUT_S = 20.0
+
+
+@cache
+def _programs() -> Path:
+    """Return the folder with `server` and `etcd-client`. Go compiles only what has changed."""
+    folder, module = FOLDER / "etcd", Path(__file__).with_name("etcd-client")
+    run_go("build", "-C", str(module), "-buildvcs=false", "-o", f"{folder}/", ".", "tool")
+    return folder
 
 
 class Etcd:
@@ -31,10 +45,15 @@ class Etcd:
     def missing() -> str:
         """Return why it can't run here, or nothing."""
         try:
-            program("etcd")
-        except ProgramUnavailable as error:
+            _programs()
+        except (ProgramUnavailable, subprocess.CalledProcessError) as error:
             return str(error)
         return ""
+
+    @staticmethod
+    def version() -> str:
+        """Return the version of the server."""
+        return subprocess.check_output([_programs() / "server", "--version"], text=True).split()[2]
 
     def __enter__(self) -> Self:
         """Start it and wait for the first put."""
@@ -44,7 +63,7 @@ class Etcd:
         cluster = ",".join(f"n{i}={peer}" for i, peer in enumerate(peers))
         for i in range(3):
             command = [
-                str(program("etcd")),
+                str(_programs() / "server"),
                 f"--name=n{i}",
                 f"--data-dir={self._directory / f'etcd-{i}'}",
                 f"--listen-peer-urls={peers[i]}",
@@ -81,6 +100,20 @@ class Etcd:
         """The processes of the nodes."""
         return [node.pid for node in self._nodes]
 
+    @property
+    def addresses(self) -> str:
+        """The addresses for clients, joined by commas."""
+        return ",".join(f"127.0.0.1:{port}" for port in self._client_ports)
+
+    def measure(self, method: str, outstanding: int, seconds: float) -> dict[str, float]:
+        """Return the figures of `caller.measure` for etcd's own client, at the leader."""
+        options = [f"-endpoint=127.0.0.1:{self.leader_port()}", f"-get={method == RANGE}"]
+        options += [f"-outstanding={outstanding}", f"-for={seconds:f}s"]
+        before_s = cpu_s(self.pids)
+        figures = json.loads(subprocess.check_output([_programs() / "etcd-client", *options]))
+        time.sleep(POSTPONED_S)
+        return {**figures, "nodes_us": (cpu_s(self.pids) - before_s) / figures["calls"] * 1e6}
+
     def leader_port(self) -> int:
         """Return the client port of the node that leads, according to its JSON gateway."""
         for port in self._client_ports:
@@ -100,7 +133,7 @@ class Etcd:
     ) -> None:
         """Stop it."""
         for node in self._nodes:
-            node.terminate()
+            node.kill()  # A leader that is asked to stop waits for a successor.
         for node in self._nodes:
             node.wait(10)
 

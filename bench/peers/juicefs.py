@@ -1,4 +1,4 @@
-"""A mount of JuiceFS over a Redis that syncs every write, all on loopback.
+"""JuiceFS over a Redis that syncs every write, or over three nodes of etcd, all on loopback.
 
 The environment variable JUICEFS names the program. Its caches and its trash have their defaults.
 As root, JuiceFS raises its own priority, and adds itself to /etc/updatedb.conf if that exists.
@@ -19,6 +19,7 @@ from nokv.testing.programs import program
 from nokv.testing.s3server import S3Server
 
 JUICEFS: Final = "JuiceFS"
+ON_ETCD: Final = "JuiceFS, etcd"
 TIMEOUT_S: Final = 60.0
 UPLOADS_S: Final = 600.0
 
