@@ -35,8 +35,10 @@ nodes:
     backup:
       every_ms: 1d
       keep_ms: 7d
-  # After the loss of most disks: the name of the backup to restore.
+  # After the loss of most disks: bucket:latest, or the name of the backup to restore.
   restore: ""
+  # If bucket:latest has a damaged segment, restore the state before it.
+  acceptDamage: false
   resources:
     requests: {cpu: 250m, memory: 512Mi}
   nodeSelector: {}

@@ -222,7 +222,9 @@ class Beside:
         adopt = "volume", "adopt", "--gone", named[1]
         with pytest.raises(AssertionError, match="cluster c8 may share the bucket"):
             await self.operate_copy(*adopt)
-        await self.operate_copy(*adopt, "--gone", "c8")
+        with pytest.raises(AssertionError, match="bucket:latest"):
+            await self.operate_copy(*adopt, "--gone", "c8")
+        await self.operate_copy(*adopt, "--gone", "c8", "--abandon")
         await self.operate_copy("backup", "delete", "b1")
         await _compare(self.restored.address, self.bodies)
 

@@ -1,13 +1,15 @@
 """Continuous backup with real nodes and the command line."""
 
+import asyncio
 import json
 import os
 import shutil
 import time
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
-from tests.cluster.conftest import Done
+from tests.cluster.conftest import Done, client
 
 from nokv import connect_sync
 from nokv.cli.main import main
@@ -244,3 +246,26 @@ def test_a_disk_that_was_set_back_refuses_writes_until_the_operator_decides(lapt
         cluster.wait_ready()
         old.write("/b")
         old("backup", "status", "--wait")
+
+
+@pytest.mark.parametrize("end", ["stop", "lose the followers"])
+def test_a_leader_with_tls_ships_its_last_changes_without_a_majority(end):
+    async def write():
+        async with client(cluster) as fs:
+            await fs.shards.mkdir("/far", await fs.shards.add())
+            leader = (await fs.shards.list())[1].leader
+            await fs.write_bytes("/far/a", b"the last words")
+        return leader
+
+    def is_shipped():
+        found = Path(cluster.folder.store.bucket).glob("streams/*/0001/log-*")
+        return any(b"the last words" in one.read_bytes() for one in found)
+
+    with LocalCluster.start(2, tls=True) as cluster:
+        leader = asyncio.run(write())
+        if end == "stop":
+            cluster.folder.stop()
+            assert is_shipped()
+        else:
+            cluster.kill(3 - leader)
+            wait_until(is_shipped)

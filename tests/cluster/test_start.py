@@ -307,7 +307,8 @@ def test_a_disk_that_is_lost_before_the_nodes_have_met_is_replaced(pods: Pods) -
 
 
 @pytest.mark.long
-def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods) -> None:
+@pytest.mark.parametrize("source", ["last", "bucket:latest"])
+def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods, source: str) -> None:
     pods.start(*PLACES)
     pods.ready()
     pods.nokv(1, "shard", "add")
@@ -315,6 +316,7 @@ def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods) -> None:
         fs.shards.mkdir("/placed", 1)
         fs.write_bytes("/placed/saved", BODY)
     pods.nokv(2, "backup", "create", "--name", "last")
+    pods.nokv(2, "backup", "status", "--wait")
     for lost in ((1, 2), PLACES):
         pods.lose(*lost)
         pods.start(*lost)
@@ -323,7 +325,7 @@ def test_after_the_loss_of_most_disks_only_a_restore_helps(pods: Pods) -> None:
     pods.stop(*PLACES)
     lost_cluster = pods.cluster
     pods.new_secrets()
-    pods.arguments += ["--restore", "last"]
+    pods.arguments += ["--restore", source]
     shutil.copytree(pods.folder / "store", pods.folder / "copy")
     pods.arguments += ["--store", f"local:{pods.folder}/copy"]
     pods.start(1)

@@ -14,6 +14,8 @@ tests:
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a"}', values: 3e9x180}
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 0x180}
+      - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 2x180}
+      - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 0x150 1x29}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -86400x180}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 3e6x180}
       - {series: 'nokv_mount_errors_total{job="nokv", instance="m", errno="ENOENT"}', values: 0+9x180}
@@ -46,6 +48,8 @@ tests:
       - {series: 'nokv_disk_free_bytes{job="nokv", instance="a", shard="1"}', values: 4e8x90}
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 1x90}
+      - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 0+60x90}
+      - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -180000x90}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 2e6x90}
       - {series: 'nokv_mount_errors_total{job="nokv", instance="first", errno="EIO"}', values: _x85 1x5}
@@ -67,6 +71,8 @@ tests:
           - {labels: '{alertname="NoKVDiskLow"}', value: 1}
           - {labels: '{alertname="NoKVDiskFull"}', value: 1}
           - {labels: '{alertname="NoKVBucketFailing"}', value: 1}
+          - {labels: '{alertname="NoKVBackupBehind"}', value: 1}
+          - {labels: '{alertname="NoKVCollectionHeld"}', value: 1}
           - {labels: '{alertname="NoKVBackupOld"}', value: 1}
           - {labels: '{alertname="NoKVCertificateExpires"}', value: 1}
           - {labels: '{alertname="NoKVMountErrors"}', value: 2}

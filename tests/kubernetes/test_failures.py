@@ -170,6 +170,6 @@ def test_the_data_outlasts_the_chart_and_a_backup_all_disks(machines):
     cluster.install("nodes.restore=last", wait=False)
     cluster.delete_pods("--selector=app.kubernetes.io/component in (node,controller,mounter)")
     cluster.members()
-    nokv("volume", "adopt", "--gone", original)
+    nokv("volume", "adopt", "--gone", original, "--abandon")
     start("after", "kept", machines[1])
     assert shell("after", "sha256sum </data/f") == digest

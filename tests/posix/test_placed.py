@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from tests.posix.conftest import Namespace
 
+from nokv import connect_sync
 from nokv.client import connect
 from nokv.local.cluster import LocalCluster
 from nokv.types.shards import shard_of
@@ -52,3 +53,15 @@ def test_programs_work_in_a_placed_directory(tmp_path: Path) -> None:
             namespace.shell("seq 100000 | cmp - $M/a/b/numbers")
             assert '"open"' not in namespace.nokv("stats", str(namespace.directory), "--json")
             namespace.unmount()
+
+
+def test_mv_removes_its_source_only_when_the_bucket_has_the_copy(tmp_path: Path) -> None:
+    with LocalCluster.start(1) as cluster, Namespace(cluster.addresses, tmp_path) as namespace:
+        with connect_sync(cluster.addresses, token=cluster.folder.token) as fs:
+            fs.shards.mkdir("/far", fs.shards.add())
+        namespace.mount()
+        streams = f"{cluster.folder.store.bucket}/streams"
+        namespace.shell(f"""cd $M; mkdir -p a/b; echo there > a/b/c; echo back-again > far/d
+            mv a far/; grep -q there {streams}/*/0001/*
+            mv far/d .; grep -q back-again {streams}/*/0000/*""")
+        namespace.unmount()

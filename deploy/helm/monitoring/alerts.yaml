@@ -58,6 +58,22 @@ groups:
           summary: "{{ $labels.instance }} cannot use the object store."
           runbook_url: docs/guides/operations/alerts.md#nokvbucketfailing
 
+      - alert: NoKVBackupBehind
+        expr: max by (job) (nokv_backup_lag_seconds{job=~".*nokv.*"}) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup of {{ $labels.job }} is behind, and collection waits."
+          runbook_url: docs/guides/operations/alerts.md#nokvbackupbehind
+
+      - alert: NoKVCollectionHeld
+        expr: max by (job) (nokv_backup_copies{job=~".*nokv.*"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} frees no space, because a restored cluster uses its objects."
+          runbook_url: docs/guides/operations/alerts.md#nokvcollectionheld
+
       - alert: NoKVBackupOld
         expr: time() - max by (job) (nokv_backup_last_seconds{job=~".*nokv.*"}) > 2 * 86400
         for: 1h

@@ -118,6 +118,9 @@ spec:
             {{- with .Values.nodes.restore }}
             - {{ print "--restore=" . | quote }}
             {{- end }}
+            {{- if .Values.nodes.acceptDamage }}
+            - --accept-damage
+            {{- end }}
             {{- range until 3 }}
             {{- $host := include "nokv.host" (list $ .) }}
             - --member={{ add1 . }}={{ $host }}:7201,{{ $host }}:7101

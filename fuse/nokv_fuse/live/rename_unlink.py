@@ -4,19 +4,41 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import cached_property
+from typing import Final
 
+from nokv.errors import CrossesShard, NotFound, Stale
 from nokv.types.commands import Rename, RenameFlag, Rmdir, Unlink
+from nokv.types.values import At
 from nokv_fuse.live.lookup_mkdir_link import Names
 from nokv_fuse.metadata.nodes import Name, Node
 from nokv_fuse.values import Who
+
+LEAVING_MAX: Final = 4096
 
 
 class RenameUnlink(Names):
     """The operations that take a name from an inode. Each commits one command."""
 
+    @cached_property
+    def _leaving(self) -> dict[Name, At]:
+        """Names whose rename to another shard was refused, with the directory there."""
+        return {}
+
+    async def _await_copy(self, removed: Name) -> None:
+        """If `mv` removes what it has copied to another shard, wait for the backup of the copy."""
+        above = self.nodes.directories(self.nodes.get(removed[0]))
+        for name in (removed, *(one.name for one in above)):
+            if name in self._leaving:
+                with suppress(NotFound, Stale):
+                    await self.requests.core.shards.back_up(self._leaving[name])
+                self._leaving.pop(name, None)
+
     async def unlink(self, who: Who, parent: int, name: bytes) -> None:
         """Remove a name of a file."""
         directory, place = self.nodes.get(parent), (parent, name)
+        if self._leaving:
+            await self._await_copy(place)
         await self.table.keep_readable(self._known(place))
         await self._change_names(who, Unlink(directory.at, name), [directory], self._known(place))
         await self._note_hard_links(place)
@@ -25,6 +47,8 @@ class RenameUnlink(Names):
     async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
         """Remove an empty directory. Programs that work in it can still ask for its attributes."""
         self.tree.need_free(parent, name)
+        if self._leaving:
+            await self._await_copy((parent, name))
         directory, removed = self.nodes.get(parent), self.nodes.named(parent, name)
         attr = None
         if removed is not None:
@@ -51,7 +75,13 @@ class RenameUnlink(Names):
         self.cache.making(target, new_name)
         op = Rename(source.at, name, target.at, new_name, flags)
         parents = [source] if source is target else [source, target]
-        await self._change_names(who, op, parents, self._known(old, new))
+        try:
+            await self._change_names(who, op, parents, self._known(old, new))
+        except CrossesShard:
+            if len(self._leaving) >= LEAVING_MAX:
+                del self._leaving[next(iter(self._leaving))]
+            self._leaving[old] = target.at
+            raise
         exchange = bool(flags & RenameFlag.EXCHANGE)
         if not exchange:
             await self._note_hard_links(new)

@@ -215,8 +215,8 @@ class ShardSet(Part):
             message = f"shard {number} does not serve yet: {error.message}"
             hint = "all its nodes must run (nokv status); then finish it: nokv shard add"
             raise Unavailable(message, hint=hint) from None
-        await flush(self._core, (number, 0))  # a restore needs an image of each shard in use
         await self._spread(number)
+        await flush(self._core, (number, 0))  # a restore needs an image of each shard in use
         await self._unmark(number)
 
     async def _unmark(self, number: int) -> None:

@@ -657,7 +657,7 @@ class StreamStatus(Lenient, frozen=True, tag=26):
     switch: Switch
     """In further shards, as the worker has reported it."""
     is_shipping: bool
-    """Whether this is the node's task: it leads, or led when it began to stop."""
+    """Whether this is the node's task: it leads, or has led and not shipped everything."""
     applied_index: int
     shipped_index: int
     """A restore would reach this entry; 0 if that is unknown, or there is no image yet."""

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from nokv.client.cluster.confine import addresses, confined, readdress
 from nokv.client.cluster.options import Options
+from nokv.client.cluster.shipping import flush
 from nokv.errors import (
     CrossesShard,
     NokvError,
@@ -330,6 +331,10 @@ class Shards:
         if not await self._cores[0].speaks(AddShard.SINCE):
             return 0, at
         return await self._locate(at, self._cores[0].caller, ask=True)
+
+    async def back_up(self, at: At) -> None:
+        """Wait until continuous backup has a place, and the way to it. Raises as `flush`."""
+        await flush(self._cores[0], {0, (await self.find(at))[0]})
 
     async def here(self, message: T, shard: int, caller: Caller) -> T:
         """Return a command or read with the addresses that a shard has for these places.

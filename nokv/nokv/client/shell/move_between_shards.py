@@ -17,7 +17,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from nokv.client.cluster.calls import change
-from nokv.client.cluster.shipping import flush
 from nokv.client.copying.move_between_views import move_tree
 from nokv.client.entries import file_type
 from nokv.client.paths import at, encode_name, split
@@ -128,7 +127,7 @@ async def _back_up(fs: AsyncClient, source: str, target: str) -> None:
     ]
     if here != there:
         try:
-            await flush(fs.core, {0, there})  # shard 0 has the way to it
+            await fs.core.shards.back_up(at(target, follow=False))
         except Unavailable as error:
             message = f"{source} was copied to {target}, but remains: {error.message}"
             raise error.reworded(message) from None

@@ -366,13 +366,14 @@ class Service:
             call.answer(self.streaming.read_log(body.first_index))
         elif isinstance(body, GetStream) and body.is_local:
             self._stream_status(call, body)
-        elif self.streaming.is_shipping:
+        else:
             self._check_serving()
             self._reads.append((call, body))
-        else:
-            call.fail(NotLeader("this node does not lead"), self.leader_address())
 
     def _stream_status(self, call: Call, body: GetStream) -> None:
+        if not (body.is_local or self._duties.active):
+            call.fail(NotLeader("this node does not lead"), self.leader_address())
+            return
         if body.flush:
             self.streaming.flush()
         status = self.streaming.status()

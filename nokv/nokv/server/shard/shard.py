@@ -432,7 +432,7 @@ class Shard:
         log.info("role changes: %s", reason, extra={"fields": fields})
         if self.duties.active:
             self.duties.step_down()
-        self.service.streaming.is_shipping &= self.stopping
+        self.service.streaming.step_down()
         self.service.recalls.step_down()
         self.service.lock_waits.fail_all(NotLeader("the leader is changing"))
         if role == Role.LEADER:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from nokv.errors import NotReady
@@ -28,7 +29,7 @@ from nokv.types.commands import (
 from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.streams import BEHIND_S, LogEntry, held_for
 from nokv.wire.rpc import ImageOpened, LogPage, ReportStream, StreamStatus
-from nokv_replication import Group
+from nokv_replication import DiskFailed, Group, LogDamaged, Times
 
 log = logging.getLogger("nokv.backup")
 
@@ -63,7 +64,9 @@ class Streaming:
         self._shard = shard
         self._now_s = now_s
         self.images: Final = BackupImages(port.kv, 0, now_s)
-        self.is_shipping = False
+        self._is_shipping = False
+        self._own_index = 0.0
+        """The last entry that this node may have acknowledged; infinite while it leads."""
         self._report = ReportStream()
         self._parked: Call | None = None
         self._parked_s = 0.0
@@ -74,17 +77,23 @@ class Streaming:
 
     def start_leading(self) -> None:
         """Begin to ship. The last leader may have left any entry unshipped."""
-        self.is_shipping = True
+        self._is_shipping, self._own_index = True, inf
         self._changed_index = self._machine.applied().index
         self._waiting = deque([(self._changed_index, self._now_s())])
         self.flush()
 
+    def step_down(self) -> None:
+        """Ship what this node has acknowledged, because no other one may ever lead."""
+        self._own_index = min(self._own_index, self._machine.applied().index + 1)
+        self.flush()
+
     def applied(self) -> None:
         """Note the last entry, if it is a change."""
-        if not self.is_shipping or all(type(one.op) in _QUIET for one in self._machine.commands):
+        index = self._machine.applied().index
+        if index > self._own_index or all(type(one.op) in _QUIET for one in self._machine.commands):
             return
         waiting, since_s = self._waiting, self._now_s()
-        self._changed_index = self._machine.applied().index
+        self._changed_index, self._is_shipping = index, True
         is_open = waiting and waiting[-1][0] > self._due_index and since_s < waiting[-1][1] + 1
         if is_open or len(waiting) == _WAITING_MAX:
             since_s = waiting.pop()[1]
@@ -118,6 +127,8 @@ class Streaming:
     def report(self, call: Call, body: ReportStream) -> None:
         """Take the worker's report, and answer it when there is work."""
         self.wake()
+        if body.switch.number < self._report.switch.number:  # from a new worker
+            body = ReportStream(self._report.switch)
         is_new = body.switch != self._report.switch
         self._report, self._parked, self._parked_s = body, call, self._now_s()
         status, waiting = self.status(), self._waiting
@@ -126,6 +137,7 @@ class Streaming:
         is_off = not status.switch.is_on
         while waiting and (is_off or waiting[0][0] <= status.shipped_index):
             waiting.popleft()
+        self._is_shipping = self._own_index == inf or self._lacks(self._changed_index)
         if self._lacks(self._due_index):
             self.wake()
 
@@ -134,7 +146,7 @@ class Streaming:
         return status.is_shipping and status.switch.is_on and status.shipped_index < index
 
     def _lag_s(self) -> float:
-        return self._now_s() - self._waiting[0][1] if self._waiting and self.is_shipping else 0.0
+        return self._now_s() - self._waiting[0][1] if self._waiting and self._is_shipping else 0.0
 
     def status(self) -> StreamStatus:
         """Return the progress, as far as the worker has reported it."""
@@ -142,7 +154,7 @@ class Streaming:
         switch = report.switch if self._shard else switch_of(self._port.kv)
         return StreamStatus(
             switch,
-            self.is_shipping,
+            self._is_shipping,
             self._machine.applied().index,
             report.shipped_index if switch == report.switch else 0,
             self._due_index,
@@ -184,13 +196,20 @@ class Streaming:
     def read_log(self, first_index: int) -> LogPage:
         """Return a page of applied entries."""
         entries, size, index = list[LogEntry](), 0, first_index
-        while size < PAGE_BYTES and (found := self._group.applied_entry(index)):
+        while size < PAGE_BYTES and (found := self._entry(index)):
             term, times, commands = found
             entries.append(LogEntry(term, times.wall_ns, times.cluster_ns, tuple(commands)))
             size += _ENTRY_BYTES + sum(map(len, commands))
             index += 1
         fingerprint = self._group.fingerprint_at(index - 1) or b""
         return LogPage(tuple(entries), fingerprint, self._newest_event())
+
+    def _entry(self, index: int) -> tuple[int, Times, list[bytes]] | None:
+        try:
+            return self._group.applied_entry(index)
+        except (LogDamaged, DiskFailed) as error:
+            log.warning("continuous backup takes an image instead of entry %d: %s", index, error)
+            return None
 
     def open_image(self, call: Call) -> None:
         """Open an image of the present state. Call it between entries."""

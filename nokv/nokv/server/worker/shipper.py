@@ -41,6 +41,8 @@ RETRY_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
 SWITCH_S: Final = 1.0
 """How long a further shard waits for shard 0, before it continues with the known switch."""
+CHECK_S: Final = 15.0
+"""How long the collector waits for the bucket in one round."""
 COPIES_S: Final = 5.0
 """How often the marks of restored clusters are listed while they stop the collector."""
 LIST_S: Final = 600.0
@@ -54,7 +56,7 @@ REPLAY_MIN_S: Final = 3.0
 """A shorter replay is not worth an image."""
 
 IMAGE_PAUSE_S: Final = 30.0
-IMAGE_PAUSE_FACTOR: Final = 20
+IMAGE_PAUSE_FACTOR: Final = 10
 """The pause after an image, in multiples of the time for which the shard's process served it."""
 IMAGE_AGE_NS: Final = 86_400 * 10**9
 """Age at which an image is replaced, so that deleted data leaves the bucket."""
@@ -137,6 +139,8 @@ class Shipper:
                     switch = (await _status(self._first)).switch
         async with self._lock:
             await self._follow(switch)
+            if switch.is_on and switch != status.switch:
+                return  # report it first, so that the shard measures its lag
             if is_gone or not status.is_shipping:
                 await self._forget()
                 if is_gone:
@@ -156,12 +160,16 @@ class Shipper:
         """
         await self._first.version()  # so that the switch is not an old one
         switch = (await _status(self._first)).switch
-        async with self._lock:
-            await self._follow(switch)
-            await self._attach()
-            if flush and self._switch.is_on:
-                await self._ship((await _status(self._node)).applied_index)
-            return self._switch
+        try:
+            async with asyncio.timeout(CHECK_S), self._lock:
+                await self._follow(switch)
+                await self._attach()
+                if flush and self._switch.is_on:
+                    await self._ship((await _status(self._node)).applied_index)
+                return self._switch
+        except TimeoutError:
+            message = "continuous backup is behind, so collection waits"
+            raise NotReady(message, hint="see nokv backup status") from None
 
     async def protect(self) -> None:
         """Return when no restore needs what the present state has freed. Raises NokvError."""
@@ -260,8 +268,6 @@ class Shipper:
             if self._shipped and await self._put_segment():
                 continue
             if self._imaging is None:
-                if self._now_s() < self._rested_s - RETRY_MAX_S:
-                    raise NotReady(self._image_problem or "the next state image is not due yet")
                 await asyncio.sleep(self._rested_s - self._now_s())
                 self._begin_image(await self._open_image())
             await self._end_image()
@@ -297,7 +303,7 @@ class Shipper:
             return
         newest = self._listing.images[-1]
         has_past = self._shipped > self._listing.images[-2:][0].last
-        if self._now_s() >= max(self._image_due_s, self._rested_s) and (
+        if self._now_s() >= self._image_due_s and (
             self._replay_s > max(REPLAY_MIN_S, newest.size_bytes / LOAD_BYTES_PER_S)
             or newest.format < status.format
             or (has_past and self._wall_ns() > newest.taken_ns + IMAGE_AGE_NS)
@@ -317,7 +323,7 @@ class Shipper:
 
     async def _end_image(self) -> None:
         assert self._imaging is not None
-        await self._imaging
+        await asyncio.shield(self._imaging)
         self._imaging, self._list_due_s = None, 0.0
         await self._attach()
         if self._image_problem:
@@ -345,8 +351,8 @@ class Shipper:
         except NokvError as error:
             self._image_problem = f"no state image can be stored: {error.message}"
         finally:
-            self._image_due_s = self._now_s() + IMAGE_PAUSE_S
-            self._rested_s = self._now_s() + IMAGE_PAUSE_FACTOR * served_s
+            self._image_due_s = self._now_s() + max(IMAGE_PAUSE_S, IMAGE_PAUSE_FACTOR * served_s)
+            self._rested_s = self._now_s() + RETRY_S + served_s  # for an image that closes a gap
             with suppress(NokvError):
                 await self._node.call(rpc.CloseBackup(0))
 

@@ -1,0 +1,220 @@
+"""Continuous backup on whole nodes, in simulated time. Each scenario needs a process of its own."""
+
+import asyncio
+import gc
+import os
+import random
+import subprocess
+import sys
+import traceback
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.simulation.whole.cluster import SETTINGS, Cluster
+from tests.simulation.whole.loop import Loop
+
+import nokv
+from nokv.admin.verify_stream import verify
+from nokv.backup.streams.catalog import LATEST, choose
+from nokv.backup.streams.layout import list_stream
+from nokv.client.cluster.shipping import flush, read_switch
+from nokv.errors import BackupDamaged, ObjectStoreDenied
+from nokv.kv.lmdb_store import LmdbKV
+from nokv.objects.stores.memory import MemoryStore
+from nokv.server.worker import shipper
+from nokv.state.machine import StateMachine
+from nokv.types.reads import GetUsage
+from nokv.types.values import At, Caller
+
+
+class Scene:
+    def __init__(self, cluster, fs, folder):
+        self.cluster, self.store, self.fs, self.folder = cluster, cluster.store, fs, folder
+
+    @property
+    def leader(self):
+        return self.cluster.parts[self.cluster.leader_or(1), 0]
+
+    async def listing(self):
+        return await list_stream(self.store, (await choose(self.store, LATEST)).folder(0))
+
+    async def bucket(self):
+        """Return a copy of the bucket as it is now."""
+        copy = MemoryStore()
+        for name in self.store.names:
+            await copy.put(name, await MemoryStore.get(self.store, name))
+        return copy
+
+    async def verify(self, bucket=None):
+        bucket = bucket or await self.bucket()
+        found = await verify(bucket, await choose(bucket, LATEST), self.folder)
+        assert not found.missing
+        return found
+
+    async def has_all(self, bucket=None):
+        await self.verify(bucket)
+        read = Caller(), GetUsage(At())
+        with closing(LmdbKV(self.folder / "0")) as kv:
+            return StateMachine(kv).read(*read)[1] == self.leader.port.machine.read(*read)[1]
+
+    def deny_streams(self):
+        put = self.store.put
+
+        async def deny(name, data):
+            if name.startswith("streams/"):
+                raise ObjectStoreDenied(name)
+            await put(name, data)
+
+        self.store.put = deny
+
+
+async def a_failure_stops_the_collector_and_an_image_closes_the_gap(scene):
+    await scene.fs.write_bytes("/a", bytes(50_000))
+    (block,) = (name for name in scene.store.names if name.startswith("blocks/"))
+    await asyncio.sleep(5)
+    assert await scene.has_all()
+    scene.deny_streams()
+    await scene.fs.unlink("/a")
+    for number in range(100):
+        await scene.fs.write_bytes(f"/{number}", b"x" * 1000)
+    await asyncio.sleep(32)
+    assert not await scene.has_all()
+    status = scene.leader.service.status()
+    assert status.counters["backup_lag_seconds"] > 30
+    assert "streams/" in status.warning
+    assert scene.leader.group.status().first_index > (await scene.listing()).end().last + 1
+    del scene.store.put
+    await asyncio.sleep(5)
+    assert await scene.has_all()
+    assert block not in scene.store.names
+    assert not scene.leader.service.status().warning
+
+
+async def an_idle_client_causes_no_objects_and_deleted_data_leaves(scene):
+    async def has_secret():
+        bucket = await scene.bucket()
+        return b"secret" in b"".join([await bucket.get(name) for name in bucket.names])
+
+    await scene.fs.write_bytes("/a", b"secret")
+    await scene.fs.unlink("/a")
+    await asyncio.sleep(30)
+    before = scene.store.names
+    await asyncio.sleep(90)
+    assert scene.store.names == before
+    assert await has_secret()
+    shipper.IMAGE_AGE_NS = 30 * 10**9
+    await asyncio.sleep(65)
+    assert not await has_secret()
+
+
+async def two_images_remain_and_one_may_be_damaged(scene):
+    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 5.0
+    seen = set()
+    for number in range(20):
+        await scene.fs.mkdir(f"/{number}")
+        await asyncio.sleep(1)
+        seen.update((await scene.listing()).images)
+    assert 3 <= len(seen) <= 6
+    shipper.REPLAY_MIN_S = 100.0
+    await asyncio.sleep(5)
+    await scene.fs.mkdir("/last")
+    await flush(scene.fs.core)
+    listing, bucket = await scene.listing(), await scene.bucket()
+    older, newer = listing.images
+    assert listing.segments[0].last > older.last
+    await bucket.delete(newer.parts)
+    await bucket.put(newer.parts[0], b"damaged")
+    assert await scene.has_all(bucket)
+    assert (await scene.verify(bucket)).damaged
+    await bucket.delete([listing.segments[0].name])
+    with pytest.raises(BackupDamaged):
+        await scene.verify(bucket)
+
+
+async def the_bucket_is_restorable_at_each_deletion_while_leaders_change(scene):
+    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 1.0
+    cluster, delete, buckets = scene.cluster, scene.store.delete, []
+
+    async def watched(names):
+        failed = await delete(names)
+        buckets.append(await scene.bucket())
+        return failed
+
+    scene.store.delete = watched
+    for turn in range(6):
+        leader = cluster.leader_or(1)
+        harm, heal = (cluster.kill, cluster.start) if turn % 2 else (cluster.pause, cluster.resume)
+        for change in (harm, heal):
+            change(leader)
+            for size in range(50_000, 50_008):
+                await scene.fs.write_bytes("/a", b"x" * size)
+                await asyncio.sleep(0.4)
+    await asyncio.sleep(5)
+    assert await scene.has_all()
+    reached = [(await scene.verify(one)).reached[0].index for one in buckets[:]]
+    assert len(reached) > 10
+    assert reached == sorted(reached)
+
+
+async def a_reader_that_pruning_overtakes_lists_again(scene):
+    shipper.REPLAY_MIN_S, shipper.IMAGE_PAUSE_S = 0.0, 1.0
+    get, (first,) = scene.store.get, (await scene.listing()).images
+
+    async def late(name, *arguments):
+        while name in first.parts and name in scene.store.names:
+            await scene.fs.utime("/")
+            await asyncio.sleep(1)
+        return await get(name, *arguments)
+
+    scene.store.get = late
+    found = await scene.verify(scene.store)
+    assert found.reached[0].index > first.last
+    assert not found.damaged
+
+
+LONG = [
+    an_idle_client_causes_no_objects_and_deleted_data_leaves,
+    two_images_remain_and_one_may_be_damaged,
+    the_bucket_is_restorable_at_each_deletion_while_leaders_change,
+    a_failure_stops_the_collector_and_an_image_closes_the_gap,
+]
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        a_reader_that_pruning_overtakes_lists_again,
+        *(pytest.param(one, marks=pytest.mark.long) for one in LONG),
+    ],
+)
+def test_stream(scenario, tmp_path):
+    command = [sys.executable, "-m", "tests.simulation.whole.test_streams", scenario.__name__]
+    done = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stderr
+
+
+def play(scenario, folder):
+    async def main():
+        cluster.start(*cluster.nodes)
+        async with cluster.connect(cluster.addresses, config=nokv.ClientConfig()) as fs:
+            while not (await read_switch(fs.core)).is_on:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            await flush(fs.core)
+            await scenario(Scene(cluster, fs, folder))
+
+    gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
+    SETTINGS["worker.sweep_interval_ms"] = "60000"
+    shipper.IMAGE_PAUSE_S, loop = 1.0, Loop(random.Random(1))
+    cluster = Cluster(folder / "cluster", loop, random.Random(1))
+    cluster.is_old, cluster.session_ttl_s, cluster.store._errors = False, 10.0, 0.0
+    loop.run_until_complete(loop.create_task(main()))
+
+
+if __name__ == "__main__":
+    try:
+        play(globals()[sys.argv[1]], Path(sys.argv[2]))
+    except BaseException:  # noqa: BLE001 - nothing may be finalized
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)
