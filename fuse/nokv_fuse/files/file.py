@@ -36,7 +36,7 @@ PUBLISH_S: Final = 5.0
 """Changes are published at the latest after this time."""
 
 EARLY_BYTES: Final = 4 * BLOCK_BYTES
-"""Above this many bytes, changes are published while the program continues. So fsync(2)
+"""Above this many bytes, whole blocks are published while the program continues. So fsync(2)
 waits for less. If the store is slow, more of them collect meanwhile."""
 
 APPEND_S: Final = 1.0
@@ -615,7 +615,7 @@ class File:
         if self.contents.unnamed or dirty is None:
             return
         self._shared.dirty.setdefault(self)
-        is_large = dirty.ranges.memory_bytes >= EARLY_BYTES
+        is_large = dirty.ranges.memory_bytes >= EARLY_BYTES and dirty.end % BLOCK_BYTES == 0
         if dirty.is_full or (is_large and not dirty.append and self.contents.sending is None):
             self.start_publish()
         elif self._timer is None:

@@ -6,7 +6,6 @@ Such a file is durable already. A move that fails costs only room in the metadat
 from __future__ import annotations
 
 import asyncio
-import stat
 from contextlib import AsyncExitStack, suppress
 from itertools import islice
 from typing import Final, NamedTuple
@@ -33,8 +32,6 @@ COLLECT_S: Final = 0.2
 
 AGAIN_S: Final = 5.0
 """The pause after a failure, and how long `finish` waits."""
-
-READ_WRITE: Final = stat.S_IRUSR | stat.S_IWUSR
 
 
 class Inline(NamedTuple):
@@ -66,9 +63,6 @@ class InlineFiles:
             return b""
         # That format cannot move bytes, and the volume's key does not protect the metadata.
         if core.router.format == FIRST_STATE_FORMAT or core.volume.kms_key:
-            return b""
-        caller = core.router.caller
-        if caller is not None and caller.token and ~contents.shown().mode & READ_WRITE:
             return b""
         data = bytearray(changes.end)
         changes.ranges.copy_to(data, 0)
