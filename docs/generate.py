@@ -30,11 +30,13 @@ from nokv.client.buckets import copy_into_volume, find_foreign, importing, sourc
 from nokv.client.files import file_objects, foreign_origins, locks, publish, upload
 from nokv.client.training import checkpoints, drafts
 from nokv.client.versions import clones_workspaces, diff, file_history, private_copies, snapshots
+from nokv.client.versions.schedules import Schedules
 from nokv.server import config
 from nokv.types import copies, diffs, limits, reads, results, values
 from nokv.types import sources as source_types
 from nokv.types import trash as trash_types
 from nokv.types import views as view_types
+from nokv.types.schedules import ScheduleInfo
 
 DOCS = Path(__file__).parent
 
@@ -157,6 +159,7 @@ def _help(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
 HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
     ("The client", "fs", client.AsyncClient),
     ("Snapshots", "fs.snapshots", snapshots.Snapshots),
+    ("Schedules", "fs.schedules", Schedules),
     ("Workspaces", "fs.workspaces", clones_workspaces.Workspaces),
     ("Trash", "fs.trash", trash.TrashCan),
     ("Private copies", "fs.runs", private_copies.Runs),
@@ -179,7 +182,7 @@ HANDLES: tuple[tuple[str, str, type[Any]], ...] = (
 VALUES: tuple[type[Any], ...] = (
     *(client.ClientConfig, values.Attr, client.Entry, upload.FileInfo, publish.Published),
     *(results.MadeMany, reads.DirPage, reads.UsageReply, reads.StatFsReply),
-    *(view_types.SnapshotMade, view_types.SnapshotReply, view_types.ViewMade),
+    *(view_types.SnapshotMade, view_types.SnapshotReply, ScheduleInfo, view_types.ViewMade),
     *(view_types.ViewReply, diff.Difference, diffs.Seen, file_history.Generation, watch.Change),
     *(
         trash_types.Trashed,

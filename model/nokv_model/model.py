@@ -20,6 +20,7 @@ from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
+from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope, RevokeToken
@@ -44,6 +45,7 @@ from nokv_model.ops import (
     publishing,
     quotas,
     read_delegations,
+    schedules,
     scopes,
     sessions_maintenance,
     tokens,
@@ -101,6 +103,9 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     v.Rollback: views.rollback,
     v.Accept: views.accept,
     v.ExpireSnapshots: views.expire_snapshots,
+    SetSchedule: schedules.set_schedule,
+    RemoveSchedule: schedules.remove,
+    RunSchedule: schedules.run,
     v.Flatten: views.flatten,
     t.Trash: trash.trash,
     t.RestoreTrash: trash.restore,

@@ -33,6 +33,7 @@ from nokv.types.limits import (
     SUM_BYTES,
 )
 from nokv.types.logs import FindMerge, ReadLog
+from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, ListSources, SourcesReply
 from nokv.types.tokens import FindScopes, GetTokens, ListTokens
 from nokv.types.values import (
@@ -74,6 +75,7 @@ from nokv_model.ops import (
     logs,
     place_on_shard,
     read_delegations,
+    schedules,
     scopes,
     tokens,
     trash,
@@ -103,6 +105,8 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             return _snapshot(state, cluster_ns, caller, read)
         case v.ListSnapshots():
             return _snapshots(state, cluster_ns, caller, read)
+        case ListSchedules():
+            return schedules.listing(state, cluster_ns, caller, read)
         case v.ListViews():
             return _views(state, caller, read)
         case t.ListTrash():

@@ -16,6 +16,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.copies import GetQuota
 from nokv.types.logs import ReadLog
+from nokv.types.schedules import ListSchedules, RemoveSchedule
 from nokv.types.shards import Displace, ListPlaced
 from nokv.types.tokens import FindScopes
 from nokv.types.trash import EmptyTrash, ListTrash
@@ -76,6 +77,7 @@ def _compare_lists(world: World) -> None:
         r.ReadEvents(state.first_event, MANY),
         r.ListSessions(0, MANY),
         ListSnapshots("", MANY),
+        ListSchedules(),
         ListViews(0, MANY),
         ListTrash(0, 0, MANY),
         ListPlaced(),
@@ -231,6 +233,7 @@ def remove_views(world: World) -> bool:
     state = world.model.state
     ops: list[c.Op] = [Displace(root.view) for root in placed_in(state.forest)]
     ops += [EmptyTrash((entry,)) for entry in state.trash]
+    ops += [RemoveSchedule(number) for number in state.schedules]
     ops += [SnapshotDelete(name) for name in state.snapshots]
     ops += [c.EndBackup(one, release) for one in state.backups for release in (False, True)]
     flagged = [inode for inode in state.forest.inodes.values() if inode.flags]

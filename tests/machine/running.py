@@ -11,6 +11,7 @@ from tests.machine.careful import CarefulMachine
 from tests.machine.merging import MergeMachine
 from tests.machine.operating import OperatorMachine
 from tests.machine.rules import NamespaceMachine, Outcomes
+from tests.machine.scheduling import ScheduleMachine
 from tests.machine.shrinking import Shrinker, program
 from tests.machine.volume import Volume
 from tests.machine.writing_back import WriteBackMachine
@@ -57,6 +58,9 @@ FOCUS = {
     " publish_patch unlink trash snapshot_create snapshot_delete pin_view clone remove_view",
     "past": "diff history snapshot_create pin_view clone rollback mkdir link unlink rename exchange"
     " remove_tree trash chmod utimens set_xattr symlink publish_replace publish_patch",
+    "schedules": "mkdir create unlink rename remove_tree chmod chown publish_patch clone rollback"
+    " workspace_create workspace_convert snapshot_renew snapshot_delete stage_swap trash"
+    " restore_trash",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
@@ -71,6 +75,7 @@ class CarefulOperator(OperatorMachine, CarefulMachine):
 MACHINES = {
     "flatten": CarefulMachine,
     "merges": MergeMachine,
+    "schedules": ScheduleMachine,
     "scopes": CarefulOperator,
     "past": CarefulOperator,
 }

@@ -168,3 +168,10 @@ def test_registry_covers_every_area() -> None:
         areas.count(area) >= 2
         for area in ("dedupe", "names", "bodies", "history", "trash", "shards")
     )
+
+
+@pytest.mark.long
+@pytest.mark.seeds(1)
+def test_schedules(seed: int) -> None:
+    """Both sides agree on the snapshots that schedules take and delete."""
+    run(focused("schedules"), _examples(seed, 6))

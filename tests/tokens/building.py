@@ -20,7 +20,19 @@ from tests.tokens.survey import Area, Node
 from tests.tokens.world import DAY_NS, MARK, OTHER_UID, SESSION_NS, UID, inline, joined, stored
 
 from nokv.types import commands as c
-from nokv.types import copies, delegations, diffs, gc, locks, logs, merges, shards, tokens, trash
+from nokv.types import (
+    copies,
+    delegations,
+    diffs,
+    gc,
+    locks,
+    logs,
+    merges,
+    schedules,
+    shards,
+    tokens,
+    trash,
+)
 from nokv.types import reads as r
 from nokv.types import views as v
 from nokv.types.encryption import SetKmsKey
@@ -586,6 +598,7 @@ ALLOWED: dict[type, Builder] = {
     v.Compare: _compare,
     v.ListViews: lambda _: v.ListViews(),
     copies.GetQuota: lambda d: copies.GetQuota(d.address(is_directory)),
+    schedules.ListSchedules: lambda _: schedules.ListSchedules(),
     trash.ListTrash: lambda _: trash.ListTrash(),
     diffs.Diff: _diff,
     diffs.History: lambda d: diffs.History(d.address(is_file)),
@@ -610,6 +623,9 @@ ALLOWED: dict[type, Builder] = {
 
 REFUSED: dict[type, Builder] = {
     copies.SetQuota: lambda d: copies.SetQuota(d.address(is_directory), 0, 0),
+    schedules.SetSchedule: lambda _: schedules.SetSchedule(At(), b"/", (1, 0, 0, 0)),
+    schedules.RemoveSchedule: lambda _: schedules.RemoveSchedule(1),
+    schedules.RunSchedule: lambda _: schedules.RunSchedule(1),
     trash.KeepTrash: lambda _: trash.KeepTrash(0),
     c.CreateBackup: lambda d: c.CreateBackup(d.label(), 1, DAY_NS, "bucket", "cluster"),
     c.FinishBackup: lambda d: c.FinishBackup(d.number(), 1, b""),

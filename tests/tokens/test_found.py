@@ -18,8 +18,9 @@ from nokv.types import commands as c
 from nokv.types.diffs import Diff, History, HolderKind
 from nokv.types.merges import ListNodes
 from nokv.types.reads import GetAttr, ReadDir
+from nokv.types.schedules import ListSchedules, SetSchedule
 from nokv.types.trash import ListTrash, RestoreTrash, Trash
-from nokv.types.values import At
+from nokv.types.values import At, Caller
 from nokv.types.views import (
     Clone,
     Compare,
@@ -77,6 +78,15 @@ def test_the_cursor_of_a_comparison_is_no_name_in_a_closed_directory() -> None:
     ask = Diff(At(old.view, old.inode), At(old.view, old.inode), old.version, limit=1)
     while (page := p.read(ask)).more:
         ask = replace(ask, after=page.after)
+
+
+def test_only_the_schedules_in_the_scopes_are_listed() -> None:
+    p = Program(0)
+    user = Caller(p.caller.uid, p.caller.gid)
+    p.world.do(c.SetAttr(p.world.at("plain"), uid=user.uid))
+    p.world.do(SetSchedule(p.world.at("plain"), b"/plain", (1, 0, 0, 0)), user)
+    p.world.do(SetSchedule(p.world.at("team/me"), b"/team/me", (2, 0, 0, 0)))
+    assert [row.minutely for row in p.read(ListSchedules()).rows] == [2]
 
 
 def test_foreign_pins_do_not_exist() -> None:

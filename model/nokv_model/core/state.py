@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from nokv.types.commands import InitVolume
 from nokv.types.formats import FIRST_STATE_FORMAT
 from nokv.types.reads import BackupRow, Event
+from nokv.types.schedules import Counts
 from nokv.types.shards import ListedShard
 from nokv.types.sources import Source
 from nokv.types.tokens import Token
@@ -88,6 +89,24 @@ class Snapshot:
     def is_over(self, cluster_ns: int) -> bool:
         """Return whether its lease has expired."""
         return 0 < self.until_cluster_ns <= cluster_ns
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """A schedule of snapshots."""
+
+    number: int
+    run_ns: int
+    counts: Counts = (0, 0, 0, 0)
+    maker: int = 0
+    place: Key = (0, 0)
+    first: int = 0
+    """The newest inode of its directory, and the number that all copies of it share."""
+    path: bytes = b""
+    seen_at: bytes = b""
+    """The path for its snapshots, and that in the shard."""
+    taken: tuple[tuple[str, int], ...] = ()
+    """Name and cluster time of each snapshot that it ever took."""
 
 
 @dataclass(frozen=True)
@@ -191,6 +210,7 @@ class State:
     """Every view that ever existed."""
     snapshots: dict[str, Snapshot] = field(default_factory=dict)
     """By name, including those whose lease is over and that are not yet expired."""
+    schedules: dict[int, Schedule] = field(default_factory=dict)
     next_inode: int = ROOT_INODE + 1
     next_body: int = 1
     next_session: int = 1
@@ -260,6 +280,7 @@ class State:
             forest=self.forest.copy(),
             views=dict(self.views),
             snapshots=dict(self.snapshots),
+            schedules=dict(self.schedules),
             sessions={number: session.copy() for number, session in self.sessions.items()},
             pins=dict(self.pins),
             bodies={body: list(shown) for body, shown in self.bodies.items()},
@@ -329,10 +350,13 @@ class State:
         return renewed
 
     def follow(self, old: Key, new: Key) -> None:
-        """Let the snapshots of a directory follow it to its new inode."""
+        """Let the snapshots and the schedule of a directory follow it to its new inode."""
         for name, snapshot in self.snapshots.items():
             if snapshot.place == old:
                 self.snapshots[name] = replace(snapshot, place=new)
+        for number, schedule in self.schedules.items():
+            if schedule.place == old:
+                self.schedules[number] = replace(schedule, place=new)
 
     def copies(self, cluster_ns: int) -> Iterator[tuple[int, Forest]]:
         """Yield (version, copies of views) for everything that can be read at a version."""

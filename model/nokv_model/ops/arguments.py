@@ -39,6 +39,7 @@ from nokv.types.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from nokv.types.merges import Bring, BringStaged, Refill
+from nokv.types.schedules import SetSchedule
 from nokv.types.sources import AddSource, Import
 from nokv.types.tokens import CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import FileType
@@ -194,6 +195,10 @@ def _check_operator(op: c.Op | c.InnerOp) -> None:
     match op:
         case CreateToken() | ExtendToken() | RevokeToken():
             tokens.check(op)
+        case SetSchedule():
+            check_at(op.at)
+            _check_shown_path(op.path)
+            _require(min(op.counts) >= 0 < max(op.counts), "no counts of a schedule")
         case MakeScope():
             check_at(op.at)
         case c.CreateBackup():

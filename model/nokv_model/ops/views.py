@@ -27,6 +27,7 @@ from nokv.types.limits import (
 from nokv.types.logs import RecordKind
 from nokv.types.merges import BASE_PREFIX
 from nokv.types.results import Done, Reaped
+from nokv.types.schedules import SCHEDULED_PREFIX
 from nokv.types.values import FileType
 from nokv.types.views import (
     HELD,
@@ -82,6 +83,8 @@ def snapshot_renew(step: Step, op: SnapshotRenew) -> SnapshotMade:
     snapshot = _own(step, op.name)
     require_may_hold(step, snapshot.shown.inodes[snapshot.root], op.ttl_ns)
     until = step.cluster_ns + op.ttl_ns if op.ttl_ns != HELD else 0
+    if op.name.startswith(SCHEDULED_PREFIX):
+        snapshot = replace(snapshot, automatic=False)
     return _made(step.state.renewed(snapshot, until))
 
 

@@ -91,7 +91,7 @@ GROUPS: Final = {
     },
     "snapshots, clones and history": {
         "snapshot": Command(
-            "nokv.cli.namespace.snapshot", "create, list, renew and delete snapshots"
+            "nokv.cli.namespace.snapshot", "create, schedule, list, renew and delete snapshots"
         ),
         "rollback": Command("nokv.cli.namespace.rollback", "restore a directory from a snapshot"),
         "clone": Command(

@@ -87,6 +87,7 @@ from nokv.client.versions.merging import merger
 from nokv.client.versions.merging.merger import Directory, Wishes
 from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import LEASE_S, Snapshots, lease_ns
 from nokv.errors import (
     AlreadyExists,
@@ -1122,6 +1123,11 @@ class AsyncClient(ReadHandle):
     def snapshots(self) -> Snapshots:
         """The snapshots of the volume: create, get, list, renew, delete."""
         return Snapshots(self._core, self._options)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules of snapshots: set, list, remove."""
+        return Schedules(self._core, self._options)
 
     @property
     def workspaces(self) -> Workspaces:

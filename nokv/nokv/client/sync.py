@@ -52,6 +52,7 @@ from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
 from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import WINDOW_BYTES
 from nokv.concurrency.threads import Threads
@@ -621,6 +622,14 @@ class SyncSnapshots(Facade[Snapshots]):
     delete = _sync(Snapshots.delete)
 
 
+class SyncSchedules(Facade[Schedules]):
+    """The schedules of snapshots; see `nokv.client.versions.schedules.Schedules`."""
+
+    set = _sync(Schedules.set)
+    list = _sync(Schedules.list)
+    remove = _sync(Schedules.remove)
+
+
 class SyncWorkspaces(Facade[Workspaces]):
     """Workspaces, clones and rolled-back directories; see `AsyncClient.workspaces`."""
 
@@ -780,6 +789,11 @@ class Client(SyncReadHandle[AsyncClient]):
     def snapshots(self) -> SyncSnapshots:
         """The snapshots of the volume: create, get, list, renew, delete."""
         return SyncSnapshots(self._owner, self._then(attrgetter("snapshots")))
+
+    @property
+    def schedules(self) -> SyncSchedules:
+        """The schedules of snapshots: set, list, remove."""
+        return SyncSchedules(self._owner, self._then(attrgetter("schedules")))
 
     @property
     def workspaces(self) -> SyncWorkspaces:

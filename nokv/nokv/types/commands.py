@@ -21,6 +21,7 @@ from nokv.types.formats import (
 )
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
+from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.shards import (
     AddShard,
     Displace,
@@ -784,6 +785,9 @@ Op = (
     | AddSource
     | RemoveSource
     | SetKmsKey
+    | SetSchedule
+    | RemoveSchedule
+    | RunSchedule
     | SetStreaming
 )
 
@@ -804,6 +808,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     ExpireTrash,
     EndShard,
     EndRecalls,
+    RunSchedule,
 )
 """Accepted only from the node itself and its worker."""
 
@@ -852,6 +857,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Checkpoint,
     RestoreVolume,
     SnapshotDelete,
+    RemoveSchedule,
     ExpireSnapshots,
     EmptyTrash,
     ExpireTrash,

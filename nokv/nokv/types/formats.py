@@ -82,6 +82,9 @@ RENAMED_TWINS_FORMAT: Final = 20
 STREAM_FORMAT: Final = 21
 """From this format on, the log can be backed up continuously, and the collector waits for that."""
 
+SCHEDULE_FORMAT: Final = 21
+"""From this format on, the cluster can take snapshots on a schedule."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

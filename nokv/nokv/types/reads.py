@@ -29,6 +29,7 @@ from nokv.types.merges import (
     ReadNodes,
     SidesReply,
 )
+from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
 from nokv.types.tokens import (
@@ -271,6 +272,7 @@ Read = (
     | GetOrigin
     | GetSnapshot
     | ListSnapshots
+    | ListSchedules
     | Compare
     | ListViews
     | GetQuota
@@ -623,6 +625,7 @@ ReadValue = (
     | OriginReply
     | SnapshotReply
     | SnapshotsReply
+    | SchedulesReply
     | ViewsReply
     | QuotaReply
     | TrashPage

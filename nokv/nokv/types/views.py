@@ -237,7 +237,7 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     until_cluster_ns: int
     """End of its lease in cluster time; 0 if it does not expire."""
     automatic: bool
-    """Whether a rollback or a merge made it, or it is the base of a clone."""
+    """Whether a rollback, a merge or a schedule made it, or it is the base of a clone."""
     views: int
     """Number of views that it keeps."""
     clones: int

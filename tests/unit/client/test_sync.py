@@ -42,6 +42,7 @@ from nokv.client.sync import (
     SyncPinnedView,
     SyncReadHandle,
     SyncRuns,
+    SyncSchedules,
     SyncShardSet,
     SyncSnapshots,
     SyncSnapshotView,
@@ -57,6 +58,7 @@ from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
 from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
     AlreadyExists,
@@ -125,6 +127,7 @@ def test_the_same_names() -> None:
     assert names(PinnedView) == names(SyncPinnedView)
     assert names(SnapshotView) == names(SyncSnapshotView)
     assert names(Snapshots) == names(SyncSnapshots)
+    assert names(Schedules) == names(SyncSchedules)
     assert names(Workspaces) == names(SyncWorkspaces)
     assert names(TrashCan) == names(SyncTrashCan)
     assert names(ShardSet) == names(SyncShardSet)
@@ -136,7 +139,7 @@ def test_the_same_names() -> None:
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
     changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
-    assert changes - {"export_tree", "drafts", "checkpoints"} == set(CHANGES)
+    assert changes - {"export_tree", "schedules", "drafts", "checkpoints"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
         "open",
@@ -147,6 +150,7 @@ def test_the_same_names() -> None:
         "stale",
         "at",
         "snapshots",
+        "schedules",
         "workspaces",
         "trash",
         "shards",

@@ -68,7 +68,8 @@ def parsers_of(words: list[str]) -> list[argparse.ArgumentParser]:
     found = []
     while rest:
         assert rest[0] in below, f"nokv {command} has no {rest[0]!r}"
-        found.append(below[rest[0]])
+        action = below[rest[0]]
+        found.append(actions(action).get("".join(rest[1:2]), action))
         rest = rest[rest.index("|") + 1 :] if "|" in rest else []
     return found
 

@@ -26,6 +26,7 @@ from nokv.types import (
     merges,
     reads,
     results,
+    schedules,
     shards,
     sources,
     streams,
@@ -39,7 +40,20 @@ from nokv.types import (
 from nokv.wire import rpc
 
 MODULES = (
-    *(values, views, diffs, gc, locks, trash, copies, shards, watch, delegations, write_back),
+    *(
+        values,
+        views,
+        diffs,
+        gc,
+        locks,
+        trash,
+        copies,
+        schedules,
+        shards,
+        watch,
+        delegations,
+        write_back,
+    ),
     *(merges, logs, tokens, sources, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
 from nokv.cli.admin.status import Seen, has_quorum, look, look_at_others
+from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
 from nokv.types.reads import (
     BackupRow,
@@ -269,6 +270,10 @@ async def _round_trips(
                     Finding("warning", "volume", "it is restored, and frees no space", advice)
                 )
             on_finding(await _continuous(fs))
+            fs.core.shards.on_silent = lambda _: None  # such a shard has its own finding
+            for row in await fs.schedules.list():
+                if row.state != "active":
+                    on_finding(Finding("warning", "schedule", *problem_of(row)))
             kept = await fs.core.read(ListBackups(), BackupsReply)
             for finding in _backups(kept.rows, time.time_ns(), backup_every_ms):
                 on_finding(finding)

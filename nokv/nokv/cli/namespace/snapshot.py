@@ -19,6 +19,7 @@ from nokv.cli.arguments import (
 )
 from nokv.cli.connection import warn_of_placed, warning_if_partial, with_client
 from nokv.cli.error_output import each
+from nokv.cli.namespace.snapshot_schedule import add_schedule
 from nokv.cli.paths import READ, add_path
 from nokv.types.values import text_of
 
@@ -63,6 +64,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     delete = add_action(actions, "delete", "delete snapshots; their clones remain")
     delete.add_argument("names", nargs="+", metavar="SNAPSHOT", help="a snapshot")
     set_command(delete, with_client(_delete))
+    add_schedule(add_action(actions, "schedule", "let the cluster take snapshots in intervals"))
 
 
 def _add_lease(parser: argparse.ArgumentParser) -> None:

@@ -227,7 +227,8 @@ class Snapshots(Part):
     ) -> SnapshotMade:
         """Restart a snapshot's lease, or hold the snapshot. The arguments are those of `create`.
 
-        The new lease replaces a longer one, and ends a hold.
+        The new lease replaces a longer one, and ends a hold. A scheduled snapshot leaves its
+        schedule, which then does not delete it.
 
         Raises:
             NotFound: the snapshot does not exist.

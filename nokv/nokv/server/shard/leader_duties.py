@@ -34,6 +34,7 @@ from nokv.types.delegations import EndRecalls
 from nokv.types.formats import FIRST_STATE_FORMAT, STATE_FORMAT, needed_format
 from nokv.types.limits import COMMAND_BYTES_MAX
 from nokv.types.results import Reaped, Result
+from nokv.types.schedules import RunSchedule
 from nokv.types.streams import SetStreaming
 from nokv.types.trash import ExpireTrash
 from nokv.types.values import Caller, Marks
@@ -55,6 +56,11 @@ FLATTEN_PERIOD_NS: Final = 10_000 * MS
 
 LEASES_PERIOD_NS: Final = 1_000 * MS
 """How often leases of snapshots and the retention of the trash are checked."""
+
+SCHEDULES_PERIOD_NS: Final = 10_000 * MS
+"""How often the leader looks for schedules of snapshots that are due."""
+SCHEDULES_AGAIN_NS: Final = 300_000 * MS
+"""The pause before a schedule that has failed runs again."""
 
 EXPIRE_IN_FLIGHT_MAX: Final = 64
 _PROGRESS_BYTES: Final = COMMAND_BYTES_MAX // 4
@@ -105,6 +111,9 @@ class LeaderDuties:
         self._progress_due_ns = 0
         self._trim_due_ns = 0
         self._leases_due_ns = 0
+        self._schedules_due_ns = 0
+        self._schedules: dict[int, int] = {}
+        """The schedules that are due, each with the time of its next attempt."""
         self._flatten_due_ns = 0
         self._search = Search()
         """The current search for a view to flatten; each tick continues it."""
@@ -145,6 +154,7 @@ class LeaderDuties:
         self._progress_due_ns = now_ns
         self._trim_due_ns = now_ns
         self._leases_due_ns = now_ns
+        self._schedules_due_ns, self._schedules = now_ns, {}
         self._flatten_due_ns = now_ns
         self._silence_end_ns = None
         self._search = Search()
@@ -184,6 +194,7 @@ class LeaderDuties:
             self._leases_due_ns = now_ns + LEASES_PERIOD_NS
             self._end_leases(now_ns)
             self._empty_trash(now_ns)
+        self._run_schedules(now_ns)
         self._raise_format()
         self._reserve_names(self._machine.format)
         if now_ns >= self._trim_due_ns:
@@ -366,6 +377,21 @@ class LeaderDuties:
         self.snapshots_expired_total += result.value.removed
         if result.value.more:
             self._leases_due_ns = 0
+
+    def _run_schedules(self, now_ns: int) -> None:
+        """Run the next schedule of snapshots that is due. One that fails delays no other."""
+        if now_ns >= self._schedules_due_ns:
+            self._schedules_due_ns = now_ns + SCHEDULES_PERIOD_NS
+            due = self._machine.due_schedules(now_ns)
+            self._schedules = {number: self._schedules.get(number, 0) for number in due}
+        number = next((one for one, at_ns in self._schedules.items() if at_ns <= now_ns), 0)
+
+        def done(_: Result) -> None:
+            self._schedules.pop(number, None)
+
+        if number and not self._disks_low():
+            self._schedules[number] = now_ns + SCHEDULES_AGAIN_NS
+            self._propose(f"snapshot schedule {number}", RunSchedule(number), done)
 
     def _empty_trash(self, now_ns: int) -> None:
         """Delete the trash whose retention has expired."""

@@ -20,6 +20,7 @@ from nokv.state.context import (
     names_inside,
 )
 from nokv.state.ops.gc.collect_objects import counters_of, sessions_of
+from nokv.state.ops.views.schedules import schedules_of
 from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED, inherited
 from nokv.state.store.families import Family
@@ -332,6 +333,7 @@ def _check_pins(shard: _Shard) -> None:
 def _check_tracks(shard: _Shard) -> None:
     """Check that each track counts its snapshots, and is listed by its directory."""
     counts = Counter(one.track for _, one in snapshots_of(shard.present) if one.track)
+    counts.update(one.track for one in schedules_of(shard.present))
     end = keys.after_prefix(keys.TRACK_PREFIX)
     rows = shard.present.own_scan(Family.META, keys.TRACK_PREFIX, end)
     tracks = {int.from_bytes(key[-8:], "big"): decode_track(value) for key, value in rows}

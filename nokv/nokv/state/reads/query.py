@@ -35,7 +35,7 @@ from nokv.state.ops.delegations.read_delegations import get_delegation
 from nokv.state.ops.delegations.write_back import get_write_back
 from nokv.state.ops.encryption import decode_kms_key
 from nokv.state.ops.names.replace_directory import replaced_at
-from nokv.state.ops.views import scope
+from nokv.state.ops.views import schedules, scope
 from nokv.state.reads import (
     admin,
     body_map,
@@ -107,6 +107,7 @@ from nokv.types.reads import (
     UsageReply,
     VolumeReply,
 )
+from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, ListSources
 from nokv.types.tokens import FindScopes
 from nokv.types.values import At, Attr, Caller, FileType
@@ -419,6 +420,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **list_views.HANDLERS,
     **route.HANDLERS,
     **set_lock.READS_IN_SHARD,
+    ListSchedules: schedules.list_schedules,
     FindScopes: scope.find_scopes,
     **tokens.READS,
     **token_uploads.READS,

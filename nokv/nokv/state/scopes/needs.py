@@ -17,6 +17,7 @@ from nokv.types import commands as c
 from nokv.types import copies, diffs, gc, locks, logs, merges, shards, sources, tokens, trash, views
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, GetDelegation
+from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
 from nokv.types.values import At
 from nokv.types.write_back import GetWriteBack
 
@@ -149,6 +150,8 @@ NEEDS: dict[type, Need] = {
     views.SnapshotCreate: Guard.new_snapshot,
     views.SnapshotRenew: lambda guard, op: guard.keep_snapshot(op.name, op.ttl_ns),
     views.SnapshotDelete: lambda guard, op: guard.own_snapshot(op.name),
+    SetSchedule: never,  # a schedule protects against the token, and outlives it
+    RemoveSchedule: never,
     views.Clone: _create,
     views.CloneFirst: _create,
     views.WorkspaceCreate: _create,
@@ -195,6 +198,7 @@ NEEDS: dict[type, Need] = {
     r.GetVolume: filtered,
     r.ReadEvents: filtered,
     views.ListSnapshots: filtered,
+    ListSchedules: filtered,
     views.ListViews: filtered,
     trash.ListTrash: filtered,
     shards.ListPlaced: filtered,

@@ -30,6 +30,7 @@ JOB_PREFIX = b"job/"
 BACKUP_PREFIX = b"backup/"
 ORIGIN = b"origin"
 SNAPSHOT_PREFIX = b"snapshot/"
+SCHEDULE_PREFIX = b"schedule/"
 LEASE_PREFIX = b"lease/"
 MAKER_PREFIX = b"maker/"
 TRACK_PREFIX = b"track/"
@@ -196,6 +197,11 @@ def backup(number: int) -> bytes:
 def snapshot(name: str) -> bytes:
     """Return the META key of a snapshot."""
     return SNAPSHOT_PREFIX + name.encode()
+
+
+def schedule(number: int) -> bytes:
+    """Return the META key of a schedule of snapshots."""
+    return SCHEDULE_PREFIX + pack(number)
 
 
 def maker(number: int) -> bytes:

@@ -360,6 +360,31 @@ class Snapshot(Strict, frozen=True):
     """Its views that were incomplete; None if it was made under an older format."""
 
 
+class Schedule(Strict, frozen=True):
+    """A schedule of snapshots. Key META (b"schedule/", number)."""
+
+    SINCE: ClassVar[int] = 21
+
+    number: int
+    counts: tuple[int, int, int, int]
+    maker: int
+    track: int
+    """The track that follows its directory. It counts the schedule like a snapshot."""
+    path: bytes
+    seen_at: bytes
+    """The directory's path at the last run: in the volume, and in the shard."""
+    run_ns: int
+    """Cluster time of the last run."""
+    first_number: int = 0
+    """The inode number by which a restored copy of the directory is recognised."""
+    taken: tuple[tuple[str, int], ...] = ()
+    """Name and cluster time of its snapshots, oldest first."""
+    size: tuple[int, int] = (0, 0)
+    """Entries and bytes in the newest one."""
+    spare: str = ""
+    """The name of the newest one if it may show no change, and so does not count."""
+
+
 class Cloned(Strict, frozen=True):
     """A clone's source, and its base for merges. Key META (b"cloned/", view)."""
 
@@ -645,6 +670,7 @@ decode_log_record = msgspec.msgpack.Decoder(FullRecord).decode
 decode_token = msgspec.msgpack.Decoder(Token).decode
 decode_volume = msgspec.msgpack.Decoder(Volume).decode
 decode_source = msgspec.msgpack.Decoder(Source).decode
+decode_schedule = msgspec.msgpack.Decoder(Schedule).decode
 decode_track = msgspec.msgpack.Decoder(Track).decode
 decode_counters = msgspec.msgpack.Decoder(Counters).decode
 decode_position = msgspec.msgpack.Decoder(Position).decode

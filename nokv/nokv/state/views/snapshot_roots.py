@@ -17,7 +17,12 @@ def place_of(source: Source, snapshot: Snapshot) -> tuple[int, int]:
     """Return the newest (view, inode) of a snapshot's directory, which may have been removed."""
     if not snapshot.track:
         return snapshot.view, snapshot.inode
-    track = _load(source, snapshot.track)
+    return tracked_place(source, snapshot.track)
+
+
+def tracked_place(source: Source, number: int) -> tuple[int, int]:
+    """Return the (view, inode) that a track has reached."""
+    track = _load(source, number)
     return track.view, track.inode
 
 

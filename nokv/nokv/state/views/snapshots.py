@@ -40,6 +40,7 @@ from nokv.types.limits import (
     SNAPSHOTS_PER_MAKER_MAX,
     SNAPSHOTS_PER_TOKEN_MAX,
 )
+from nokv.types.schedules import SCHEDULED_PREFIX
 from nokv.types.values import Caller
 from nokv.types.views import HELD, SnapshotMade
 
@@ -170,16 +171,17 @@ def hold(
     *,
     automatic: bool = False,
     message: str = "",
+    maker: int | None = None,
 ) -> Snapshot:
     """Create a snapshot of a directory and the views below it, as they were before this command.
 
-    Raises AlreadyExists or ResultTooLarge.
+    The default of `maker` is the caller. Raises AlreadyExists or ResultTooLarge.
     """
     if stored(ctx.txn, name) is not None:
         text = "snapshot {!r} already exists"
         hint = "choose another name, or delete the snapshot: nokv snapshot delete"
         raise AlreadyExists(text, name, hint=hint)
-    uid, token = ctx.caller.uid, ctx.caller.token
+    uid, token = ctx.caller.uid if maker is None else maker, ctx.caller.token
     if ctx.counters.snapshots >= share_of(ctx, SNAPSHOTS_MAX):
         text = f"the volume has {ctx.counters.snapshots} snapshots"
         raise ResultTooLarge(text, hint="delete some: nokv snapshot delete")
@@ -219,9 +221,10 @@ def hold(
 
 
 def renew(ctx: Context, name: str, snapshot: Snapshot, ttl_ns: int) -> Snapshot:
-    """Restart the lease of a snapshot."""
+    """Restart the lease of a snapshot. A scheduled one leaves its schedule."""
     until = _until(ctx, ttl_ns)
-    after = msgspec.structs.replace(snapshot, until_cluster_ns=until)
+    automatic = snapshot.automatic and not name.startswith(SCHEDULED_PREFIX)
+    after = msgspec.structs.replace(snapshot, until_cluster_ns=until, automatic=automatic)
     pin = Pin(0, snapshot.snapshot, until_cluster_ns=until)
     for view in _views(snapshot):
         key = keys.pin(view, snapshot.version, snapshot.snapshot)

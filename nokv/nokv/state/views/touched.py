@@ -14,7 +14,7 @@ from nokv.state.store.records import Snapshot
 from nokv.state.views.lifecycle import is_below
 
 TOUCHED_MAX = 4096
-"""Limit of changed inodes that `need_same_trees` looks at."""
+"""Limit of changed inodes that `has_changed` looks at."""
 
 
 def pins_since(shard: Shard, view: int, low: int, high: int = PRESENT) -> Iterator[int]:
@@ -39,8 +39,13 @@ def touched(shard: Shard, view: int, pin: int, after: int = 0) -> Iterator[int]:
 
 def need_unchanged(ctx: Context, snapshot: Snapshot) -> None:
     """Raise PredicateFailed if a directory may have changed since a snapshot of it."""
+    need_same_trees(ctx, snapshot.version, tops_of(ctx, snapshot))
+
+
+def tops_of(ctx: Context, snapshot: Snapshot) -> dict[int, list[int]]:
+    """Return the top directory of a snapshot in each of its views."""
     nested = {one.view: [view_of(ctx.txn, one.view).root] for one in snapshot.nested}
-    need_same_trees(ctx, snapshot.version, {snapshot.view: [snapshot.inode], **nested})
+    return {snapshot.view: [snapshot.inode], **nested}
 
 
 def need_same_trees(ctx: Context, version: int, tops: dict[int, list[int]]) -> None:
@@ -48,6 +53,13 @@ def need_same_trees(ctx: Context, version: int, tops: dict[int, list[int]]) -> N
 
     Also do so if the views changed in too many other places since, so that the cost has a limit.
     """
+    if has_changed(ctx, version, tops) is not False:
+        message = "the directory may have changed since the snapshot"
+        raise PredicateFailed(message)
+
+
+def has_changed(ctx: Context, version: int, tops: dict[int, list[int]]) -> bool | None:
+    """Return whether such directories have changed; None after too many changes elsewhere."""
     left = TOUCHED_MAX
     then = PinnedSource(ctx.txn, version, leased=True)
     for view, directories in tops.items():
@@ -57,9 +69,11 @@ def need_same_trees(ctx: Context, version: int, tops: dict[int, list[int]]) -> N
             for ino in touched(ctx.txn, view, pin):
                 left -= 1
                 is_here = is_inside(ctx.txn, view, ino, here)
-                if is_here or not left or is_inside(then, view, ino, there):
-                    message = "the directory may have changed since the snapshot"
-                    raise PredicateFailed(message)
+                if not is_here and not left:
+                    return None
+                if is_here or is_inside(then, view, ino, there):
+                    return True
+    return False
 
 
 def is_inside(source: Source, view: int, ino: int, below: dict[int, bool]) -> bool:

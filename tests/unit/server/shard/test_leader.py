@@ -31,6 +31,7 @@ from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import SESSION_TTL_NS_MAX, SNAPSHOT_TTL_NS_MAX
 from nokv.types.locks import SetLock
 from nokv.types.reads import DirPage, ReadDir
+from nokv.types.schedules import RunSchedule, SetSchedule
 from nokv.types.trash import TRASH_KEEP_NS_MAX, ExpireTrash, KeepTrash, Trash
 from nokv.types.values import At, Caller, Marks, Volume
 from nokv.types.views import (
@@ -355,6 +356,23 @@ def test_snapshots_end_with_their_lease(leader: Leader) -> None:
     for _ in range(30):
         leader.tick()
     assert len(leader.ops(ExpireSnapshots)) == 2
+
+
+def test_each_schedule_runs_once_in_a_period_whoever_leads(leader: Leader) -> None:
+    leader.shard.do(RaiseFormat(STATE_FORMAT))
+    session = leader.open_session()
+    for name in b"a", b"b":
+        leader.shard.do(Mkdir(At(), name, 0o755), session)
+        leader.shard.do(SetSchedule(At(path=(name,)), b"/" + name, (0, 9, 0, 0)), session)
+        leader.shard.do(Mkdir(At(path=(name,)), b"d", 0o755), session)
+    leader.tick(60)
+    assert leader.ops(RunSchedule) == []
+    leader.tick(3600)
+    leader.duties.step_down()
+    leader.duties.start_leading()
+    for _ in range(5):
+        leader.tick(60)
+    assert len(leader.ops(RunSchedule)) == leader.shard.machine.counters.snapshots == 2
 
 
 def test_many_snapshots_end_in_steps(leader: Leader) -> None:

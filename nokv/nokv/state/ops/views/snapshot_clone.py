@@ -104,7 +104,7 @@ def check_snapshot_renew(op: SnapshotRenew) -> None:
 
 def snapshot_create(ctx: Context, op: SnapshotCreate) -> SnapshotMade:
     """Create a snapshot of a directory and all views below it, as they were before this command."""
-    found = _readable(ctx, op.at, session=0)
+    found = readable(ctx, op.at, session=0)
     snapshots.need_may_hold(found.inode.uid, ctx.caller, op.ttl_ns)
     ctx.needs_complete = found.view
     subject = subject_of(ctx, found.view, found.ino, found.inode)
@@ -167,7 +167,7 @@ def expire_snapshots(ctx: Context, op: ExpireSnapshots) -> Reaped:
     return Reaped(removed, more=removed < len(found))
 
 
-def _readable(ctx: Context, at: At, *, session: int) -> Found:
+def readable(ctx: Context, at: At, *, session: int) -> Found:
     """Return a directory that the caller may list and search."""
     found = resolve(ctx.txn, ctx.caller, session, at)
     if not is_directory(found.inode):
@@ -221,7 +221,7 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
         need(root, ctx.caller, R | X)
         need_reachable(ctx, parent)
     else:
-        source = _readable(ctx, op.source, session=ctx.source_session(op.source))
+        source = readable(ctx, op.source, session=ctx.source_session(op.source))
         if op.source.inode:  # otherwise it lies in the trash
             need_reachable(ctx, source)
         need_reachable(ctx, parent)
