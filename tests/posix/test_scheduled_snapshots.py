@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from pathlib import Path
 
@@ -43,6 +44,7 @@ def test_rm_rf_is_undone_on_two_shards(tmp_path: Path) -> None:
         namespace.mount()
         namespace.shell("rm -rf $M/team/* $M/far/team")
         assert listed() == {"/team": "active", "/far/team": "gone"}
+        assert "/far/team" in namespace.run(sys.executable, "-m", "nokv", "doctor").stdout
         namespace.nokv("rollback", "/team", near)
         namespace.nokv("clone", "--at", far, "/far/team", "/far/team")
         namespace.shell("for t in team far/team; do seq 100000 | cmp - $M/$t/results/numbers; done")
