@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from tests.cluster.conftest import Done, client
 
-from nokv import connect_sync
+from nokv import connect, connect_sync
 from nokv.cli.main import main
+from nokv.concurrency.tasks import in_parallel
 from nokv.errors import ForeignVolume
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder
@@ -162,7 +163,7 @@ def test_while_shipping_fails_nothing_is_collected_and_a_move_keeps_its_source(l
         old.write("/far/b")
         old("gc", "run", fails=True)
         old.client("mv", "/a", "/far/a", "--timeout", 3, fails=True)
-        old("backup", "status", fails=True)
+        old("backup", "status", "--wait", "--timeout", 1, fails=True)
         old.folder.stop()
     lines = map(json.loads, old.folder.log_tail(1, 100).splitlines())
     assert any(one["level"] == "warning" and "continuous" in one["message"] for one in lines)
@@ -206,6 +207,25 @@ def test_a_shard_without_a_stream_is_restored_only_if_that_is_accepted(laptops):
     wait_until(lambda: not main(["mkdir", "/far/a", "--cluster", new.folder.addresses]))
     new("volume", "adopt", "--gone", old.id)
     new("fsck", "--deep")
+
+
+def test_a_log_and_an_image_that_exceed_an_object(laptops):
+    async def fill():
+        async with connect(old.folder.addresses) as fs:
+            data = BODY[: fs.volume.inline_max]
+            paths = [f"/{number}" for number in range((12 << 20) // len(data))]
+            await in_parallel(paths, lambda path: fs.write_bytes(path, data), 64)
+
+    old, _, _ = laptops
+    old.up("--nodes", 1)
+    old("backup", "status", "--wait")
+    with old.blocked(0):
+        asyncio.run(fill())
+    for _ in range(2):
+        old("backup", "status", "--wait")
+        (found,) = old("backup", "verify", "bucket:latest", "--json").json()
+        assert found["reached"][0]["version"] > 1000
+        old("backup", "continuous", "on", "--new")
 
 
 def test_off_withdraws_the_stream_and_survives_a_restart(laptops):

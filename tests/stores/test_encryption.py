@@ -106,12 +106,14 @@ def test_a_new_volume_names_its_key_in_all_uploads(server: Server, tmp_path: Pat
     with LocalCluster.start(1, store=store) as cluster:
         asyncio.run(run())
         assert operate(cluster, "backup", "create", "--name", "first") == 0
-    for name, more in ("same", []), ("given", ["--kms-key", KEY]):
+        assert operate(cluster, "backup", "status", "--wait") == 0
+    for name, more in ("same", []), ("given", ["--kms-key", KEY]), ("latest", []):
+        source = "bucket:latest" if name == "latest" else "first"
         (peer, rpc), config = free_ports(2), tmp_path / f"{name}.toml"
         listen = f'peer.listen = "127.0.0.1:{peer}"\nrpc.listen = "127.0.0.1:{rpc}"'
         config.write_text(f'data_dir = "{name}"\n{listen}\n')
         where = ["--store", f"s3://{own.name}/v", "--endpoint", own.endpoint, *more]
-        assert main(["backup", "restore", "first", "--config", str(config), *where]) == 0
+        assert main(["backup", "restore", source, "--config", str(config), *where]) == 0
     assert keys_in(own) == keys_in(other) == {KEY}
 
 

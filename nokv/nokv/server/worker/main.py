@@ -77,6 +77,7 @@ from nokv.types.values import Caller
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
     PROTOCOL,
+    Consistency,
     GcOrders,
     Hello,
     Query,
@@ -111,6 +112,8 @@ the maximum."""
 QUIET_S: Final = 10.0
 """Time after the start in which an unreachable node is normal, because both processes start
 together."""
+KEY_STALE_MS: Final = 10_000
+"""Allowed age of the KMS key, so that a stopping leader can ship without a majority."""
 _MS: Final = 1_000_000
 
 V = TypeVar("V")
@@ -151,9 +154,10 @@ class NodeClient:
         reply = await self.call(Status())
         return isinstance(reply, StatusReply) and reply.role == "leader"
 
-    async def read(self, request: Read, kind: type[V]) -> V:
-        """Run a linearizable read of the current state."""
-        reply = await self.call(Query(Caller(), request))
+    async def read(self, request: Read, kind: type[V], max_stale_ms: int = 0) -> V:
+        """Read the current state; linearizably, unless it may be stale."""
+        consistency = Consistency.BOUNDED if max_stale_ms else Consistency.LINEARIZABLE
+        reply = await self.call(Query(Caller(), request, consistency, max_stale_ms))
         assert isinstance(reply, QueryReply), reply
         value: ReadValue = reply.value
         if not isinstance(value, kind):
@@ -602,7 +606,7 @@ async def _serve(spec: ProcessSpec, identity: NodeFile, tls: CurrentTls) -> int:
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     outcomes = Outcomes()
     cluster, first = identity.cluster, NodeClient(spec.config.rpc.listen, identity, tls.client, 0)
-    ask = partial(first.read, GetVolume(), VolumeReply)
+    ask = partial(first.read, GetVolume(), VolumeReply, KEY_STALE_MS)
     store = open_store(cluster.volume, outcomes=outcomes, kms_key=cluster.kms_key or "", ask=ask)
     workers = [
         Worker(spec.config, identity, store, tls.client, shard=shard, outcomes=outcomes)

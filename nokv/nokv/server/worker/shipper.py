@@ -206,9 +206,10 @@ class Shipper:
         """Announce the switch, and find the end of the stream. Raises ForeignVolume."""
         if self.lost:
             raise ForeignVolume(self.lost)
-        if self._switch.number and not self._folder:
+        is_due = self._switch.is_on and self._now_s() >= self._list_due_s
+        if is_due or (self._switch.number and not self._folder):
             self._folder = (await self._announce()).folder(self._shard)
-        if not self._switch.is_on or self._now_s() < self._list_due_s:
+        if not is_due:
             return
         listing = await list_stream(self._store, self._folder)
         if (furthest := listing.furthest()) and not await self._has_applied(furthest):
