@@ -8,6 +8,7 @@
     python -m bench commands programs --charts docs/images
     python -m bench programs --work create --work tar --work git-clone
     python -m bench s3-clients                 obstore and aioboto3 at a distance
+    python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
@@ -36,7 +37,7 @@ from typing import Final, NamedTuple
 import uvloop
 
 from bench import features, goals
-from bench.cluster import commands, fair_share, nodes, rust_workloads
+from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
 from bench.data import exports, imports, s3_clients, tokens
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
@@ -83,6 +84,8 @@ GROUPS: Final = {
     "diff": Group(features.diffs),
     "watch": Group(features.watches),
     "gc": Group(features.collector),
+    "backup-creates": Group(continuous.creates, 4.0, 5),
+    "backup-restore": Group(continuous.restores, 1.0),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
     "shares": Group(fair_share.run, 1.0),

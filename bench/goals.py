@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from bench.cluster.commands import ETCD
+from bench.cluster.continuous import OFF, ORDINARY
 from bench.data.exports import RCLONE
 from bench.data.imports import RAW
 from bench.data.tokens import KEYS
@@ -110,6 +111,11 @@ GOALS: Final = (
         "token, publish_tree / read_many, rate",
         *(KEYS, "tokens", dict.fromkeys(("publish-tree", "read-many"), 0.7)),
     ),
+    Goal(
+        "continuous backup, serial / 64 outstanding creates, rate",
+        *(OFF, "backup-creates", {"serial": 0.9, "create": 0.9}),
+    ),
+    Goal("continuous backup, restore, time", ORDINARY, "backup-restore", {"restore": 2}),
     Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
     Goal("checkpoint, save / load, time", CONNECTOR, "checkpoints", {"save": 1, "load": 1}),
