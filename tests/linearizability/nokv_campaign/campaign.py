@@ -19,6 +19,7 @@ from nokv.testing.evidence import compare_digests
 from nokv_campaign import cluster, environments
 from nokv_campaign.clients import DEADLINES_S, PATIENT, Clients, start_mounts, use
 from nokv_campaign.cluster import Cluster
+from nokv_campaign.disaster import Disaster
 from nokv_campaign.disks import NEED_DISKS, hide_mounts
 from nokv_campaign.histories import HistoryError
 from nokv_campaign.junit import write_junit
@@ -156,6 +157,12 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
             raise _NoMajority(f"The nodes {ended} have ended by themselves.")
         found.extend(await _recover(nodes, client))
         await asyncio.sleep(end_s - recorder.now_s())
+        if WORKLOADS[options.workload].loses_nodes:
+            disaster = Disaster(nodes, client)
+            await disaster.run()
+            found.extend(disaster.findings)
+            for fault in disaster.faults:
+                note(fault)
 
     try:
         errors = await nodes.clients.play(disturb)

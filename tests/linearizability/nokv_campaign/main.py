@@ -144,6 +144,7 @@ def _run_one(given: argparse.Namespace) -> int:
     seed = random.randrange(1 << 32) if given.seed is None else given.seed
     # The metadata cache has no effect on further shards.
     shards = (1,) if "--cache-metadata" in WORKLOADS[given.workload].mount_options else (1, 2)
+    shards = (2,) if WORKLOADS[given.workload].loses_nodes else shards
     # Refuse a time that is too short for the faults before anything starts.
     plan_all(nemesis, given.nodes, given.time, random.Random(seed))
     if given.hosts == "containers":

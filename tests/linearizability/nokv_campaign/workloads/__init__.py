@@ -13,6 +13,7 @@ from nokv_campaign.workloads.merges import Merges
 from nokv_campaign.workloads.opens import Opens
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
+from nokv_campaign.workloads.restore import Restore
 from nokv_campaign.workloads.snapshots import Snapshots
 from nokv_campaign.workloads.tokens import Tokens
 from nokv_campaign.workloads.watches import Watches
@@ -26,6 +27,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "snapshots": Snapshots,
     "collector": Collector,
     "merges": Merges,
+    "restore": Restore,
     "tokens": Tokens,
     "watches": Watches,
     "checkpoints": Checkpoints,

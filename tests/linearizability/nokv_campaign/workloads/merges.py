@@ -69,7 +69,7 @@ class Merges(Workload):
     async def _read(self, client: Client, project: str) -> None:
         async def read() -> str:
             async with client.fs.pinned(REPOSITORY) as view:
-                return await _value(view, REPOSITORY, project)
+                return await value_of(view, REPOSITORY, project)
 
         await client.do("read", None, read(), key=project, shown=str)
 
@@ -80,7 +80,7 @@ class Merges(Workload):
 
         async def make_clone() -> str:
             await fs.clone(REPOSITORY, clone, keep_base=True)
-            return await _value(fs, clone, project)
+            return await value_of(fs, clone, project)
 
         async def merge() -> int:
             return (await fs.merge(clone, REPOSITORY, message=value, keep_s=KEEP_S)).id
@@ -115,7 +115,7 @@ async def _write(fs: AsyncClient, top: str, project: str, value: str) -> None:
         await fs.write_bytes(f"{top}/{project}/{name}", body)
 
 
-async def _value(fs: ReadHandle, top: str, project: str) -> str:
+async def value_of(fs: ReadHandle, top: str, project: str) -> str:
     """Return the merge that a project shows, or what is wrong with it."""
     path = f"{top}/{project}"
     try:

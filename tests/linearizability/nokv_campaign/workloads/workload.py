@@ -50,6 +50,8 @@ class Workload(ABC):
     """Of `nokv mount`."""
     needs_secret: ClassVar[bool] = False
     """Whether its clients connect with the admin secret."""
+    loses_nodes: ClassVar[bool] = False
+    """Whether the run ends with the loss of all nodes, and a restore from the bucket."""
 
     async def before_mount(self, client: Client) -> None:  # noqa: B027  most need nothing
         """Prepare the start of a mount, also after a fault."""
