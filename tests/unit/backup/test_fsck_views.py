@@ -11,7 +11,7 @@ from tests.unit.state.shard import VOLUME, at
 from tests.unit.state.viewing import Views, tree
 
 from nokv.admin.missing_objects import fsck
-from nokv.admin.restore import _reap
+from nokv.admin.restore import reap
 from nokv.errors import VersionNotPinned
 from nokv.objects.stores.memory import MemoryStore
 from nokv.state.store import keys
@@ -110,5 +110,5 @@ def test_a_removed_tree_is_not_looked_for(tmp_path: Path) -> None:
     back_up(shard, "b")
     assert lacking(shard, tmp_path) > held
     shard.machine.commit()
-    _reap(shard.kv)
+    reap(shard.kv)
     assert lacking(shard, tmp_path) == held
