@@ -1,6 +1,6 @@
 """`python -m bench`: the tables of docs/performance.md, and JSON in bench/results.
 
-    python -m bench                            all groups except checkpoints and dlio
+    python -m bench                            all groups except checkpoints, dlio and scale
     python -m bench distance                   a new mount on a distant bucket, beside JuiceFS
     python -m bench distance --work in-order --place plain --repeats 1
     python -m bench commands programs          beside etcd, a local filesystem and JuiceFS
@@ -13,6 +13,7 @@
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
     python -m bench write-back --work tar --place write-back --repeats 1
     python -m bench checkpoints                beside s3torchconnector; it installs torch
+    python -m bench scale --work fsck          time and memory with millions of files
     python -m bench dlio                       the real dlio-benchmark, which installs 3 GB
     python -m bench original                   the eight workloads of the Rust original
     python -m bench mdtest-easy --repeats 1 --seconds 0.2
@@ -38,7 +39,7 @@ import uvloop
 
 from bench import features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
-from bench.data import exports, imports, s3_clients, tokens
+from bench.data import exports, imports, s3_clients, scale, tokens
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
@@ -91,6 +92,7 @@ GROUPS: Final = {
     "shares": Group(fair_share.run, 1.0),
     "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),
+    "scale": Group(scale.run, 1.0, 1),
     "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {
@@ -136,6 +138,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     of_mount = [work.name for work in mount.WORK]
     lines = {
         "distance": [*distance.LOADS],
+        "scale": [*scale.ROWS],
         "programs": [*programs.BY_NAME],
         "write-back": [one.name for one in write_back.STEPS],
     }
@@ -158,7 +161,9 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
     _check(parser, given)
-    asked = given.groups or [name for name in GROUPS if name not in {"checkpoints", "dlio"}]
+    asked = given.groups or [
+        name for name in GROUPS if name not in {"checkpoints", "dlio", "scale"}
+    ]
     groups = [one for name in asked for one in ALIASES.get(name, [name])]
     if "mount" in groups and set(given.work or ()) - set(of_mount):
         groups.append("programs")

@@ -371,3 +371,26 @@ def test_a_server_that_cannot_start_says_why(tmp_path: Path) -> None:
         server = S3Server(tmp_path, port=taken.getsockname()[1])
         with pytest.raises(S3ServerError, match="address already in use"):
             server.start()
+
+
+@pytest.mark.long
+def test_requests_end_while_the_loop_is_never_idle(s3: S3Server) -> None:
+    async def work() -> None:
+        store = S3Store(bucket_name(), endpoint=s3.endpoint)
+        await store.ensure_bucket()
+        ready.set()
+        for number in range(100):
+            await store.put(f"n{number}", b"data")
+            assert await store.get(f"n{number}") == b"data"
+
+    async def main() -> None:
+        working = asyncio.create_task(work())
+        await ready.wait()
+        async with asyncio.timeout(60):
+            while not working.done():
+                sum(range(20_000))
+                await asyncio.sleep(0)
+        await working
+
+    ready = asyncio.Event()
+    asyncio.run(main())

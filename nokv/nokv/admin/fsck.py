@@ -16,8 +16,8 @@ session can no longer publish it (state/DESIGN.md). That is proved if one of the
 All this is done for each shard in turn. A tree of another shard that shard 0 does not name is a
 finding too, because nobody can reach it. Foreign objects are checked last, and only read.
 
-The check needs memory for the decoded records of one image. Names are compared in a scratch store
-on disk.
+Memory does not grow with the number of files: records are read from the mapped image, and names are
+sorted and compared on disk.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from nokv.backup.epochs import epochs_of
 from nokv.backup.lost_clusters import check_not_gone, stated
 from nokv.client.buckets.find_foreign import Use
 from nokv.client.cluster.core import Core
+from nokv.client.scratch import sort_names
 from nokv.errors import (
     ImportedObjectChanged,
     NotFound,
@@ -56,7 +57,6 @@ from nokv.errors import (
     ObjectCorrupt,
     ObjectMissing,
     ObjectUnreadable,
-    ResultTooLarge,
 )
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
@@ -65,6 +65,7 @@ from nokv.paging import Pages
 from nokv.server.worker.garbage_collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
+from nokv.state.check.streaming import Cursor, Sort, own_rows
 from nokv.state.context import is_alive, load_inode, view_of
 from nokv.state.ops.backup import origin_of
 from nokv.state.ops.gc.collect_objects import counters_of, is_safe, read_guards, sessions_of
@@ -75,7 +76,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
 from nokv.state.store.paths import UNKNOWN, path_of
 from nokv.state.store.pinned import Rows, Source
-from nokv.state.store.records import Session, body_of, decode_chunk, decode_drop, is_whiteout
+from nokv.state.store.records import Drop, Session, body_of, decode_chunk, decode_drop, is_whiteout
 from nokv.state.store.txn import Present, Txn
 from nokv.types.reads import Lookup
 from nokv.types.shards import ListPlaced, PlacedReply
@@ -86,9 +87,6 @@ N = TypeVar("N")
 
 log = logging.getLogger("nokv.check")
 
-RECORDS_MAX: Final = 20_000_000
-"""Maximum number of inodes and history rows that can be checked; each needs about 2 KB of memory.
-"""
 HOLD_NS: Final = 7 * 86_400 * 1_000_000_000
 """Maximum duration of the image's hold. Normally it is released after the check or with the
 session."""
@@ -170,25 +168,34 @@ class Report(msgspec.Struct):
 
 
 async def check_volume(
-    core: Core, store: ObjectStore, folder: Path, *, cluster: str, deep: bool, repair: bool
+    core: Core,
+    store: ObjectStore,
+    folder: Path,
+    *,
+    cluster: str,
+    deep: bool,
+    repair: bool,
+    on_step: Callable[[str], object] = lambda _: None,
 ) -> Report:
     """Check the cluster of `core`, using an empty folder for temporary data.
 
     Needs the admin secret.
 
     With `deep`, also read and verify all objects, and check objects of unknown sessions. With
-    `repair`, delete leaked objects, unless the nodes have different records.
+    `repair`, delete leaked objects, unless the nodes have different records. `on_step` receives a
+    few words on the progress.
 
     Raises:
         NotPermitted: `repair` of a restored volume that is not adopted.
         ForeignVolume: `repair`, although this `cluster` was declared gone.
-        ResultTooLarge: the volume has more than RECORDS_MAX records.
+        NoSpace, StoreFailed: the disk of `folder` is full.
         NokvError: an error of `pull_image` or the store.
     """
     report, importing = Report(), list[Core]()
     async for shard in core.shards.every():
         place = folder / str(shard.shard)
         place.mkdir()
+        on_step(f"fetching the records and the listing of shard {shard.shard}")
         differing, skipped = await compare(shard)
         for node, reason in sorted(differing.items()):
             report.add("replica", f"node {node}", reason, shard.shard)
@@ -197,7 +204,16 @@ async def check_volume(
         listed = LmdbKV(place / "listed")
         try:
             report.listed += await _list(store, core.volume.volume, shard.shard, listed)
-            check = _Check(store, core.volume.volume, shard.shard, cluster, listed, report)
+            check = _Check(
+                store,
+                core.volume.volume,
+                shard.shard,
+                cluster,
+                listed,
+                report,
+                partial(sort_names, folder=place),
+                on_step,
+            )
             async with _image(shard, place / "state", differing) as state:
                 await check.run(state, deep=deep, repair=repair and not differing)
                 trees = trees_of(state) if shard.shard else []
@@ -207,7 +223,7 @@ async def check_volume(
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
                 async with _image(shard, place / "later", differing) as state:
-                    check.confirm(state)
+                    await asyncio.to_thread(check.confirm, state)
             for number, finding in enumerate(report.findings):
                 if found := users.get(finding.what):
                     paths = [await core.shards.path_of(shard.shard, path) for path in found]
@@ -351,6 +367,8 @@ class _Check:
     _cluster: str
     _listed: LmdbKV
     _report: Report
+    _sort: Sort
+    _on_step: Callable[[str], object]
 
     def __post_init__(self) -> None:
         self.missing: dict[bytes, str] = {}
@@ -363,11 +381,6 @@ class _Check:
         counters = counters_of(present)
         report.version = report.version or counters.version
         report.inodes += counters.files
-        if counters.files + counters.history > RECORDS_MAX:
-            message = (
-                f"the volume has {counters.files} inodes and {counters.history} rows of history"
-            )
-            raise ResultTooLarge(message, hint=f"at most {RECORDS_MAX} can be checked")
         origin = origin_of(present)
         shared = origin is not None and not origin.adopted
         if repair and shared:
@@ -388,7 +401,7 @@ class _Check:
 
     def confirm(self, state: LmdbReader) -> None:
         """Report missing objects that a newer state still needs."""
-        for obj, needed in _named(_present(state)):
+        for obj, needed in _named(_present(state), self._sort):
             if needed and (said := self.missing.pop(_key(obj), "")):
                 self._add("missing", self._name(_key(obj)), said)
 
@@ -409,7 +422,8 @@ class _Check:
     def _check_metadata(self, present: Present) -> None:
         """Check the consistency of all records."""
         try:
-            for what, check in invariants.checks(present):
+            for what, check in invariants.checks(present, self._sort):
+                self._on_step(f"checking {what}")
                 try:
                     check()
                 except (AssertionError, LookupError) as error:
@@ -419,12 +433,21 @@ class _Check:
 
     # ------------------------------------------------------------ what records name
 
+    async def _objects(
+        self, present: Present, verb: str, *, inherited: bool = False
+    ) -> AsyncIterator[tuple[StoredObject, bool]]:
+        """Yield what `_named` does. It may pass millions of records between two objects."""
+        named, count = _named(present, self._sort, inherited=inherited), 0
+        while page := await asyncio.to_thread(lambda: list(islice(named, _TURN))):
+            count += len(page)
+            self._on_step(f"{verb} objects: {count:,} references")
+            for one in page:
+                yield one
+
     async def _compare(self, present: Present) -> None:
         """Compare the needed objects with the listing, and look up those that were not listed."""
         batch: list[StoredObject] = []
-        for count, (obj, needed) in enumerate(_named(present)):
-            if not count % _TURN:
-                await asyncio.sleep(0)
+        async for obj, needed in self._objects(present, "comparing"):
             key = _key(obj)
             row = self._listed.get(Family.META, key)
             length, seen = (-1, False) if row is None else _LISTED.unpack(row)
@@ -460,7 +483,8 @@ class _Check:
         """
         batch: list[StoredObject] = []
         packs: set[bytes] = set()
-        for obj, needed in _named(present, inherited=True):  # `confirm` ignores missing ones
+        # `confirm` ignores the missing ones among the inherited objects.
+        async for obj, needed in self._objects(present, "reading", inherited=True):
             if not needed or _key(obj) in self.missing or _key(obj) in packs:
                 continue
             if (pack := load_pack(present, obj)) is not None:
@@ -571,7 +595,9 @@ def _present(state: LmdbReader) -> Present:
     return Txn(kv, counters_of(cast("Source", state))).present
 
 
-def _named(present: Present, *, inherited: bool = False) -> Iterator[tuple[StoredObject, bool]]:
+def _named(
+    present: Present, sort: Sort = sorted, *, inherited: bool = False
+) -> Iterator[tuple[StoredObject, bool]]:
     """Yield every object named by a record and whether it must exist.
 
     Objects that must exist come first. An object need not exist if only safe, released holds name
@@ -587,26 +613,27 @@ def _named(present: Present, *, inherited: bool = False) -> Iterator[tuple[Store
         )
 
     guards = replace(read_guards(present), restored_version=-1, pins=pins)
-    bodies: dict[tuple[int, int, int], bool] = {}
-    unsafe: list[tuple[StoredObject, ...]] = []
-    safe: list[tuple[StoredObject, ...]] = []
-    for _, value in present.own_scan(Family.DROP, b"", _LAST):
-        drop = decode_drop(value)
-        is_over = is_safe(drop, guards, -1)
-        if drop.history:
-            (safe if is_over else unsafe).append(drop.objects)
-        elif drop.body:
-            bodies[drop.view, drop.inode, drop.body] = is_over
-    for key, value in present.own_scan(Family.CHUNK, b"", _LAST):
-        if is_whiteout(value):
-            continue
-        objects = decode_chunk(body_of(value)).objects
-        if bodies.get(keys.chunk_parts(key)[:3], False):
-            safe.append(objects)
-        else:
-            yield from ((obj, True) for obj in objects)
-    yield from ((obj, True) for objects in unsafe for obj in objects)
-    yield from ((obj, False) for objects in safe for obj in objects)
+
+    def drops(*, safe: bool) -> Iterator[Drop]:
+        every = (decode_drop(value) for _, value in own_rows(present, Family.DROP))
+        return (drop for drop in every if is_safe(drop, guards, -1) == safe)
+
+    def safe_bodies() -> Iterator[tuple[bytes, bytes]]:
+        whole = (drop for drop in drops(safe=True) if drop.body and not drop.history)
+        return (keys.body_range(drop.view, drop.inode, drop.body) for drop in whole)
+
+    released = Cursor(sort(start for start, _ in safe_bodies()))
+    for key, value in own_rows(present, Family.CHUNK):
+        if not released.take(key[:-8]):
+            yield from ((obj, True) for obj in decode_chunk(body_of(value)).objects)
+    for safe in (False, True):
+        yield from (
+            (obj, not safe) for one in drops(safe=safe) if one.history for obj in one.objects
+        )
+    for start, end in safe_bodies():
+        for _, value in present.own_scan(Family.CHUNK, start, end):
+            if not is_whiteout(value):
+                yield from ((obj, False) for obj in decode_chunk(body_of(value)).objects)
 
 
 def _chunks(present: Present, is_wanted: Callable[[bytes], object]) -> Iterator[bytes]:

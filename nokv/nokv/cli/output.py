@@ -157,6 +157,18 @@ def plural(count: int, one: str, many: str = "") -> str:
 
 
 @contextmanager
+def status() -> Iterator[Callable[[str], None]]:
+    """Show a line with a spinner if standard error is a terminal. Yield a function that sets it."""
+    if not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich.console import Console
+
+    with Console(stderr=True).status("") as shown:
+        yield shown.update
+
+
+@contextmanager
 def progress(
     what: str, total: int | None, *, in_bytes: bool = True
 ) -> Iterator[Callable[[int], None]]:

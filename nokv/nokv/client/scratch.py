@@ -10,8 +10,9 @@ import os
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
-from itertools import chain, islice
+from contextlib import ExitStack, closing, contextmanager
+from itertools import chain, count, islice
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from nokv.errors import NoSpace
@@ -30,12 +31,12 @@ def _no_space(error: Exception) -> NoSpace:
     return NoSpace(message, hint="set TMPDIR to a directory with more room")
 
 
-def open_scratch() -> sqlite3.Connection:
-    """Return a database that spills into a temporary file."""
+def open_scratch(path: str = "") -> sqlite3.Connection:
+    """Return a database that spills into a temporary file, or into `path`."""
     import sqlite3
 
-    database = sqlite3.connect("", check_same_thread=False)
-    database.execute("PRAGMA journal_mode = OFF")
+    database = sqlite3.connect(path, check_same_thread=False)
+    database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
     return database
 
 
@@ -57,14 +58,17 @@ def in_pages(items: Iterable[T]) -> Iterator[list[T]]:
         yield page
 
 
-def sort_names(names: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield any number of names in order. Raises NoSpace."""
+def sort_names(names: Iterator[bytes], folder: Path | None = None) -> Iterator[bytes]:
+    """Yield any number of byte strings in order, using `folder` or else TMPDIR. Raises NoSpace."""
     if len(first := list(islice(names, PAGE_ITEMS))) < PAGE_ITEMS:
         yield from sorted(first)
         return
-    with scratch_errors(), closing(open_scratch()) as database:
-        database.execute("CREATE TABLE names (name)")
-        database.executemany("INSERT INTO names VALUES (?)", zip(chain(first, names)))
+    with scratch_errors(), ExitStack() as stack:
+        path = stack.enter_context(tempfile.NamedTemporaryFile(dir=folder)).name if folder else ""
+        database = stack.enter_context(closing(open_scratch(path)))
+        database.execute("PRAGMA cache_size = -32768")  # KiB
+        database.execute("CREATE TABLE names (name, n, PRIMARY KEY (name, n)) WITHOUT ROWID")
+        database.executemany("INSERT INTO names VALUES (?, ?)", zip(chain(first, names), count()))
         yield from (name for (name,) in database.execute("SELECT name FROM names ORDER BY name"))
 
 

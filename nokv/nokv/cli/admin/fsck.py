@@ -53,9 +53,18 @@ async def _fsck(fs: AsyncClient, options: argparse.Namespace) -> int:
         raise UsageError("--repair needs --deep", hint="nokv fsck --deep --repair")
     store = await fs.core.object_store()
     own = await own_cluster(fs.core, options)
-    with tempfile.TemporaryDirectory(prefix="nokv-fsck-", dir=options.scratch) as folder:
+    with (
+        tempfile.TemporaryDirectory(prefix="nokv-fsck-", dir=options.scratch) as folder,
+        output.status() as on_step,
+    ):
         report = await check_volume(
-            fs.core, store, Path(folder), cluster=own, deep=options.deep, repair=options.repair
+            fs.core,
+            store,
+            Path(folder),
+            cluster=own,
+            deep=options.deep,
+            repair=options.repair,
+            on_step=on_step,
         )
     if options.json:
         output.line(_report_fields(report))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import groupby
 from typing import cast
 
 from xxhash import xxh3_128_digest
 
 from nokv.state.bodies.extents import Hold, holds_of
+from nokv.state.check.streaming import Cursor, Records, Sort, own_rows
 from nokv.state.ops.gc.collect_objects import counters_of
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT, get_at
@@ -35,12 +38,16 @@ from nokv.types.values import FOREIGN, StoredChunk
 ChunkKey = tuple[int, int, int, int]
 """(view, inode, body, chunk)."""
 
-_LAST = b"\xff" * 9
+_HOLD_BYTES = 40
+"""The part of a REF key after its object."""
+
+_LIVE, _ENDED, _NOTED, _PACK = b"l", b"e", b"n", b"p"
+"""What `_references` has found for a REF key."""
 
 
-def check_holds(source: KV | Source) -> None:
+def check_holds(source: KV | Source, sort: Sort = sorted) -> None:
     """Raise AssertionError, which names the record, for the first violation."""
-    state = _State(source)
+    state = _State(source, sort)
     _check_bodies(state)
     _check_drops(state)
     _check_kept(state)
@@ -51,25 +58,23 @@ def check_holds(source: KV | Source) -> None:
 class _State:
     """The decoded records that the checks compare, and access to what each view shows."""
 
-    def __init__(self, source: KV | Source) -> None:
+    def __init__(self, source: KV | Source, sort: Sort) -> None:
+        self.sort = sort
         self.counters = counters_of(cast("Source", source))
         if isinstance(source, Present):
             self.present = source
         else:
             self.present = Txn(cast("KV", source), self.counters).present
-        self.chunks: dict[ChunkKey, StoredChunk] = {
-            keys.chunk_parts(key): decode_chunk(body_of(value))
-            for key, value in self.rows(Family.CHUNK)
-            if not is_whiteout(value)
-        }
-        self.drops: dict[int, Drop] = {
-            int.from_bytes(key, "big"): decode_drop(value) for key, value in self.rows(Family.DROP)
-        }
-        self.history = dict(self.rows(Family.HISTORY))
+        self.chunks = Records(self.present, Family.CHUNK, lambda _, row: decode_chunk(body_of(row)))
+        self._drops = Records(self.present, Family.DROP, lambda _, row: decode_drop(row))
 
-    def rows(self, family: Family) -> list[tuple[bytes, bytes]]:
-        """Return all rows of a family."""
-        return list(self.present.own_scan(family, b"\x00", _LAST))
+    def drops(self) -> Iterator[tuple[int, Drop]]:
+        """Yield the drop rows with their numbers."""
+        return ((int.from_bytes(key), drop) for key, drop in self._drops.items())
+
+    def rows(self, family: Family) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all rows of a family, without whiteouts."""
+        return own_rows(self.present, family)
 
     def inode(self, view: int, ino: int) -> Inode | None:
         """Return an inode as a view shows it, even if nothing leads to it."""
@@ -91,19 +96,18 @@ class _State:
 
 def _check_bodies(state: _State) -> None:
     """Check that chunk records are valid, and belong to the body of an inode or to a drop row."""
-    dropped = {
-        (drop.view, drop.inode, drop.body) for drop in state.drops.values() if not drop.history
-    }
+    dropped = _dropped_bodies(state)
     for row, value in state.rows(Family.INODE):
-        if is_whiteout(value):
-            continue
-        node, inode = keys.U64X2.unpack(row), decode_inode(body_of(value))
+        inode = decode_inode(body_of(value))
         assert inode.body < state.counters.next_body, f"body {inode.body} was never minted"
         if inode.body:
-            assert (*node, inode.body) not in dropped, f"the body of {node} is its own and dropped"
-    for key, chunk in state.chunks.items():
+            is_dropped = dropped.take(row + keys.pack(inode.body))
+            assert not is_dropped, f"the body of {keys.U64X2.unpack(row)} is its own and dropped"
+    dropped = _dropped_bodies(state)
+    for row, chunk in state.chunks.items():
+        key = keys.chunk_parts(row)
         live, view = state.is_live(key), state.present.view(key[0])
-        assert live or key[:3] in dropped or (view is not None and view.dead), (
+        assert live or dropped.take(row[:-8]) or (view is not None and view.dead), (
             f"chunk {key} belongs to no body"
         )
         _check_chunk(state, key, chunk)
@@ -114,6 +118,11 @@ def _check_bodies(state: _State) -> None:
             assert end <= owner.size, f"chunk {key} ends at {end}, beyond the size {owner.size}"
             if owner.imported:
                 _check_imported(key, chunk, owner)
+
+
+def _dropped_bodies(state: _State) -> Cursor:
+    whole = (drop for _, drop in state.drops() if not drop.history)
+    return Cursor(state.sort(keys.chunk(one.view, one.inode, one.body, 0) for one in whole))
 
 
 def _check_imported(key: ChunkKey, chunk: StoredChunk, owner: Inode) -> None:
@@ -157,38 +166,41 @@ def _name(hold: Hold) -> tuple[bytes, int]:
 
 def _check_drops(state: _State) -> None:
     """Check that drop rows end only holds without a current record, and own their history."""
-    for number, drop in state.drops.items():
+    for number, drop in state.drops():
         assert number < state.counters.next_drop, f"drop row {number} was never numbered"
         assert drop.born <= drop.death <= state.counters.version, f"drop row {number}: {drop}"
         assert drop.born >= state.created(drop.view), f"drop row {number} ends what is not its own"
         if not drop.history:
             assert not drop.objects, f"drop row {number} of a whole body names objects"
             continue
-        value = state.history.get(drop.history)
+        value = state.present.own(Family.HISTORY, drop.history)
         if value is None:
             continue
         family, record, death = keys.history_parts(drop.history)
         assert family == Family.CHUNK, f"drop row {number} names a {family.name} row"
         assert death == drop.death, f"drop row {number} and its history end apart"
-        present = state.chunks.get(keys.chunk_parts(record))
+        present = state.chunks.get(record)
         named = set() if present is None else set(map(_name, holds_of(present)))
         ended = set(map(_name, zip(drop.objects, drop.births, strict=True)))
         assert not named & ended, f"drop row {number} ends what the chunk still has"
         before = set() if is_whiteout(value) else holds_of(decode_chunk(body_of(value)))
         assert ended <= set(map(_name, before)), f"drop row {number} ends what was never there"
         assert drop.born <= min(drop.births, default=drop.death), f"drop row {number} is too young"
-    owned = {drop.history for drop in state.drops.values() if drop.history}
-    for row, value in state.history.items():
+    owners = Cursor(
+        state.sort(d.history + keys.pack(d.born) for _, d in state.drops() if d.history)
+    )
+    for row, value in state.rows(Family.HISTORY):
         if row[keys.VIEW_BYTES] == Family.CHUNK:
-            assert row in owned, f"history of a chunk that no drop row owns: {row.hex()}"
-            youngest = min(d.born for d in state.drops.values() if d.history == row)
+            births = owners.take(row)
+            assert births, f"history of a chunk that no drop row owns: {row.hex()}"
+            youngest = int.from_bytes(births[0])
             assert youngest <= born_of(value), f"a drop row younger than its record: {row.hex()}"
 
 
 def _check_kept(state: _State) -> None:
     """Check that the counts of bytes kept by pins match the drop rows."""
     wanted: dict[bytes, list[int]] = defaultdict(lambda: [0, 0])
-    for number, drop in state.drops.items():
+    for number, drop in state.drops():
         if drop.pins is None:
             continue
         oldest, newest = drop.pins
@@ -204,56 +216,53 @@ def _check_kept(state: _State) -> None:
 
 def _check_refs(state: _State) -> None:
     """Check that each hold of a shared object has a REF row, and each REF row a hold."""
-    live: dict[bytes, set[bytes]] = defaultdict(set)
-    ended: dict[bytes, set[bytes]] = defaultdict(set)
-    for key, chunk in state.chunks.items():
-        holds = live if state.is_live(key) else ended
+    for name, rows in groupby(state.sort(_references(state)), lambda row: row[: -_HOLD_BYTES - 1]):
+        found: dict[bytes, set[bytes]] = defaultdict(set)
+        for row in rows:
+            found[row[-1:]].add(row[:-1])
+        live, noted = found[_LIVE], found[_NOTED]
+        holds = live | found[_ENDED]
+        assert noted <= holds, f"REF rows {[row.hex() for row in noted - holds]} without a hold"
+        if found[_PACK]:
+            noted |= _check_pack(state, name, holds)
+        if noted or found[_PACK]:
+            assert live <= noted, f"a hold that is not noted, of the shared {name.hex()}"
+        elif live:
+            assert len(holds) == 1, f"a shared object without REF rows: {name.hex()}"
+
+
+def _references(state: _State) -> Iterator[bytes]:
+    """Yield a REF key and its kind for each hold, REF row and pack. Check the objects of chunks."""
+    for row, chunk in state.chunks.items():
+        key = keys.chunk_parts(row)
+        is_live = bool(chunk.objects) and state.is_live(key)
         for obj, born in holds_of(chunk, state.created(key[0])):
-            holds[keys.object_prefix(obj)].add(keys.ref(obj, *key, born))
+            yield keys.ref(obj, *key, born) + (_LIVE if is_live else _ENDED)
         for obj in chunk.objects:
             _check_leased(state, obj.session, obj.upload)
-    for drop in state.drops.values():
+            if is_live:
+                named = state.present.own(Family.META, keys.pack_of(obj)) is not None
+                assert named == (not obj.sums), f"a pack without a record, or the reverse: {obj}"
+    for _, drop in state.drops():
         if drop.history:
             key = keys.chunk_parts(keys.history_parts(drop.history)[1])
             for obj, born in zip(drop.objects, drop.births, strict=True):
-                ended[keys.object_prefix(obj)].add(keys.ref(obj, *key, born))
-    refs: dict[bytes, set[bytes]] = defaultdict(set)
-    for row, _ in state.rows(Family.REF):
-        refs[row[:-40]].add(row)
-    packs = _check_packs(state, live, ended)
-    for name, rows in refs.items():
-        loose = rows - live[name] - ended[name]
-        assert not loose, f"REF rows {[row.hex() for row in loose]} without a hold"
-    for name, rows in live.items():
-        if name in refs or name in packs:
-            noted = refs[name] | packs.get(name, set())
-            assert rows <= noted, f"a hold that is not noted, of the shared {name.hex()}"
-        else:
-            assert len(rows | ended[name]) == 1, f"a shared object without REF rows: {name.hex()}"
-
-
-def _check_packs(
-    state: _State, live: dict[bytes, set[bytes]], ended: dict[bytes, set[bytes]]
-) -> dict[bytes, set[bytes]]:
-    """Check that each named pack has its record, and that this notes only holds that exist.
-
-    Returns the REF keys that the noted holds would have, by object.
-    """
-    packs: dict[bytes, set[bytes]] = {}
+                yield keys.ref(obj, *key, born) + _ENDED
+    yield from (row + _NOTED for row, _ in state.rows(Family.REF))
     end = keys.after_prefix(keys.PACK_PREFIX)
-    for key, value in state.present.own_scan(Family.META, keys.PACK_PREFIX, end):
-        name, pack = key[len(keys.PACK_PREFIX) :], decode_pack(value)
-        bits = int.from_bytes(pack.holds, "little")
-        births = {pack.first + n for n in range(bits.bit_length()) if bits >> n & 1}
-        holds = live[name] | ended[name]
-        packs[name] = {hold for hold in holds if int.from_bytes(hold[-8:], "big") in births}
-        assert len(packs[name]) == len(births), f"pack {name.hex()} notes a hold that ended"
-        assert holds, f"the record of pack {name.hex()}, which nothing names"
-    for place, chunk in state.chunks.items():
-        for obj in chunk.objects if state.is_live(place) else ():
-            named = keys.object_prefix(obj) in packs
-            assert named == (not obj.sums), f"a pack without a record, or the reverse: {obj}"
-    return packs
+    for row, _ in state.present.own_scan(Family.META, keys.PACK_PREFIX, end):
+        yield row.removeprefix(keys.PACK_PREFIX) + bytes(_HOLD_BYTES) + _PACK
+
+
+def _check_pack(state: _State, name: bytes, holds: set[bytes]) -> set[bytes]:
+    """Check that the record of a pack notes only holds that exist, and return these."""
+    pack = decode_pack(state.present.own(Family.META, keys.PACK_PREFIX + name) or b"")
+    bits = int.from_bytes(pack.holds, "little")
+    births = {pack.first + n for n in range(bits.bit_length()) if bits >> n & 1}
+    noted = {hold for hold in holds if int.from_bytes(hold[-8:], "big") in births}
+    assert len(noted) == len(births), f"pack {name.hex()} notes a hold that ended"
+    assert holds, f"the record of pack {name.hex()}, which nothing names"
+    return noted
 
 
 def _check_leased(state: _State, session_id: int, upload: int) -> None:
@@ -264,7 +273,7 @@ def _check_leased(state: _State, session_id: int, upload: int) -> None:
 
 def _check_views(state: _State) -> None:
     """Check that each view counts the drop rows that refer to it."""
-    waiting = Counter(drop.view for drop in state.drops.values() if drop.view)
+    waiting = Counter(drop.view for _, drop in state.drops() if drop.view)
     for row, _ in state.rows(Family.VIEW):
         number = int.from_bytes(row, "big")
         view = state.present.view(number)

@@ -2,6 +2,7 @@
 
 Each check reads all records, so only tests, the simulator and `admin/fsck.py` use them. Each one
 detects a lost update, a wrong count, or a collection that came too early or too late.
+Their memory does not grow with the number of files, if the caller sorts on disk.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import pairwise
+from itertools import chain, groupby, pairwise
 from typing import cast
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from nokv.state.check.hold_invariants import check_holds
 from nokv.state.check.lock_invariants import check_locks
 from nokv.state.check.merge_invariants import check_clones, check_logs
+from nokv.state.check.streaming import Cursor, Records, Sort, own_rows
 from nokv.state.check.token_invariants import check_tokens
 from nokv.state.check.view_invariants import check_views
 from nokv.state.context import (
@@ -39,15 +41,12 @@ from nokv.state.store.kv_interface import KV
 from nokv.state.store.pinned import Source
 from nokv.state.store.records import (
     Counters,
-    Dentry,
-    Drop,
     Inode,
     Job,
     Session,
     View,
     body_of,
     born_of,
-    decode_chunk,
     decode_count,
     decode_counters,
     decode_dentry,
@@ -62,16 +61,13 @@ from nokv.state.store.records import (
 )
 from nokv.state.store.txn import Present, Txn
 from nokv.types.formats import FLAGS_BELOW_FORMAT
-from nokv.types.limits import DEPTH_MAX, RESULT_WINDOW
-from nokv.types.values import ROOT_INODE, StoredChunk
+from nokv.types.limits import RESULT_WINDOW
+from nokv.types.values import ROOT_INODE
 
 Node = tuple[int, int]
 """(view, inode)."""
 
-ChunkKey = tuple[int, int, int, int]
-"""(view, inode, body, chunk)."""
-
-_LAST = b"\xff" * 9
+_ROOTED_MAX = 100_000
 
 
 def check(source: KV | Source) -> None:
@@ -80,14 +76,14 @@ def check(source: KV | Source) -> None:
         one()
 
 
-def checks(source: KV | Source) -> Iterator[tuple[str, Callable[[], None]]]:
+def checks(source: KV | Source, sort: Sort = sorted) -> Iterator[tuple[str, Callable[[], None]]]:
     """Yield (subject, check) for all checks. Each one raises AssertionError for a violation."""
     present = source if isinstance(source, Present) else None
     if present is None:
         present = Txn(cast("KV", source), counters_of(cast("Source", source))).present
-    state = _State(present)
-    yield "bodies, drops and shared objects", partial(check_holds, present)
-    yield "views, grafts and pins", partial(check_views, present)
+    state = _State(present, sort)
+    yield "bodies, drops and shared objects", partial(check_holds, present, sort)
+    yield "views, grafts and pins", partial(check_views, present, sort)
     yield "the tree", partial(_check_tree, state)
     yield "link counts", partial(_check_links, state)
     yield "usage", partial(_check_usage, state)
@@ -105,8 +101,8 @@ def checks(source: KV | Source) -> Iterator[tuple[str, Callable[[], None]]]:
 class _State:
     """The decoded records that the checks compare: the views' own ones, without whiteouts."""
 
-    def __init__(self, source: Present) -> None:
-        self.source = source
+    def __init__(self, source: Present, sort: Sort) -> None:
+        self.source, self.sort = source, sort
         row = source.get(Family.META, keys.COUNTERS)
         self.counters = Counters() if row is None else decode_counters(row)
         self.views: dict[int, View] = {
@@ -114,32 +110,9 @@ class _State:
         }
         self.plain = {n for n, view in self.views.items() if view.origin is None and not view.dead}
         """Living views without an origin, whose own records are everything that they show."""
-        self.inodes: dict[Node, Inode] = {
-            keys.U64X2.unpack(key): decode_inode(body_of(value))
-            for key, value in self.rows(Family.INODE)
-        }
-        for number, one in self.views.items():
-            root = number, one.root
-            if number and root in self.inodes:  # a copied root has the parent from its origin
-                self.inodes[root] = replace(self.inodes[root], parent=0, name=b"")
-        self.dentries: dict[tuple[int, int, bytes], Dentry] = {
-            (*keys.U64X2.unpack_from(key), key[16:]): decode_dentry(body_of(value))
-            for key, value in self.rows(Family.DENTRY)
-        }
-        self.names: dict[Node, list[int]] = defaultdict(list)
-        self.entries: dict[Node, list[Dentry]] = defaultdict(list)
-        for (view, directory, _), dentry in self.dentries.items():
-            if dentry.view is None:
-                self.names[view, dentry.inode].append(directory)
-            self.entries[view, directory].append(dentry)
-        self.chunks: dict[ChunkKey, StoredChunk] = {
-            keys.chunk_parts(key): decode_chunk(body_of(value))
-            for key, value in self.rows(Family.CHUNK)
-        }
-        self.drops: dict[int, Drop] = {
-            int.from_bytes(key, "big"): decode_drop(value) for key, value in self.rows(Family.DROP)
-        }
-        self.history = dict(self.rows(Family.HISTORY))
+        self._roots = {keys.inode(n, view.root) for n, view in self.views.items() if n}
+        self.inodes = Records(source, Family.INODE, self._decode_inode)
+        self.dentries = Records(source, Family.DENTRY, lambda _, row: decode_dentry(body_of(row)))
         end = keys.after_prefix(keys.JOB_PREFIX)
         self.jobs: list[Job] = [
             decode_job(value) for _, value in source.scan(Family.META, keys.JOB_PREFIX, end)
@@ -155,14 +128,33 @@ class _State:
             view, version, _ = keys.pin_parts(key)
             self.pins[view].add(version)
 
-    def rows(self, family: Family) -> list[tuple[bytes, bytes]]:
-        """Return all rows of a family, without whiteouts."""
-        rows = self.source.own_scan(family, b"\x00", _LAST)
-        return [row for row in rows if family not in VERSIONED or not is_whiteout(row[1])]
+    def _decode_inode(self, key: bytes, row: bytes) -> Inode:
+        inode = decode_inode(body_of(row))
+        if key in self._roots:  # a copied root has the parent from its origin
+            return replace(inode, parent=0, name=b"")
+        return inode
 
-    def plain_inodes(self) -> list[tuple[Node, Inode]]:
-        """Return the inodes of the plain views."""
-        return [(node, inode) for node, inode in self.inodes.items() if node[0] in self.plain]
+    def rows(self, family: Family) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all rows of a family, without whiteouts."""
+        return own_rows(self.source, family)
+
+    def below(self, family: Family, node: Node) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rest of the key, and the body, of an inode's records in a family."""
+        start, end = keys.inode(*node), keys.inode(node[0], node[1] + 1)
+        rows = self.source.own_scan(family, start, end)
+        return ((key[16:], body_of(row)) for key, row in rows if not is_whiteout(row))
+
+    def need(self, node: Node, what: str) -> Inode:
+        """Return an inode to which `what` refers."""
+        inode = self.inodes.get(keys.inode(*node))
+        assert inode is not None, f"{what} refers to inode {node}, which is gone"
+        return inode
+
+    def plain_inodes(self) -> Iterator[tuple[Node, Inode]]:
+        """Yield the inodes of the plain views, in order."""
+        for key, inode in self.inodes.items():
+            if (node := keys.U64X2.unpack(key))[0] in self.plain:
+                yield node, inode
 
 
 # ---------------------------------------------------------------- the tree
@@ -173,15 +165,20 @@ def _check_tree(state: _State) -> None:
 
     This covers the plain views. `check_views` checks the others by walking down from the root.
     """
-    for (view, directory, name), dentry in state.dentries.items():
-        if view not in state.plain or dentry.view is not None:
-            continue
-        parent = state.inodes.get((view, directory))
-        assert parent is not None, f"{name!r} in directory {directory}, which does not exist"
-        assert is_directory(parent), f"{name!r} in inode {directory}, which is no directory"
-        inode = state.inodes.get((view, dentry.inode))
-        assert inode is not None, f"{name!r} of {directory} shows {dentry.inode}: nothing is there"
-        assert dentry.file_type == inode.mode >> 12, f"{name!r} of {directory}: another type"
+    for prefix, entries in groupby(state.dentries.items(), lambda one: one[0][:16]):
+        (view, directory), parent = keys.U64X2.unpack(prefix), state.inodes.get(prefix)
+        for key, dentry in entries:
+            if view not in state.plain or dentry.view is not None:
+                continue
+            name, inode = key[16:], state.inodes.get(keys.inode(view, dentry.inode))
+            assert parent is not None, f"{name!r} in directory {directory}, which does not exist"
+            assert is_directory(parent), f"{name!r} in inode {directory}, which is no directory"
+            assert inode is not None, (
+                f"{name!r} of {directory} shows {dentry.inode}: nothing is there"
+            )
+            assert dentry.file_type == inode.mode >> 12, f"{name!r} of {directory}: another type"
+            assert inode.parent, f"inode {(view, dentry.inode)} has a name and no parent"
+    rooted: set[Node] = set()
     staged = {
         stage: sid
         for sid, s in state.sessions.items()
@@ -190,10 +187,9 @@ def _check_tree(state: _State) -> None:
     }
     for node, inode in state.plain_inodes():
         if inode.parent:
-            _check_walk(state, node)
+            _check_walk(state, node, inode.parent, rooted)
             assert not inode.stage, f"inode {node} is staged and has a parent"
             continue
-        assert not state.names[node], f"inode {node} has a name and no parent"
         if node[1] in (state.views[node[0]].root, state.views[node[0]].trash):
             continue
         if inode.stage:
@@ -203,51 +199,61 @@ def _check_tree(state: _State) -> None:
         else:
             assert node in state.orphans, f"inode {node} is reachable by nothing, and has no job"
     for node, session_id in staged.items():
-        assert node in state.inodes, f"session {session_id:x} has a stage {node} that is gone"
-        assert state.inodes[node].stage == session_id, f"stage {node} is not {session_id:x}'s"
+        stage = state.need(node, f"a stage of session {session_id:x}").stage
+        assert stage == session_id, f"stage {node} is not {session_id:x}'s"
     for node in state.orphans:
-        assert node in state.inodes, f"the job of {node} has nothing to do"
-        assert not state.inodes[node].parent, f"detached root {node} has a parent"
+        assert not state.need(node, "a job").parent, f"detached root {node} has a parent"
 
 
-def _check_walk(state: _State, node: Node) -> None:
-    view, ino = node
-    seen = set()
-    while ino := state.inodes[view, ino].parent:
-        assert ino not in seen, f"inode {node} lies below itself"
-        assert (view, ino) in state.inodes, f"inode {node} lies below {ino}, which is gone"
-        seen.add(ino)
-    assert len(seen) <= DEPTH_MAX + len(state.inodes), "a walk without end"
+def _check_walk(state: _State, node: Node, parent: int, rooted: set[Node]) -> None:
+    """Check that the parents of an inode end at a root. `rooted` caches some that do."""
+    seen: set[Node] = set()
+    while parent and (above := (node[0], parent)) not in rooted:
+        assert above not in seen, f"inode {node} lies below itself"
+        seen.add(above)
+        parent = state.need(above, f"the path of {node}").parent
+    if len(rooted) > _ROOTED_MAX:
+        rooted.clear()
+    rooted |= seen
 
 
 def _check_links(state: _State) -> None:
     """Check link counts, numbers of entries, parents and backlinks against the names."""
-    backlinks: dict[Node, dict[int, int]] = defaultdict(dict)
-    for key, value in state.rows(Family.BACKLINK):
-        node = keys.U64X2.unpack_from(key)
-        if node[0] in state.plain:
-            backlinks[node][int.from_bytes(key[16:], "big")] = decode_count(body_of(value))
+    for key, _ in state.rows(Family.BACKLINK):
+        if (node := keys.U64X2.unpack_from(key))[0] in state.plain:
+            inode = state.need(node, "a backlink")
+            assert inode.nlink > 1, f"backlinks of {node}, which has one name"
+            assert not is_directory(inode), f"backlinks of the directory {node}"
+    by_inode = (
+        key[:8] + keys.pack(dentry.inode) + key[8:16]
+        for key, dentry in state.dentries.items()
+        if dentry.view is None
+    )
+    directories = Cursor(state.sort(by_inode))
     for node, inode in state.plain_inodes():
-        names = state.names[node]
+        names = [int.from_bytes(one) for one in directories.take(keys.inode(*node))]
         assert inode.parent == min(names, default=0), f"parent of {node} is {inode.parent}: {names}"
         if inode.name:
-            named = state.dentries.get((node[0], inode.parent, inode.name))
+            named = state.dentries.get(keys.dentry(node[0], inode.parent, inode.name))
             assert named is not None, f"{node} thinks it is {inode.name!r} in {inode.parent}"
             assert named.inode == node[1], f"{inode.name!r} in {inode.parent} is not {node}"
         if is_directory(inode):
             assert len(names) <= 1, f"directory {node} has {len(names)} names"
-            entries = state.entries[node]
-            below = sum(entry.file_type << 12 == DIRECTORY for entry in entries)
+            types = Counter(
+                decode_dentry(row).file_type for _, row in state.below(Family.DENTRY, node)
+            )
+            entries, below = types.total(), types[DIRECTORY >> 12]
             if node in state.orphans:
-                assert inode.children >= len(entries), f"children of the detached {node}"
+                assert inode.children >= entries, f"children of the detached {node}"
             else:
-                assert inode.children == len(entries), f"{inode.children} children of {node}"
+                assert inode.children == entries, f"{inode.children} children of {node}"
                 assert inode.nlink == 2 + below, f"{inode.nlink} links of directory {node}"
         else:
             assert inode.nlink == len(names), f"{inode.nlink} links of {node}, names {names}"
-        wanted = dict(Counter(names)) if len(names) > 1 else {}
-        assert backlinks.pop(node, {}) == wanted, f"backlinks of {node}"
-    assert not backlinks, f"backlinks of inodes that are gone: {sorted(backlinks)[:3]}"
+        if len(names) > 1:
+            rows = state.below(Family.BACKLINK, node)
+            backlinks = {int.from_bytes(rest): decode_count(row) for rest, row in rows}
+            assert backlinks == dict(Counter(names)), f"backlinks of {node}"
 
 
 def _check_usage(state: _State) -> None:
@@ -255,8 +261,9 @@ def _check_usage(state: _State) -> None:
     for key, value in state.rows(Family.USAGE):
         node, usage = keys.U64X2.unpack(key), decode_usage(body_of(value))
         if node[0] in state.plain:
-            assert node in state.inodes, f"usage of {node}, which is gone"
-            assert is_directory(state.inodes[node]), f"usage of {node}, which is no directory"
+            assert is_directory(state.need(node, "usage")), (
+                f"usage of {node}, which is no directory"
+            )
         assert min(usage.entries, usage.size_bytes, usage.grafts) >= 0, f"usage of {node}: {usage}"
 
 
@@ -265,22 +272,26 @@ def _check_usage(state: _State) -> None:
 
 def _check_history(state: _State) -> None:
     """Check that each row of history has one owner, and that a pin or a waiting job needs it."""
-    owners = Counter(drop.history for drop in state.drops.values() if drop.history)
     waiting = {job.view for job in state.jobs if job.kind == JOB_UNPIN}
     for row, _ in state.rows(Family.RECLAIM):
         newest, born, family, record, death = keys.reclaim_parts(row)
         key = keys.history(family, record, death)
-        value = state.history.get(key)
+        value = state.source.own(Family.HISTORY, key)
         assert value is not None, f"a RECLAIM row without history: {row.hex()}"
         assert born_of(value) == born <= newest < death, f"a RECLAIM row at odds: {row.hex()}"
-        owners[key] += 1
         view = int.from_bytes(row[:8], "big")
         needed = any(born <= pin < death for pin in state.pins[view])
         assert needed or view in waiting, f"history that no pin shows: {family.name} {record.hex()}"
-    for key, value in state.history.items():
+    dropped = (decode_drop(value).history for _, value in state.rows(Family.DROP))
+    reclaimed = (
+        keys.history(*keys.reclaim_parts(row)[2:]) for row, _ in state.rows(Family.RECLAIM)
+    )
+    owned = Cursor(state.sort(chain(filter(None, dropped), reclaimed)))
+    for key, value in state.rows(Family.HISTORY):
         family, record, death = keys.history_parts(key)
-        assert owners[key] == 1 or (family == Family.CHUNK and owners[key]), (
-            f"history with {owners[key]} owners: {family.name} {record.hex()}"
+        owners = len(owned.take(key))
+        assert owners == 1 or (family == Family.CHUNK and owners), (
+            f"history with {owners} owners: {family.name} {record.hex()}"
         )
         assert born_of(value) < death <= state.counters.version, f"history at odds: {key.hex()}"
     for row, _ in state.rows(Family.TOUCHED):
@@ -299,13 +310,14 @@ def _check_flag_index(state: _State) -> None:
     assert is_scanning == any(job.kind == JOB_FLAGS for job in state.jobs), "a scan without a job"
     if is_scanning or state.counters.format < FLAGS_BELOW_FORMAT:
         return
-    records = list(state.inodes.items())
-    for key, value in state.history.items():
-        family, record, _ = keys.history_parts(key)
-        if family == Family.INODE and not is_whiteout(value):
-            records.append((keys.U64X2.unpack(record), decode_inode(body_of(value))))
-    for (view, ino), inode in records:
+    older = (
+        (keys.history_parts(key)[1], decode_inode(body_of(value)))
+        for key, value in state.rows(Family.HISTORY)
+        if key[keys.VIEW_BYTES] == Family.INODE and not is_whiteout(value)
+    )
+    for key, inode in chain(state.inodes.items(), older):
         if inode.flags:
+            view, ino = keys.U64X2.unpack(key)
             row = keys.flagged(*flag_index.row_of(view, ino, inode))
             assert state.source.get(Family.META, row) is not None, f"{view}:{ino} is not indexed"
 
@@ -367,30 +379,27 @@ def _check_sessions(state: _State) -> None:
 
 def _check_counters(state: _State) -> None:
     """Check the counters against the rows, and that all numbers in use were assigned."""
-    counters = state.counters
-    sized = [inode for inode in state.inodes.values() if is_regular(inode) or is_symlink(inode)]
-    total = sum(inode.size for inode in sized)
-    assert counters.files == len(state.inodes), f"{counters.files} inodes of {len(state.inodes)}"
-    assert counters.size_bytes == total, f"{counters.size_bytes} bytes of {total}"
-    assert counters.jobs == len(state.jobs), f"{counters.jobs} jobs of {len(state.jobs)}"
-    assert counters.drops == len(state.drops), f"{counters.drops} drops of {len(state.drops)}"
-    assert counters.history == len(state.history), f"{counters.history} rows of history"
-    assert counters.sessions == len(state.sessions), f"{counters.sessions} sessions"
-    newest = max((ino for _, ino in state.inodes), default=1)
-    assert newest < counters.next_inode, f"inode {newest} was never numbered"
-    names: Counter[Node] = Counter()
+    counters, files, total = state.counters, 0, 0
     for key, _ in state.rows(Family.XATTR):
-        names[keys.U64X2.unpack_from(key)] += len(key) - 16 + 1
-    for node, size in names.items():
-        if node[0] in state.plain:
-            assert node in state.inodes, f"attributes of {node}, which is gone"
-            assert size == state.inodes[node].xattr_bytes, f"attributes of {node}: {size} bytes"
-    for node, inode in state.inodes.items():
-        if node[0] in state.plain:
-            size = inode.xattr_bytes
-            assert size == names[node], f"attributes of {node}: {size} bytes"
+        if (node := keys.U64X2.unpack_from(key))[0] in state.plain:
+            assert state.need(node, "an attribute").xattr_bytes, f"attributes of {node}: 0 bytes"
+    for key, inode in state.inodes.items():
+        node = keys.U64X2.unpack(key)
+        files += 1
+        total += inode.size if is_regular(inode) or is_symlink(inode) else 0
+        assert node[1] < counters.next_inode, f"inode {node[1]} was never numbered"
         assert inode.mode & S_IFMT, f"inode {node} has no type"
         assert inode.size >= 0, f"inode {node} has {inode.size} bytes"
+        if inode.xattr_bytes and node[0] in state.plain:
+            size = sum(len(name) + 1 for name, _ in state.below(Family.XATTR, node))
+            assert size == inode.xattr_bytes, f"attributes of {node}: {size} bytes"
+    drops, history = (sum(1 for _ in state.rows(one)) for one in (Family.DROP, Family.HISTORY))
+    assert counters.files == files, f"{counters.files} inodes of {files}"
+    assert counters.size_bytes == total, f"{counters.size_bytes} bytes of {total}"
+    assert counters.jobs == len(state.jobs), f"{counters.jobs} jobs of {len(state.jobs)}"
+    assert counters.drops == drops, f"{counters.drops} drops of {drops}"
+    assert counters.history == history, f"{counters.history} rows of history"
+    assert counters.sessions == len(state.sessions), f"{counters.sessions} sessions"
 
 
 def _check_events(state: _State) -> None:

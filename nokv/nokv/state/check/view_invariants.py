@@ -6,7 +6,10 @@ The checks walk from the root of the live tree through all grafts, like a reader
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import groupby
 
+from nokv.state.check.streaming import Cursor, Sort
 from nokv.state.context import (
     JOB_ORPHAN,
     JOB_UNPIN,
@@ -52,9 +55,9 @@ _OF_INODES = (Family.INODE, Family.DENTRY, Family.XATTR, Family.USAGE, Family.BA
 """Families whose keys begin with (view, inode), and whose own records a reaper has to find."""
 
 
-def check_views(present: Present) -> None:
+def check_views(present: Present, sort: Sort = sorted) -> None:
     """Raise AssertionError, which names the record, for the first violation."""
-    shard = _Shard(present)
+    shard = _Shard(present, sort)
     reached = _check_shown(shard)
     _check_grafts(shard, reached)
     _check_pins(shard)
@@ -71,8 +74,8 @@ def check_views(present: Present) -> None:
 class _Shard:
     """The records that the checks compare."""
 
-    def __init__(self, present: Present) -> None:
-        self.present = present
+    def __init__(self, present: Present, sort: Sort) -> None:
+        self.present, self.sort = present, sort
         self.counters = counters_of(present)
         self.views: dict[int, View] = {
             int.from_bytes(key, "big"): decode_view(value)
@@ -90,15 +93,15 @@ class _Shard:
         value = self.present.get(Family.INODE, keys.inode(view, ino))
         return None if value is None else decode_inode(body_of(value))
 
-    def entries(self, view: int, ino: int) -> list[tuple[bytes, Dentry]]:
+    def entries(self, view: int, ino: int) -> Iterator[tuple[bytes, Dentry]]:
         """Return the entries of a directory."""
         prefix = keys.inode(view, ino)
         rows = self.present.scan(Family.DENTRY, prefix, keys.after_prefix(prefix))
-        return [(key[16:], decode_dentry(body_of(value))) for key, value in rows]
+        return ((key[16:], decode_dentry(body_of(value))) for key, value in rows)
 
-    def own(self, family: Family, view: int) -> list[tuple[bytes, bytes]]:
+    def own(self, family: Family, view: int) -> Iterator[tuple[bytes, bytes]]:
         """Return all rows that a view owns, including whiteouts."""
-        return list(self.present.own_scan(family, keys.pack(view), keys.pack(view + 1)))
+        return self.present.own_scan(family, keys.pack(view), keys.pack(view + 1))
 
 
 # ---------------------------------------------------------------- what views show
@@ -108,46 +111,60 @@ def _check_shown(shard: _Shard) -> set[int]:
     """Check that everything reachable is a tree with the right counts, and return its views."""
     if shard.inode(ROOT_VIEW, ROOT_INODE) is None:
         return {ROOT_VIEW}
-    above: dict[Node, Node | None] = {(ROOT_VIEW, ROOT_INODE): None}
-    above.update(dict.fromkeys(shard.stages))
-    trashes = {(number, view.trash): None for number, view in shard.views.items() if view.trash}
+    trashes = {(number, view.trash) for number, view in shard.views.items() if view.trash}
     assert shard.counters.trashes == len(trashes), f"{shard.counters.trashes} trashes: {trashes}"
     live = {number for number in shard.views if not ended_at(shard.present, number)}
-    above = {node: None for node in above if node[0] in live}
-    above.update({node: None for node in trashes if is_kept(shard.present, node[0])})
-    todo = list(above)
-    totals: dict[Node, list[int]] = {}
-    names: dict[Node, list[int]] = defaultdict(list)
+    tops = {node for node in ((ROOT_VIEW, ROOT_INODE), *shard.stages) if node[0] in live}
+    tops |= {node for node in trashes if is_kept(shard.present, node[0])}
     views = {ROOT_VIEW}
-    while todo:
-        node = todo.pop()
-        totals[node] = [0, 0, 0]
-        for child, dentry, inode in _check_directory(shard, node):
-            totals[node][0] += 1
-            totals[node][1] += inode.size
-            totals[node][2] += int(dentry.view is not None)
-            if not is_directory(inode):
-                names[child].append(node[1])
-                continue
-            assert child not in above, f"directory {child} is entered twice"
-            above[child] = node
-            todo.append(child)
-            if dentry.view is not None:
-                views.add(dentry.view)
-    _check_totals(shard, above, totals)
-    for child, directories in names.items():
-        _check_names(shard, child, directories)
+    names = shard.sort(row for top in sorted(tops) for row in _walk(shard, top, views))
+    for prefix, rows in groupby(names, lambda row: row[:16]):
+        node, directories = keys.U64X2.unpack(prefix), [int.from_bytes(row[16:]) for row in rows]
+        if directories[0]:
+            _check_names(shard, node, directories)
+        else:
+            assert len(directories) == 1, f"directory {node} is entered twice"
     return views
 
 
-def _check_directory(shard: _Shard, node: Node) -> list[tuple[Node, Dentry, Inode]]:
+def _walk(shard: _Shard, top: Node, views: set[int]) -> Iterator[bytes]:
+    """Check that usage is the sum of everything below, through all grafts. Add these to `views`.
+
+    Yield the key of each directory, and for each name of a file in a clone, its key and directory.
+    """
+    path = {top: (_check_directory(shard, top), [0, 0, 0])}
+    while path:
+        node, (entries, totals) = next(reversed(path.items()))
+        is_clone = node[0] and shard.views[node[0]].origin is not None
+        for child, dentry, inode in entries:
+            totals[0] += 1
+            totals[1] += inode.size
+            totals[2] += dentry.view is not None
+            if is_directory(inode):
+                assert child not in path, f"directory {child} is entered twice"
+                path[child] = _check_directory(shard, child), [0, 0, 0]
+                views.add(dentry.view or ROOT_VIEW)
+                break
+            if is_clone:
+                yield keys.backlink(*child, node[1])
+        else:
+            path.popitem()
+            usage = load_usage(shard.present, *node)
+            counted = [usage.entries, usage.size_bytes, usage.grafts]
+            assert counted == totals, f"usage of {node}: {usage}, not {totals}"
+            if path:
+                upper = next(reversed(path.values()))[1]
+                upper[:] = map(sum, zip(upper, totals, strict=True))
+            yield keys.inode(*node)
+
+
+def _check_directory(shard: _Shard, node: Node) -> Iterator[tuple[Node, Dentry, Inode]]:
     view, ino = node
     directory = shard.inode(view, ino)
     assert directory is not None, f"directory {node} is gone"
     if not is_directory(directory):
-        return []  # a staged file
-    found = []
-    subdirectories = 0
+        return  # a staged file
+    children = subdirectories = 0
     for name, dentry in shard.entries(view, ino):
         child = enter(view, dentry)
         inode = shard.inode(*child)
@@ -163,25 +180,10 @@ def _check_directory(shard: _Shard, node: Node) -> list[tuple[Node, Dentry, Inod
         elif is_directory(inode):
             assert inode.parent == ino, f"parent of {child} is {inode.parent}, not {ino}"
             assert inode.name in (b"", name), f"{child} thinks it is {inode.name!r}"
-        found.append((child, dentry, inode))
-    assert directory.children == len(found), f"{directory.children} children of {node}"
+        children += 1
+        yield child, dentry, inode
+    assert directory.children == children, f"{directory.children} children of {node}"
     assert directory.nlink == 2 + subdirectories, f"{directory.nlink} links of directory {node}"
-    return found
-
-
-def _check_totals(
-    shard: _Shard, above: dict[Node, Node | None], totals: dict[Node, list[int]]
-) -> None:
-    """Check that usage is the sum of everything below, through all grafts."""
-    for node in reversed(above):  # parents come before their entries
-        usage = load_usage(shard.present, *node)
-        assert (usage.entries, usage.size_bytes, usage.grafts) == tuple(totals[node]), (
-            f"usage of {node}: {usage}, not {totals[node]}"
-        )
-        upper = above[node]
-        if upper is not None:
-            for i in range(3):
-                totals[upper][i] += totals[node][i]
 
 
 def _check_names(shard: _Shard, node: Node, directories: list[int]) -> None:
@@ -192,8 +194,6 @@ def _check_names(shard: _Shard, node: Node, directories: list[int]) -> None:
     view, ino = node
     stored = shard.inode(view, ino)
     assert stored is not None
-    if not view or shard.views[view].origin is None:
-        return
     inode = local(shard.present, view, ino, stored)
     assert inode.nlink == len(directories), f"{inode.nlink} links of {node}, names {directories}"
     assert inode.parent == min(directories), f"parent of {node} is {inode.parent}"
@@ -229,8 +229,7 @@ def _check_grafts(shard: _Shard, reached: set[int]) -> None:
 def _check_whiteouts(shard: _Shard) -> None:
     """Check that each whiteout hides something, and that views record their first own record."""
     for number, view in shard.views.items():
-        rows = [row for family in VERSIONED for row in shard.own(family, number)]
-        if number and rows:
+        if number and any(any(shard.own(family, number)) for family in VERSIONED):
             assert view.changed, f"view {number} has own records and does not know"
         if view.dead or view.whiteouts:
             continue
@@ -246,29 +245,44 @@ def _check_whiteouts(shard: _Shard) -> None:
 
 def _check_own_found(shard: _Shard, number: int, view: View) -> None:
     """Check that names and `changed` rows lead to all own records of a clone, for the reaper."""
-    notes: dict[int, list[int]] = defaultdict(list)
-    prefix = keys.CHANGED_PREFIX + keys.pack(number)
-    for key, _ in shard.present.own_scan(Family.META, prefix, keys.after_prefix(prefix)):
-        directory, ino = keys.U64X2.unpack_from(key, len(prefix))
-        notes[directory].append(ino)
-    for key, value in shard.own(Family.DENTRY, number):
-        if not is_whiteout(value) and (dentry := decode_dentry(body_of(value))).view is None:
-            notes[int.from_bytes(key[8:16], "big")].append(dentry.inode)
     roots = {job.a for job in shard.jobs if job.kind == JOB_ORPHAN and job.view == number}
     staged = {ino for stage_view, ino in shard.stages if stage_view == number}
-    found = {view.root, *roots, *staged, *([view.trash] if view.trash else [])}
-    todo = list(found)
-    while todo:
-        for ino in notes[todo.pop()]:
-            if ino not in found:
-                found.add(ino)
-                todo.append(ino)
-    for family in _OF_INODES:
-        for key, value in shard.own(family, number):
-            ino = int.from_bytes(key[8:16], "big")
-            hidden = family is Family.INODE and is_whiteout(value)
-            what = f"{family.name} record of {number}:{ino}"
-            assert hidden or ino in found, f"nothing leads to the {what}"
+    tops = {view.root, *roots, *staged, *([view.trash] if view.trash else [])}
+    owned = (
+        key[8:16] + bytes([family])
+        for family in _OF_INODES
+        for key, value in shard.own(family, number)
+        if not (family is Family.INODE and is_whiteout(value))
+    )
+    found = Cursor(shard.sort(map(keys.pack, _found_by_reaper(shard, number, tops))))
+    for row in shard.sort(owned):
+        family, ino = Family(row[8]), int.from_bytes(row[:8])
+        assert found.take(row[:8]), f"nothing leads to the {family.name} record of {number}:{ino}"
+
+
+def _found_by_reaper(shard: _Shard, view: int, tops: set[int]) -> Iterator[int]:
+    """Yield the inodes to which own names and `changed` rows lead. Only directories take memory."""
+
+    def noted(directory: int) -> Iterator[int]:
+        start, end = keys.inode(view, directory), keys.inode(view, directory + 1)
+        prefix = keys.CHANGED_PREFIX
+        for key, _ in shard.present.own_scan(Family.META, prefix + start, prefix + end):
+            yield keys.U64X2.unpack_from(key, len(prefix) + keys.VIEW_BYTES)[1]
+        for _, value in shard.present.own_scan(Family.DENTRY, start, end):
+            if not is_whiteout(value) and (dentry := decode_dentry(body_of(value))).view is None:
+                yield dentry.inode
+
+    entered: set[int] = set()
+    path = [(0, iter(tops))]
+    while path:
+        directory, inodes = path[-1]
+        if (ino := next(inodes, None)) is None:
+            path.pop()
+            continue
+        entered.add(directory)
+        if ino not in entered:
+            yield ino
+            path.append((ino, noted(ino)))
 
 
 # ---------------------------------------------------------------- pins and ends
@@ -360,7 +374,7 @@ def _check_dead(shard: _Shard) -> None:
         if number in queued or number in pinned or view.drops or view.trash:
             continue
         families = (Family.HISTORY, *VERSIONED)
-        kept = [family.name for family in families if shard.own(family, number)]
+        kept = [family.name for family in families if any(shard.own(family, number))]
         assert not kept, f"dead view {number}: {kept} of which nothing says when they go"
         raise AssertionError(f"dead view {number} waits for nothing")
 
