@@ -115,7 +115,9 @@ async def _check_streams(
             message = (
                 f"the continuous backup of cluster {one.cluster} has changes that this one lacks"
             )
-            hint = f"restore {one.source} if you need them; otherwise --abandon discards them"
+            hint = (
+                f"restore {one.source} if you need them and it is intact; otherwise add --abandon"
+            )
             raise NotPermitted(message, hint=hint)
 
 

@@ -29,8 +29,8 @@ from nokv.types.values import Caller
 
 SEGMENTS_AT_ONCE: Final = 16
 """Segments that are fetched together."""
-LISTINGS_MAX: Final = 20
-"""How often the stream of a running cluster is listed until it is the same twice."""
+LISTING_S: Final = 10.0
+"""How long the stream of a running cluster is listed until it is the same twice."""
 
 
 class Reached(msgspec.Struct, frozen=True):
@@ -115,7 +115,8 @@ class Replay:
     async def _list_at_once(self) -> dict[int, Listing]:
         """List all shards at one moment, because a file may move to one that is listed already."""
         listed = await listings(self._store, self._stream)
-        for _ in range(LISTINGS_MAX if len(listed) > 1 else 0):
+        end_s = time.monotonic() + LISTING_S
+        while len(listed) > 1 and time.monotonic() < end_s:
             before, listed = listed, await listings(self._store, self._stream)
             if before == listed:
                 break

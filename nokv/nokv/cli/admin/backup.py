@@ -383,14 +383,18 @@ def _verify(options: argparse.Namespace) -> int:
 
 async def _replayed(options: argparse.Namespace) -> int:
     from nokv.admin.verify_stream import verify
-    from nokv.backup.streams.catalog import choose
+    from nokv.backup.streams.catalog import choose, restorable
 
     store = await _store_of(options)
     try:
         stream = await choose(store, options.source)
+        for other in [] if "/" in options.source else (await restorable(store))[1]:
+            text = f"this checks the original, cluster {stream.cluster}"
+            output.warn(text, f"for the backup {OF_A_COPY}, name {other.source}")
         with tempfile.TemporaryDirectory() as scratch:
             found = await verify(store, stream, Path(scratch))
     except BackupDamaged as error:
+        error.hint = f"if its cluster runs: nokv backup continuous on --new; otherwise {error.hint}"
         complain(error)
         return EXIT_FAILED
     finally:
