@@ -93,9 +93,7 @@ class BodyReader(Generic[B]):
             del self._runs[next(iter(self._runs))]
         if offset // SUM_BYTES in self._given or len(self._given) > GIVEN:
             self._given.clear()  # the kernel has dropped pages
-        # The requests around one page fault are adjacent too, but they arrive together.
-        before = self._blocks.get((offset - 1) // SUM_BYTES)
-        if run >= READ_AHEAD_BYTES or (run and not (before and before.readers)):
+        if run and not self._may_be_fault(offset, run):
             self._go_ahead(offset, end + 2 * self._runs[end])
         self._begin_all(offset, self.body.size if self.body.size <= WHOLE_BYTES else end)
         part = await self._part(offset, end)
@@ -110,6 +108,16 @@ class BodyReader(Generic[B]):
         while offset + len(out) < end:
             out += await self._part(offset + len(out), end)
         return out
+
+    def _may_be_fault(self, offset: int, run: int) -> bool:
+        """Return whether a run may consist of the requests around one page fault.
+
+        Those arrive together, and the first one usually covers half of the kernel's window.
+        """
+        if run >= min(READ_AHEAD_BYTES, offset):
+            return False
+        first = self._blocks.get((offset - run) // SUM_BYTES)
+        return run == READ_AHEAD_BYTES // 2 or (first is not None and first.readers > 0)
 
     async def _part(self, offset: int, end: int) -> memoryview:
         """Return bytes from `offset` on, up to `end` or the end of a block."""

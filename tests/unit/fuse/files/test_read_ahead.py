@@ -194,6 +194,18 @@ def test_the_requests_of_one_page_fault_run_together_and_begin_no_run() -> None:
     run(test)
 
 
+def test_a_page_fault_across_two_objects_begins_no_run() -> None:
+    async def test(cluster: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, bytes(8 * MIB))
+        lengths = record(cluster)
+        for offset in (BLOCK_BYTES - SUM_BYTES, BLOCK_BYTES - SUM_BYTES + MIB):
+            await fs.read(handle, offset, MIB)
+        assert (sum(lengths), fs.memory.ahead_bytes) == (2 * MIB, 0)
+        await close(fs, handle)
+
+    run(test)
+
+
 def test_a_shared_library_is_fetched_after_its_header() -> None:
     async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
         handle = await opened(client, fs, b"\x7fELF".ljust(MIB))
