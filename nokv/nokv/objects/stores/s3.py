@@ -140,7 +140,8 @@ class S3Store(S3Client):
         async with self._asking:
             if self.ask_volume is not None and self._asked_s < since_s:
                 with suppress(OSError):
-                    volume = await asyncio.wait_for(self.ask_volume(), ASK_S)
+                    async with asyncio.timeout(ASK_S):  # `wait_for` of 3.11 can lose a cancellation
+                        volume = await self.ask_volume()
                     async with self._opening:
                         self.use_kms_key(volume.kms_key or "")
                 self._asked_s = time.monotonic()
