@@ -82,6 +82,6 @@ def test_no_record_shows_its_token() -> None:
         TokenFile("/token", secret, secret),
         hello_with(secret.encode(), "", ""),
         ClusterFile(cluster="c", volume=sample(Volume), worker_token=secret, members=()),
-        Wanted._make(("c", secret, (), None, "")),
+        Wanted._make(("c", secret, (), None, "", False)),
     )
     assert "s3cr3t" not in repr(records)

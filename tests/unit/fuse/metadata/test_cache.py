@@ -88,6 +88,6 @@ def test_only_the_cache_writes_its_fields_of_a_node() -> None:
         if name.startswith("nokv_fuse.") and name != "nokv_fuse.handover.sessions"  # has no nodes
         for one in ast.walk(source.tree(path))
         if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store) and one.attr in fields
-        if not ast.unparse(one.value).endswith(("self", "contents"))
+        if not ast.unparse(one.value).endswith(("self", "contents", "upload"))
     }
     assert writers == {"nokv_fuse.metadata.cache"}
