@@ -91,6 +91,8 @@ class BodyReader(Generic[B]):
         self._runs[end] = run + end - offset
         if len(self._runs) > RUNS:
             del self._runs[next(iter(self._runs))]
+        if run >= 2 * BLOCK_BYTES:
+            self._join_next(end)
         if offset // SUM_BYTES in self._given or len(self._given) > GIVEN:
             self._given.clear()  # the kernel has dropped pages
         if run and not self._may_be_fault(offset, run):
@@ -108,6 +110,16 @@ class BodyReader(Generic[B]):
         while offset + len(out) < end:
             out += await self._part(offset + len(out), end)
         return out
+
+    def _join_next(self, end: int) -> None:
+        """Continue a run behind an earlier one that it has reached, which the kernel will skip.
+
+        A model's tensors are read like this: `layer.2` lies between `layer.19` and `layer.20`.
+        """
+        for later, length in sorted(self._runs.items()):
+            if later - length == end:
+                self._runs[later] += self._runs[end]
+                end = later
 
     def _may_be_fault(self, offset: int, run: int) -> bool:
         """Return whether a run may consist of the requests around one page fault.

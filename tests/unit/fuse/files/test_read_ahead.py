@@ -73,6 +73,20 @@ def test_a_sequential_reader_gets_whole_blocks_ahead() -> None:
     run(test)
 
 
+def test_a_run_goes_on_behind_bytes_that_the_kernel_has() -> None:
+    async def test(_: Cluster, client: AsyncClient, fs: LiveFilesystem) -> None:
+        handle = await opened(client, fs, bytes(48 * MIB))
+        for number in [12, *range(12)]:
+            await fs.read(handle, number * MIB, MIB)
+        before = fs.memory.ahead_bytes
+        for number in (13, 14):
+            await fs.read(handle, number * MIB, MIB)
+        assert fs.memory.ahead_bytes > before
+        await close(fs, handle)
+
+    run(test)
+
+
 def test_random_reads_fetch_one_sub_block() -> None:
     data, rng = random.Random(2).randbytes(32 * MIB), random.Random(3)
 
