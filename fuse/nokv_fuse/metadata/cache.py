@@ -297,7 +297,9 @@ class Cache:
             remember(self._scans, who, Scan())
         return self._scans[who]
 
-    def advance(self, scan: Scan, directory: Node, name: bytes, now_ns: int) -> int:
+    def advance(
+        self, scan: Scan, directory: Node, name: bytes, now_ns: int, in_order: int = IN_ORDER
+    ) -> int:
         """Note a lookup. Return how many entries to read from its name on, for `keep_page`."""
         place = directory, directory.changes
         if place != scan.place or name <= scan.name:
@@ -305,7 +307,7 @@ class Cache:
         scan.place, scan.name = place, name
         scan.run += 1
         is_known = name in scan.page and now_ns - scan.read_ns < PAGE_NS
-        if is_known or (not scan.page and scan.run < IN_ORDER):
+        if is_known or (not scan.page and scan.run < in_order):
             return 0
         wanted, scan.run, scan.page = 2 * scan.run, 0, {}
         return wanted

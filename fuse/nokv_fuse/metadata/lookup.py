@@ -27,7 +27,7 @@ from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import AttrReply, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Caller, FileType
 from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
-from nokv_fuse.metadata.cache import THREADS_MAX, Cache, Found, remember
+from nokv_fuse.metadata.cache import IN_ORDER, THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
 from nokv_fuse.metadata.nodes import Name, Node, Nodes
 from nokv_fuse.values import SENT_NS, Who
@@ -178,12 +178,18 @@ class Lookups:
         return found if found is not None and node.is_current(found.attr) else None
 
     async def scan(
-        self, who: Who, caller: Caller, directory: Node, at: At, name: bytes
+        self,
+        who: Who,
+        caller: Caller,
+        directory: Node,
+        at: At,
+        name: bytes,
+        in_order: int = IN_ORDER,
     ) -> AttrReply | None:
         """Return the attributes of a name from a page of its directory, which was found at `at`."""
         cache, requests, now_ns = self._cache, self._requests, time.monotonic_ns()
         scan = cache.scan(who)
-        if wanted := cache.advance(scan, directory, name, now_ns):
+        if wanted := cache.advance(scan, directory, name, now_ns, in_order):
             asked, commands = cache.ask(directory, now_ns), requests.commands
             request = ReadDir(at, _before(name), min(wanted, PAGE_PLUS), plus=True)
             with suppress(OSError):  # the lookup finds out what that means for the caller

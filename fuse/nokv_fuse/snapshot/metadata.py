@@ -40,6 +40,10 @@ T = TypeVar("T")
 LOADS_MAX: Final = 4
 """Directories that are read in the background at the same time."""
 
+IN_ORDER: Final = 10
+"""Names in order after which a page is read. A page lacks the maps, so it would cost a shuffled
+reader a second request. Ten random names are in order once in 3,600,000 times."""
+
 _START: Final = ((0, b""),)
 
 
@@ -103,7 +107,7 @@ class SnapshotMetadata:
         """
         at, reply = directory.at, None
         if not self._directories.has_room(directory.children):
-            reply = await self._lookups.scan(who, ROOT, directory, at, name)
+            reply = await self._lookups.scan(who, ROOT, directory, at, name, IN_ORDER)
         if reply is None:
             map_bytes = MAP_BYTES if self._has_maps else 0
             try:
@@ -115,6 +119,8 @@ class SnapshotMetadata:
         self._directories.keep_name(at, name, found)
         if reply.chunks is not None:
             self._directories.keep_map(at, reply.attr, reply.chunks)
+            if self._directories.entry(at, name) is None:  # the map has displaced its directory
+                self._directories.keep_name(at, name, found)
         self._missed(directory)
         return found
 

@@ -137,6 +137,25 @@ def test_lookups_in_order_read_pages_if_the_directory_does_not_fit() -> None:
     run(test)
 
 
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("directories", [1, 3])
+def test_a_shuffled_read_needs_one_request_if_the_files_do_not_fit(directories: int) -> None:
+    async def test(cluster: Cluster, client: AsyncClient) -> None:
+        paths = [(b"%d" % (n % directories), b"%d" % n) for n in range(180)]
+        for directory, name in paths:
+            await client.mkdir(b"/a/" + directory, exist_ok=True)
+            await client.write_bytes(b"/a/%b/%b" % (directory, name), name)
+        fs = await mounted(client, 50_000)
+        parents = {directory: await find(fs, directory) for directory, _ in paths}
+        await spent(cluster, fs)
+        for directory, name in random.Random(1).choices(paths, k=400):
+            node = (await fs.lookup(ROOT, parents[directory], name)).node
+            assert await fs.read(node, 0, 4096) == name
+            assert (await spent(cluster, fs)).total() <= 1
+
+    run(test)
+
+
 def test_holes_that_a_listing_has_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(_: Cluster, client: AsyncClient) -> None:
         for name in "fg":
