@@ -52,16 +52,19 @@ from nokv.client.cluster.core import Core
 from nokv.client.scratch import sort_names
 from nokv.errors import (
     ImportedObjectChanged,
+    NoSpace,
     NotFound,
     NotPermitted,
     ObjectCorrupt,
     ObjectMissing,
     ObjectUnreadable,
 )
+from nokv.kv.errors import StoreFailed
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader, open_reader
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, shard_prefix, verify, volume_prefix
 from nokv.paging import Pages
+from nokv.progress import report_step
 from nokv.server.worker.garbage_collector import blocks_of
 from nokv.state.bodies.packs import load_pack
 from nokv.state.check import invariants
@@ -97,6 +100,8 @@ USES_MAX: Final = 100
 READS_AT_ONCE: Final = 8
 _LISTED: Final = struct.Struct(">Q?")
 """Size in the bucket, and whether a record names the object."""
+_NOTES: Final = Family.DROP
+"""The table of the scratch store that has further facts about objects."""
 _LAST = b"\xff" * 33
 _TURN: Final = 1024
 """Objects processed before the event loop gets a turn, which keeps the session alive."""
@@ -175,27 +180,35 @@ async def check_volume(
     cluster: str,
     deep: bool,
     repair: bool,
-    on_step: Callable[[str], object] = lambda _: None,
 ) -> Report:
     """Check the cluster of `core`, using an empty folder for temporary data.
 
     Needs the admin secret.
 
     With `deep`, also read and verify all objects, and check objects of unknown sessions. With
-    `repair`, delete leaked objects, unless the nodes have different records. `on_step` receives a
-    few words on the progress.
+    `repair`, delete leaked objects, unless the nodes have different records.
 
     Raises:
         NotPermitted: `repair` of a restored volume that is not adopted.
         ForeignVolume: `repair`, although this `cluster` was declared gone.
-        NoSpace, StoreFailed: the disk of `folder` is full.
+        NoSpace: the disk of `folder` is full.
         NokvError: an error of `pull_image` or the store.
     """
+    try:
+        return await _check_shards(core, store, folder, cluster, deep=deep, repair=repair)
+    except StoreFailed as error:
+        message = f"cannot keep a copy of the metadata in {folder.parent}: {error}"
+        raise NoSpace(message, hint="name a directory with more room: --scratch") from error
+
+
+async def _check_shards(
+    core: Core, store: ObjectStore, folder: Path, cluster: str, *, deep: bool, repair: bool
+) -> Report:
     report, importing = Report(), list[Core]()
     async for shard in core.shards.every():
         place = folder / str(shard.shard)
         place.mkdir()
-        on_step(f"fetching the records and the listing of shard {shard.shard}")
+        report_step(f"fetching the records and the listing of shard {shard.shard}")
         differing, skipped = await compare(shard)
         for node, reason in sorted(differing.items()):
             report.add("replica", f"node {node}", reason, shard.shard)
@@ -212,7 +225,6 @@ async def check_volume(
                 listed,
                 report,
                 partial(sort_names, folder=place),
-                on_step,
             )
             async with _image(shard, place / "state", differing) as state:
                 await check.run(state, deep=deep, repair=repair and not differing)
@@ -223,7 +235,7 @@ async def check_volume(
             await _look_for_entries(core, shard, trees, report)
             if check.missing:
                 async with _image(shard, place / "later", differing) as state:
-                    await asyncio.to_thread(check.confirm, state)
+                    await check.confirm(state)
             for number, finding in enumerate(report.findings):
                 if found := users.get(finding.what):
                     paths = [await core.shards.path_of(shard.shard, path) for path in found]
@@ -348,6 +360,7 @@ async def _list(store: ObjectStore, volume: str, shard: int, listed: LmdbKV) -> 
         listed.write(Family.META, rows)
         settle(listed)
         count += len(rows)
+        report_step(f"listing objects: {count:,}")
         if page.more and page.after >= end:
             break
     return count
@@ -368,12 +381,10 @@ class _Check:
     _listed: LmdbKV
     _report: Report
     _sort: Sort
-    _on_step: Callable[[str], object]
 
     def __post_init__(self) -> None:
-        self.missing: dict[bytes, str] = {}
-        """Names of missing objects with a description of each."""
-        self._corrupt: set[str] = set()
+        self.missing: list[bytes] = []
+        """The first FINDINGS_MAX missing objects. The scratch store has all."""
 
     async def run(self, state: LmdbReader, *, deep: bool, repair: bool) -> None:
         """Do all checks except `confirm`."""
@@ -399,20 +410,34 @@ class _Check:
         judge = _Judge(present, epochs, deep=judged)
         await self._judge(judge, repair=repair)
 
-    def confirm(self, state: LmdbReader) -> None:
+    async def confirm(self, state: LmdbReader) -> None:
         """Report missing objects that a newer state still needs."""
-        for obj, needed in _named(_present(state), self._sort):
-            if needed and (said := self.missing.pop(_key(obj), "")):
-                self._add("missing", self._name(_key(obj)), said)
+        async for obj, needed in self._objects(_present(state), "confirming"):
+            if needed and (detail := self._noted(obj, b"missing")) and self._note(obj, b"reported"):
+                self._add("missing", self._name(_key(obj)), detail.decode())
 
     def users(self, state: LmdbReader) -> dict[str, list[bytes]]:
         """Return the paths of the files that need each missing or damaged object."""
         damaged = {one.what for one in self._report.findings if one.kind in {"length", "corrupt"}}
-        damaged |= set(map(self._name, islice(self.missing, FINDINGS_MAX)))
+        damaged |= set(map(self._name, self.missing))
         return paths_using(state, damaged, lambda obj: self._name(_key(obj)))
 
     def _add(self, kind: str, what: str, detail: str) -> None:
         self._report.add(kind, what, detail, self._shard)
+
+    def _noted(self, obj: StoredObject, fact: bytes) -> bytes | None:
+        return self._listed.get(_NOTES, _key(obj) + fact)
+
+    def _note(self, obj: StoredObject, fact: bytes, detail: bytes = b"") -> bool:
+        """Record a fact about an object in the scratch store. Return whether it is new."""
+        if is_new := self._noted(obj, fact) is None:
+            self._listed.write(_NOTES, [(_key(obj) + fact, detail)])
+            settle(self._listed)
+        return is_new
+
+    def _note_missing(self, obj: StoredObject, detail: str) -> None:
+        if self._note(obj, b"missing", detail.encode()) and len(self.missing) < FINDINGS_MAX:
+            self.missing.append(_key(obj))
 
     def _name(self, parts: bytes) -> str:
         return format_name(ObjectName(self._volume, self._shard, *NAME.unpack(parts)))
@@ -423,7 +448,7 @@ class _Check:
         """Check the consistency of all records."""
         try:
             for what, check in invariants.checks(present, self._sort):
-                self._on_step(f"checking {what}")
+                report_step(f"checking {what}")
                 try:
                     check()
                 except (AssertionError, LookupError) as error:
@@ -440,7 +465,7 @@ class _Check:
         named, count = _named(present, self._sort, inherited=inherited), 0
         while page := await asyncio.to_thread(lambda: list(islice(named, _TURN))):
             count += len(page)
-            self._on_step(f"{verb} objects: {count:,} references")
+            report_step(f"{verb} objects: {count:,} references")
             for one in page:
                 yield one
 
@@ -474,7 +499,7 @@ class _Check:
         try:
             await self._store.head(self._name(_key(obj)))
         except ObjectMissing:
-            self.missing[_key(obj)] = "needed by the metadata, but not in the bucket"
+            self._note_missing(obj, "needed by the metadata, but not in the bucket")
 
     async def _read_all(self, present: Present) -> None:
         """Read and verify all needed objects.
@@ -482,16 +507,14 @@ class _Check:
         An object with several holds is read several times, except a pack.
         """
         batch: list[StoredObject] = []
-        packs: set[bytes] = set()
         # `confirm` ignores the missing ones among the inherited objects.
         async for obj, needed in self._objects(present, "reading", inherited=True):
-            if not needed or _key(obj) in self.missing or _key(obj) in packs:
+            if not needed or self._noted(obj, b"missing"):
                 continue
-            if (pack := load_pack(present, obj)) is not None:
-                packs.add(_key(obj))
-                batch.append(replace(obj, sums=pack.sums))
-            else:
+            if (pack := load_pack(present, obj)) is None:
                 batch.append(obj)
+            elif self._note(obj, b"read"):
+                batch.append(replace(obj, sums=pack.sums))
             if len(batch) >= READS_AT_ONCE:
                 await asyncio.gather(*map(self._verify, batch))
                 batch = []
@@ -505,12 +528,11 @@ class _Check:
             if len(data) == obj.length:  # a wrong length is reported separately
                 verify(name, data, 0, obj.sums)
         except ObjectMissing:
-            self.missing[_key(obj)] = "listed, but missing when it was read"
+            self._note_missing(obj, "listed, but missing when it was read")
         except ObjectUnreadable:
-            self.missing[_key(obj)] = "archived by the bucket: restore it there"
+            self._note_missing(obj, "archived by the bucket: restore it there")
         except ObjectCorrupt as error:
-            if name not in self._corrupt:
-                self._corrupt.add(name)
+            if self._note(obj, b"corrupt"):
                 self._add("corrupt", name, str(error))
 
     # ------------------------------------------------------------ what nothing names

@@ -2,7 +2,7 @@
 
 It collects the names of all objects used by files, snapshots and clones in a scratch store on disk,
 then removes those listed in the bucket. The rest is missing. Memory is limited to one page of the
-listing, one transaction and the missing objects.
+listing, one transaction and MISSING_MAX missing objects.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterable
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from nokv.kv.lmdb_store import LmdbKV
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
 from nokv.paging import Pages
+from nokv.progress import report_count, report_step
 from nokv.state.store import keys
 from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
@@ -31,6 +33,8 @@ from nokv.types.values import StoredObject
 
 DIRTY_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size limit for the scratch store's open transaction."""
+MISSING_MAX: Final = 100_000
+"""The most missing objects of a shard that are returned."""
 NAME: Final = struct.Struct(">QQIHH")
 """Session, upload, chunk, block and piece."""
 _USER: Final = struct.Struct(">QQQ")
@@ -70,7 +74,7 @@ async def fsck(
         files = _collect(state, named)
         await _strike(named, store, volume, shard)
         missing = []
-        for key, _ in named.scan(Family.META, b"", b"\xff" * NAME.size):
+        for key, _ in islice(named.scan(Family.META, b"", b"\xff" * NAME.size), MISSING_MAX):
             inode, body, chunk = _USER.unpack(key[NAME.size :])
             missing.append(Missing(inode, body, chunk, NAME.unpack(key[: NAME.size]), shard))
     finally:
@@ -107,6 +111,7 @@ def _collect(state: KV, named: LmdbKV) -> int:
         if (view, inode) != last:
             last = (view, inode)
             files += 1
+            report_count("finding the objects of files", files)
         ended = named.get(Family.DROP, _BODY.pack(view, inode, body)) is not None
         if not ended and not is_whiteout(value):
             _name(named, key, decode_chunk(body_of(value)).objects)
@@ -124,7 +129,10 @@ def _name(named: LmdbKV, record: bytes, objects: Iterable[StoredObject]) -> None
 
 async def _strike(named: LmdbKV, store: ObjectStore, volume: str, shard: int) -> None:
     """Remove the objects that exist in the bucket from the scratch store."""
+    count = 0
     async for page in Pages(partial(store.list, volume_prefix(volume)), ""):
+        count += len(page.objects)
+        report_step(f"listing objects: {count:,}")
         found: list[tuple[bytes, bytes | None]] = []
         for info in page.objects:
             try:

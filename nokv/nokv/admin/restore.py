@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from nokv.admin import init
 from nokv.admin.fsck import paths_using, trees_of
-from nokv.admin.missing_objects import Missing, fsck
+from nokv.admin.missing_objects import MISSING_MAX, Missing, fsck
 from nokv.backup.format import (
     MANIFEST,
     Head,
@@ -337,6 +337,9 @@ async def _take_over(
             lacking, files = await fsck(kv, store, volume, path.with_name("fsck"), image.shard)
             missing = (*made.missing, *with_paths(kv, lacking, placed))
         made = replace(made, files=made.files + files, missing=missing, silence_ns=silence_ns)
+        if len(lacking) == MISSING_MAX:
+            note = f"more objects of shard {image.shard} may be missing: nokv fsck counts all"
+            made = replace(made, notes=(*made.notes, note))
         _found_log(data_dir, config, identity, position, image.shard)
     return replace(made, version=head.version)
 

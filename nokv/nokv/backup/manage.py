@@ -39,6 +39,7 @@ from nokv.errors import (
 from nokv.kv.image import ImageInfo, verify_image
 from nokv.objects.interface import DELETE_NAMES_MAX, ObjectStore
 from nokv.paging import Pages
+from nokv.progress import report_step
 from nokv.types.reads import BackupRow
 from nokv.types.sources import Source
 
@@ -134,6 +135,7 @@ async def fetch(store: ObjectStore, manifest: Manifest, to: BinaryIO) -> None:
             raise BackupDamaged(f"{name} is missing") from error
         if len(data) != length:
             raise BackupDamaged(f"{name} has {len(data)} bytes instead of {length}")
+        report_step(f"fetching part {number + 1} of {len(manifest.parts)}")
         to.write(data)
     to.flush()
     to.seek(0)

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.errors import quoted
+from nokv.progress import listening
 
 if TYPE_CHECKING:
     import argparse
@@ -157,15 +158,19 @@ def plural(count: int, one: str, many: str = "") -> str:
 
 
 @contextmanager
-def status() -> Iterator[Callable[[str], None]]:
-    """Show a line with a spinner if standard error is a terminal. Yield a function that sets it."""
+def status() -> Iterator[None]:
+    """Show the steps that a block reports, with a spinner, if standard error is a terminal."""
     if not sys.stderr.isatty():
-        yield lambda _: None
+        yield
         return
     from rich.console import Console
+    from rich.live import Live
+    from rich.spinner import Spinner
 
-    with Console(stderr=True).status("") as shown:
-        yield shown.update
+    spinner, console = Spinner("dots"), Console(stderr=True)
+    live = Live(spinner, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
+    with live, listening(lambda text: spinner.update(text=text)):
+        yield
 
 
 @contextmanager
@@ -197,6 +202,8 @@ def progress(
         ),
         TimeRemainingColumn(),
     )
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    console, is_shared = Console(stderr=True), sys.stdout.isatty()
+    with Progress(*columns, console=console, transient=True, redirect_stdout=is_shared) as bar:
         task = bar.add_task(what, total=total)
-        yield lambda done: bar.advance(task, done)
+        with listening(lambda text: bar.update(task, description=text)):
+            yield lambda done: bar.update(task, advance=done, description=what)

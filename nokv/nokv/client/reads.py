@@ -49,6 +49,7 @@ from nokv.client.paths import (
     shown_path,
     texts,
 )
+from nokv.client.scratch import Spool
 from nokv.client.trees.get_tree import GetTree
 from nokv.client.trees.outcomes import OnOutcome, reporting
 from nokv.client.trees.overwrite_rules import Rules
@@ -685,14 +686,29 @@ class ReadHandle:
     async def _files_of(
         self, paths: list[str], onerror: OnError | None
     ) -> AsyncIterator[list[str]]:
-        """Yield the regular files at and below paths, a directory at a time."""
+        """Yield the regular files at and below paths, in pages that stay within a directory."""
         for path in paths:
-            if file_type(await self.stat(path)) == FileType.DIRECTORY:
-                async for _, _, others in self.walk(path, onerror=onerror):
-                    yield [entry.path for entry in others if entry.is_file()]
-            else:
+            if file_type(await self.stat(path)) != FileType.DIRECTORY:
                 await self.read(path, 0, 0)  # raises if it is no file that the caller may read
                 yield [path]
+                continue
+            waiting = Spool[str](str, str)
+            waiting.append(path)
+            while waiting:
+                directory, files = waiting.pop(), list[str]()
+                try:
+                    async for entry in self.scandir(directory):
+                        if entry.is_dir() or entry.is_file():
+                            (files if entry.is_file() else waiting).append(entry.path)
+                        if len(files) == PAGE:
+                            yield files
+                            files = []
+                except (NotFound, NotADirectory, *SKIPPED) as error:
+                    if directory == path:
+                        raise
+                    if isinstance(error, SKIPPED):
+                        report_skipped(error, directory, onerror)
+                yield files
 
     @overload
     def open(self, path: AnyPath, mode: Literal["rb"] = "rb") -> Opening[AsyncReader]: ...

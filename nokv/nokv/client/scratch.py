@@ -5,6 +5,7 @@ The files have no name, so a kill leaves nothing. Short lists never touch the di
 
 from __future__ import annotations
 
+import errno
 import marshal
 import os
 import tempfile
@@ -15,7 +16,7 @@ from itertools import chain, count, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from nokv.errors import NoSpace
+from nokv.errors import NokvError, NoSpace
 
 if TYPE_CHECKING:
     import sqlite3
@@ -25,9 +26,11 @@ T = TypeVar("T")
 PAGE_ITEMS: Final = 16_384
 """The items of a list that are in memory at a time."""
 
+_LIST: Final = "the list of files"
 
-def _no_space(error: Exception) -> NoSpace:
-    message = f"cannot keep the list of files in a temporary file: {error}"
+
+def _no_space(error: Exception, what: str = _LIST) -> NoSpace:
+    message = f"cannot keep {what} in a temporary file: {error}"
     return NoSpace(message, hint="set TMPDIR to a directory with more room")
 
 
@@ -41,14 +44,18 @@ def open_scratch(path: str = "") -> sqlite3.Connection:
 
 
 @contextmanager
-def scratch_errors() -> Iterator[None]:
-    """Raise NoSpace if such a database fails."""
+def scratch_errors(what: str = _LIST) -> Iterator[None]:
+    """Raise NoSpace if such a database fails, or if the disk of a temporary file is full."""
     import sqlite3
 
     try:
         yield
     except sqlite3.OperationalError as error:
-        raise _no_space(error) from error
+        raise _no_space(error, what) from error
+    except OSError as error:
+        if isinstance(error, NokvError) or error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+            raise
+        raise _no_space(error, what) from error
 
 
 def in_pages(items: Iterable[T]) -> Iterator[list[T]]:

@@ -32,6 +32,7 @@ from nokv.kv.lmdb_store import (
     store_failed,
     sync_directory,
 )
+from nokv.progress import report_step
 from nokv.state.store import keys
 from nokv.state.store.families import REPLICATED, Family
 from nokv.state.store.kv_interface import KEY_BYTES_MAX
@@ -354,6 +355,7 @@ class ImageChecker:
         self._last_key = last
         self._sums[family] = total & _MASK
         self._counts[family] = self._counts.get(family, 0) + len(names)
+        report_step(f"reading records: {sum(self._counts.values()):,}")
         records = list(zip(names, values, strict=True))
         if family == Family.META:
             for key, value in records:

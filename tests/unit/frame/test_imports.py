@@ -15,12 +15,13 @@ import nokv
 from nokv._guard import EXTRAS
 
 # component -> the components of this project that it may import, beside itself.
-VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging"}
+VOCABULARY = {"nokv.types", "nokv.errors", "nokv.paging", "nokv.progress"}
 ARROWS: dict[str, set[str]] = {
     "nokv._guard": set(),
     "nokv._signals": set(),
     "nokv.concurrency": {"nokv.errors"},
     "nokv.paging": set(),
+    "nokv.progress": set(),
     "nokv.types": set(),
     "nokv.variables": set(),
     "nokv.errors": {"nokv.types"},
@@ -71,7 +72,7 @@ COMMANDS = {"nokv.cli", "nokv_csi.commands"}
 TIES = {"nokv.__main__", "nokv.testing", "nokv_campaign", *COMMANDS}
 EAGER_IN_CLI = {
     *COMMANDS,
-    *("nokv._guard", "nokv._signals", "nokv.errors", "nokv.types"),
+    *("nokv._guard", "nokv._signals", "nokv.errors", "nokv.progress", "nokv.types"),
     *("nokv.default_cluster", "nokv.user_folders", "nokv.variables"),
 }
 

@@ -21,7 +21,8 @@ from nokv.backup.compare_replicas import Comparison
 from nokv.backup.epochs import store_epoch
 from nokv.backup.lost_clusters import state_gone
 from nokv.client.cluster.core import Core
-from nokv.errors import NotPermitted
+from nokv.errors import NoSpace, NotPermitted
+from nokv.kv.errors import StoreFailed
 from nokv.kv.lmdb_store import LmdbKV, LmdbReader
 from nokv.objects.layout import ObjectName, format_name, sums_of
 from nokv.objects.stores.memory import MemoryStore
@@ -179,6 +180,24 @@ def test_what_is_missing_short_or_damaged_is_told_by_name(files: Serving) -> Non
     assert kinds(deep) == {"missing": 1, "length": 1, "corrupt": 1}
     assert deep.damaged == 3
     assert deep.repaired == 0
+
+
+def test_all_missing_objects_count_once(files: Serving, monkeypatch) -> None:
+    monkeypatch.setattr(fsck, "FINDINGS_MAX", 2)
+    for name in "abcde":
+        files.delete(files.write(f"/{name}", b"data"))
+    report = files.run(deep=True)
+    assert report.counts == {"missing": 5}
+    assert [one.paths for one in report.findings] == [("/a",), ("/b",)]
+
+
+def test_a_full_scratch_disk_is_no_damage(files: Serving) -> None:
+    async def fail() -> None:
+        raise StoreFailed("No space left on device")
+
+    files.before_image.append(fail)
+    with pytest.raises(NoSpace):
+        files.run()
 
 
 def test_a_pack_is_read_once_and_verified_with_its_own_checksums(files: Serving) -> None:

@@ -49,6 +49,7 @@ from nokv.errors import (
     NotSupported,
     PermissionDenied,
 )
+from nokv.progress import report_step
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
     Access,
@@ -177,6 +178,11 @@ class Index:
             f" {left.directories_left} directories and {left.files_left} files are left to read"
         )
         raise IndexBuilding(message)
+
+    async def build(self) -> None:
+        """Bring the index up to date, however long that takes."""
+        await self._choose_shard()
+        await self._answer(lambda _: None)
 
     async def _choose_shard(self) -> None:
         """Find the shard that has the directory, and those of the placed directories below it."""
@@ -330,12 +336,15 @@ class Index:
     async def _list(self, store: Store, tree: int) -> None:
         """List all marked directories, and those found in them."""
         after: dict[tuple[int, int, int], bytes] = {}
+        count = 0
         while some := await in_thread(store.to_list, tree, LISTINGS):
             starts = [after.pop(one, b"") for one in some]
             pages = await asyncio.gather(*map(self._page, some, starts))
             after |= {
                 one: page.after for one, page in zip(some, pages, strict=True) if page and page.more
             }
+            count += sum(len(page.entries) for page in pages if page)
+            report_step(f"listing names: {count:,}")
             nodes = [node for node, *_ in some]
             await in_thread(store.listed, tree, list(zip(nodes, starts, pages, strict=True)))
 
@@ -359,10 +368,13 @@ class Index:
 
     async def _read(self, store: Store, tree: int, *, is_late: bool) -> None:
         """Read the fields of all files that need it. The next ones arrive while some are stored."""
+        count = 0
         while True:
             missing = await in_thread(store.missing, tree, FILES)
             if not missing.n_names:
                 return
+            count += missing.n_names
+            report_step(f"reading fields of files: {count:,}")
             if missing.own:
                 own = await asyncio.gather(*(self._own(view, ino) for _, view, ino in missing.own))
                 nodes = [node for node, *_ in missing.own]

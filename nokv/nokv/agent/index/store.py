@@ -23,6 +23,7 @@ from nokv.agent.index.fields.values import Extracted
 from nokv.agent.index.schema import ROWS, connect, insert
 from nokv.errors import ResultTooLarge
 from nokv.types.events import EventKind
+from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import DirEntry, DirPage, Event, EventsReply, SeenInode
 from nokv.types.values import FileType
 
@@ -448,9 +449,9 @@ class Store:
             self._loose.append(row[1])
 
     def _empty(self, node: int) -> None:
-        below = self.db.execute("SELECT node FROM names WHERE parent=?", (node,)).fetchall()
-        if below:
-            self._loose += [one for (one,) in below]
+        below = self.db.execute("SELECT node FROM names WHERE parent=?", (node,))
+        if nodes := [one for (one,) in below]:
+            self._loose += nodes
             self.db.execute("DELETE FROM names WHERE parent=?", (node,))
 
     def _sweep(self) -> None:
@@ -563,8 +564,8 @@ class Store:
             return
         found = db.execute(
             "SELECT n.name, n.node, i.view, i.inode, i.version FROM names n JOIN nodes i"
-            " ON i.id=n.node WHERE parent=? AND name>? AND (? OR name<=?)",
-            (node, after, not page.more, page.after),
+            " ON i.id=n.node WHERE parent=? AND name>? AND name<=?",
+            (node, after, page.after if page.more else b"\xff" * (NAME_BYTES_MAX + 1)),
         )
         known = {name: row for name, *row in found}
         new: list[DirEntry] = []

@@ -22,6 +22,7 @@ from nokv.kv.errors import ImageDamaged, ImageNewer
 from nokv.kv.image import LmdbImageSink, read_pieces
 from nokv.kv.lmdb_store import DIRTY_BYTES_MAX, LmdbKV
 from nokv.objects.interface import ObjectStore
+from nokv.progress import report_step
 from nokv.state.machine import Incompatible, StateMachine
 from nokv.state.store.records import Position
 from nokv.types.shards import ListPlaced, PlacedReply
@@ -167,6 +168,7 @@ class Replay:
         with closing(LmdbKV(path)) as kv:
             machine = StateMachine(kv)
             for start in range(0, len(chain), SEGMENTS_AT_ONCE):
+                report_step(f"replaying segment {start + 1} of {len(chain)}")
                 batch = chain[start : start + SEGMENTS_AT_ONCE]
                 gets = [self._store.get(one.name) for one in batch]
                 fetched = await asyncio.gather(*gets, return_exceptions=True)

@@ -146,7 +146,10 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
     name = options.name or time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime())
     store, sources = await core.object_store(), await core.sources()
     try:
-        manifest = await create_backup(core, store, name=name, keep_ns=options.retention, to=path)
+        with output.status():
+            manifest = await create_backup(
+                core, store, name=name, keep_ns=options.retention, to=path
+            )
     except OSError as error:
         if not isinstance(error, NokvError):  # also of the temporary file
             error.filename = path
@@ -355,6 +358,7 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
 async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
     """Return the backup as a local file."""
     from nokv.backup.manage import fetch, find
+    from nokv.client.scratch import scratch_errors
 
     path = _file_of(options.source)
     if path is not None:
@@ -368,7 +372,7 @@ async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
                 message, hint="run this on the machine with that file, and name the file"
             )
         local = scratch / "backup"
-        with local.open("wb") as stream:
+        with scratch_errors("the backup"), local.open("wb") as stream:
             await fetch(store, manifest, stream)
     finally:
         await store.close()
@@ -391,7 +395,7 @@ async def _replayed(options: argparse.Namespace) -> int:
         for other in [] if "/" in options.source else (await restorable(store))[1]:
             text = f"this checks the original, cluster {stream.cluster}"
             output.warn(text, f"for the backup {OF_A_COPY}, name {other.source}")
-        with tempfile.TemporaryDirectory() as scratch:
+        with tempfile.TemporaryDirectory() as scratch, output.status():
             found = await verify(store, stream, Path(scratch))
     except BackupDamaged as error:
         error.hint = f"if its cluster runs: nokv backup continuous on --new; otherwise {error.hint}"
@@ -422,7 +426,7 @@ async def _source_of(
     options: argparse.Namespace, scratch: Path
 ) -> tuple[Path | Stream, Head | Stream]:
     """Return the source of a restore, and its description."""
-    from nokv.backup.manage import verify_stream
+    from nokv.backup.format import naming_damage, read_head
     from nokv.backup.streams.catalog import choose, is_stream
 
     if is_stream(options.source):
@@ -435,14 +439,14 @@ async def _source_of(
     path = await _fetched(options, scratch)
     if not path.exists():
         raise BackupGone(f"file {path} does not exist")
-    with path.open("rb") as stream:
-        return path, verify_stream(stream, options.source)[0]
+    with path.open("rb") as stream, naming_damage(stream, options.source):
+        return path, read_head(stream)
 
 
 async def _verified(options: argparse.Namespace) -> int:
     from nokv.backup.manage import verify_stream
 
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, output.status():
         try:
             path = await _fetched(options, Path(scratch))
             with path.open("rb") as stream:
@@ -487,7 +491,7 @@ async def _restore(options: argparse.Namespace) -> int:
     from nokv.server.config import load
 
     config = load(options.config, {})
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, output.status():
         source, head = await _source_of(options, Path(scratch))
         _warn_of_other_store(options, head.volume)
         # The new cluster uses the volume's own store, wherever the backup was read from.

@@ -55,16 +55,10 @@ async def _fsck(fs: AsyncClient, options: argparse.Namespace) -> int:
     own = await own_cluster(fs.core, options)
     with (
         tempfile.TemporaryDirectory(prefix="nokv-fsck-", dir=options.scratch) as folder,
-        output.status() as on_step,
+        output.status(),
     ):
         report = await check_volume(
-            fs.core,
-            store,
-            Path(folder),
-            cluster=own,
-            deep=options.deep,
-            repair=options.repair,
-            on_step=on_step,
+            fs.core, store, Path(folder), cluster=own, deep=options.deep, repair=options.repair
         )
     if options.json:
         output.line(_report_fields(report))

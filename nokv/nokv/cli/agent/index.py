@@ -9,7 +9,6 @@ from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, set_command
 from nokv.cli.connection import with_client
 from nokv.cli.paths import READ, add_path
-from nokv.errors import IndexBuilding
 
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
@@ -46,12 +45,9 @@ async def _index(fs: AsyncClient, options: argparse.Namespace) -> int:
         save_rules(list(rules.items()))
     context = await Context.of(fs, options.at or None)
     index = index_of(context, context.path(options.path or ""))
-    while options.wait:
-        try:
-            await index.ask(lambda _: None)
-            break
-        except IndexBuilding:
-            pass
+    if options.wait:
+        with output.status():
+            await index.build()
     found = await in_thread(read_progress, index.path)
     size_bytes = index.path.stat().st_size if index.path.exists() else 0
     if options.json:

@@ -53,6 +53,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
 
     def start(files: int, _: int) -> None:
         nonlocal advance
+        bar.close()
         advance = bar.enter_context(output.progress("cp", files, in_bytes=False))
 
     def seen(outcome: Outcome) -> None:
@@ -61,6 +62,7 @@ async def _cp(fs: AsyncClient, options: argparse.Namespace) -> int:
             advance(1)
 
     with ExitStack() as bar:
+        bar.enter_context(output.status())
         await fs.copy_tree(
             options.sources,
             options.target,

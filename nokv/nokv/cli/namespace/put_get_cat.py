@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 
 from nokv.cli import output
 from nokv.cli.arguments import add_at, add_flag, filled, set_command, size_bytes
@@ -117,8 +117,13 @@ class Bar(contextlib.ExitStack):
         super().__init__()
         self._verb, self._note = verb, note
 
+    def __enter__(self) -> Self:
+        self.enter_context(output.status())
+        return self
+
     def start(self, files: int, n_bytes: int) -> None:
         """Show the bar."""
+        self.close()
         self._note()
         title = f"{self._verb} {output.plural(files, 'file')}"
         self._advance = self.enter_context(output.progress(title, n_bytes))

@@ -42,6 +42,7 @@ from nokv.errors import (
 from nokv.objects.external.export_target import PART_BYTES, TargetBucket
 from nokv.objects.external.listing import Lister
 from nokv.objects.transfer.upload import Progress
+from nokv.progress import report_step
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.sources import Source
 
@@ -130,6 +131,7 @@ class _Export:
     async def run(self, lister: Lister) -> ExportResult:
         """Bring the target up to date with the tree."""
         manifest = self._manifest
+        report_step("comparing with the bucket")
         pages = lister.pages(versions=False)
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
             objects = [one for one in page if not manifest.take(one)]
@@ -196,11 +198,11 @@ class _Export:
         found = await self._bucket.head(there.key)
         # Without a content, it may belong to an export to another prefix.
         if found and found.run and (found.content or self._wanted.get(there.key)):
-            self._manifest.add(Row(there.key, found.size, found.content, found.etag))
+            self._manifest.rows.put(Row(there.key, found.size, found.content, found.etag))
 
     async def _refuse_emptying(self) -> None:
         """Raise NotFound if the run would delete all files, as after a mistaken path."""
-        if self._tree.has_files or self._wishes.allow_empty or not self._may_delete():
+        if self._tree.file_count or self._wishes.allow_empty or not self._may_delete():
             return
         async for page in self._manifest.rows.pages():
             if any(row.etag != FOLDER and self._listed.get(row.key) for row in page):

@@ -39,6 +39,7 @@ from nokv.errors import (
 )
 from nokv.objects.external.export_target import TARGET_BYTES_MAX, ReadBlock
 from nokv.objects.interface import Data
+from nokv.progress import report_count
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import shard_of
 from nokv.types.sources import Place, key_flaw
@@ -88,7 +89,7 @@ class Tree:
         """The names that a bucket cannot hold, with the reason as content."""
         self._links = Table(database, "links")
         """The symbolic links, with the key of their file as content."""
-        self.has_files = False
+        self.file_count = 0
 
     def path_of(self, key: str) -> str:
         """Return the path of a key."""
@@ -147,7 +148,8 @@ class Tree:
             async for row, error in self._identified(folder, files):
                 if error is None:
                     wanted.put(row)
-                    self.has_files = True
+                    self.file_count += 1
+                    report_count("listing files", self.file_count)
                 else:
                     leave_out(row.key, error)
 

@@ -26,7 +26,8 @@ SWEEP_SHARE: Final = 16
 """A directory is fetched after one miss for so many of its entries."""
 
 PAUSE_MAX: Final = 128
-"""The most misses between two searches for a walk in a directory. Each costs a listing."""
+"""The most misses between two searches for a walk in a directory. Each costs a listing. A huge
+directory has longer pauses, so that an epoch needs about this many searches."""
 
 AHEAD_MAX: Final = 256
 """The most files that a walk fetches ahead."""
@@ -127,7 +128,8 @@ class Directory:
         run = sorted(one for one in self.recent if one <= name)[-RUN:]
         if len(run) < RUN:
             return []
-        self.search_at, self.pause = self.misses + self.pause, min(2 * self.pause, PAUSE_MAX)
+        longest = max(PAUSE_MAX, self.entries // PAUSE_MAX)
+        self.search_at, self.pause = self.misses + self.pause, min(2 * self.pause, longest)
         return run
 
     def is_counting(self, name: bytes) -> bool:

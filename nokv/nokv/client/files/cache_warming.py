@@ -4,34 +4,85 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from functools import partial
 from itertools import groupby
-from typing import NamedTuple
+from typing import Final
+
+from msgspec import msgpack
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.files import read_many
 from nokv.client.files.read import fetch_map
-from nokv.client.paths import AnyPath
+from nokv.client.paths import AnyPath, decode_name, encode_name
+from nokv.client.scratch import open_scratch, scratch_errors
 from nokv.errors import NokvError, NotFound, ObjectMissing, ObjectUnreadable, PermissionDenied
 from nokv.objects.cache.disk import no_cache
 from nokv.objects.cache.files_eviction import on_disk
 from nokv.objects.transfer.foreign_pieces import Piece
 from nokv.objects.transfer.read import Chunks, Fetch, plan_read
+from nokv.progress import report_count
 from nokv.types.limits import CHUNK_BYTES, FILE_BYTES_MAX
 from nokv.types.tokens import Ticket
 from nokv.types.values import StoredObject
 
+_TABLES: Final = """
+    CREATE TABLE objects (name UNIQUE, path, units);
+    CREATE TABLE tickets (object, ticket, PRIMARY KEY (object, ticket)) WITHOUT ROWID;
+    CREATE TABLE unreadable (path PRIMARY KEY) WITHOUT ROWID;
+"""
+"""`units` has one bit for each sub-block, and `path` is one of the files that use the object."""
 
-class Wanted(NamedTuple):
-    """The part of an object that the files use."""
+_decode_name: Final = msgpack.Decoder(tuple[int, StoredObject | None, Piece | None]).decode
 
-    path: AnyPath
-    """One of these files."""
-    units: int
-    """One bit for each sub-block."""
-    tickets: set[Ticket]
+
+class Wanted:
+    """The parts of objects that the files use, in a temporary database."""
+
+    def __init__(self) -> None:
+        self._db = open_scratch()
+        self._db.executescript(_TABLES)
+        self.n_bytes = 0
+        self.disk_bytes = 0
+        """The room that they need in the cache."""
+
+    def add(self, shard: int, fetch: Fetch, path: str) -> None:
+        """Add a part of a file."""
+        found, run = fetch.object, self._db.execute
+        name = msgpack.encode(
+            (shard, None, found) if isinstance(found, Piece) else (shard, found, None)
+        )
+        known = run("SELECT rowid, units FROM objects WHERE name = ?", (name,)).fetchone()
+        new = "INSERT INTO objects VALUES (?, ?, 0)"
+        row, units = known or (run(new, (name, encode_name(path))).lastrowid, 0)
+        for ticket in fetch.tickets:
+            run("INSERT OR IGNORE INTO tickets VALUES (?, ?)", (row, msgpack.encode(ticket)))
+        if more := ((1 << fetch.end) - (1 << fetch.first)) & ~units:
+            run("UPDATE objects SET units = ? WHERE rowid = ?", (units | more, row))
+            for one in fetches_of(found, more):
+                self.n_bytes += one.length
+                self.disk_bytes += on_disk(one.on_disk[2])
+
+    def __iter__(self) -> Iterator[tuple[int, Fetch, str]]:
+        """Yield each fetch with its shard, and a file that needs it."""
+        for row, name, path, units in self._db.execute("SELECT rowid, * FROM objects"):
+            shard, stored, piece = _decode_name(name)
+            rows = self._db.execute("SELECT ticket FROM tickets WHERE object = ?", (row,))
+            tickets = [msgpack.decode(one, type=Ticket) for (one,) in rows]
+            found = stored or piece
+            assert found is not None
+            for fetch in fetches_of(found, units, tickets):
+                yield shard, fetch, decode_name(path)
+
+    def note_unreadable(self, path: str) -> bool:
+        """Return True for the first unreadable object of a file."""
+        insert = "INSERT OR IGNORE INTO unreadable VALUES (?)"
+        return bool(self._db.execute(insert, (encode_name(path),)).rowcount)
+
+    def close(self) -> None:
+        """Delete the database."""
+        self._db.close()
 
 
 def fetches_of(
@@ -57,39 +108,38 @@ async def warm(
     if disk is None:
         raise no_cache()
     limit_bytes = (await disk.in_turn(disk.folder.count)).limit_bytes
-    wanted: dict[tuple[int, StoredObject | Piece], Wanted] = {}
-    count = needed_bytes = 0
-    async for path, shard, chunks in _maps(core, files, locate, skip):
-        count += 1
-        for index in chunks:
-            for fetch in plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES).fetches:
-                _, units, tickets = wanted.get((shard, fetch.object), Wanted(path, 0, set()))
-                tickets.update(fetch.tickets)
-                more = ((1 << fetch.end) - (1 << fetch.first)) & ~units
-                wanted[shard, fetch.object] = Wanted(path, units | more, tickets)
-                needed_bytes += sum(
-                    on_disk(one.on_disk[2]) for one in fetches_of(fetch.object, more)
-                )
-        if needed_bytes > limit_bytes:
-            break
-    await disk.in_turn(partial(disk.folder.check_fit, needed_bytes))
-    todo = [
-        (shard, fetch, one.path)
-        for (shard, found), one in wanted.items()
-        for fetch in fetches_of(found, one.units, one.tickets)
-    ]
-    if on_start is not None:
-        on_start(count, sum(fetch.length for _, fetch, _ in todo))
-    begun_s, unreadable = time.time(), set[AnyPath]()
+    with scratch_errors(), closing(Wanted()) as wanted:
+        count = 0
+        async for path, shard, chunks in _maps(core, files, locate, skip):
+            count += 1
+            report_count("listing files", count)
+            for index in chunks:
+                for fetch in plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES).fetches:
+                    wanted.add(shard, fetch, str(path))
+            if wanted.disk_bytes > limit_bytes:
+                break
+        await disk.in_turn(partial(disk.folder.check_fit, wanted.disk_bytes))
+        if on_start is not None:
+            on_start(count, wanted.n_bytes)
+        await _fetch(core, wanted, locate, skip, progress)
 
-    async def get(shard: int, fetch: Fetch, path: AnyPath) -> int:
+
+async def _fetch(
+    core: Core,
+    wanted: Wanted,
+    locate: read_many.Locate,
+    skip: Callable[[NokvError, str], None],
+    progress: Callable[[int], None] | None,
+) -> None:
+    begun_s = time.time()
+
+    async def get(shard: int, fetch: Fetch, path: str) -> int:
         reader = await (await core.shards.core(shard)).reader()
         try:
             await reader.warm(fetch, begun_s)
         except ObjectUnreadable as error:
-            if path not in unreadable:
-                unreadable.add(path)
-                skip(error, str(path))
+            if wanted.note_unreadable(path):
+                skip(error, path)
         except ObjectMissing:  # no error if the file was replaced or removed meanwhile
             _, chunks = await _map_of(core, locate, path)
             plans = (plan_read(chunks, index * CHUNK_BYTES, CHUNK_BYTES) for index in chunks)
@@ -98,7 +148,7 @@ async def warm(
         return fetch.length
 
     async def gets() -> AsyncIterator[tuple[int, Callable[[], Awaitable[int]]]]:
-        for shard, fetch, path in todo:
+        for shard, fetch, path in wanted:
             yield fetch.length, partial(get, shard, fetch, path)
 
     async with aclosing(core.storage.ahead.run(gets(), core.config.parallel)) as done:

@@ -23,6 +23,7 @@ from nokv.errors import (
     Remedy,
     SourceChanged,
 )
+from nokv.progress import report_count
 from nokv.types.limits import DEPTH_MAX, NAME_BYTES_MAX, UINT63_MAX
 
 MODE_BITS = 0o7777
@@ -130,6 +131,7 @@ def scan(local: str, *, skip_special: bool) -> Plan:
             if not os.access(full, os.R_OK, effective_ids=EFFECTIVE):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(source))
             plan.files.append(PlannedFile(path, source, info.st_size, mode, mtime_ns, info))
+            report_count("listing files", len(plan.files))
         elif stat.S_ISLNK(info.st_mode):
             plan.links.append(PlannedLink(path, _target(full), mtime_ns))
         elif not skip_special:

@@ -27,6 +27,7 @@ from nokv.errors import (
     NotSupported,
     Remedy,
 )
+from nokv.progress import report_count
 from nokv.types.values import At, Attr, FileType
 
 OnStart = Callable[[int, int], object]
@@ -168,7 +169,8 @@ class TreeCopy(ABC):
             if is_lost or not await self.take(item):
                 if item.is_named:
                     return
-                failed.add(item.target)
+                if item.file_type == FileType.DIRECTORY:
+                    failed.add(item.target)
 
     async def take(self, item: Item) -> bool:
         """Create a directory or link, or plan the copy of a file. Return False after an error."""
@@ -192,6 +194,7 @@ class TreeCopy(ABC):
         """Add a file to `files`."""
         self.files.append(item)
         self.files_bytes += item.attr.size
+        report_count("listing files", len(self.files))
 
     async def _make(self, item: Item) -> None:
         """Create a directory or link. Most names are free, so look only if it is taken."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import heapq
 import os
 import re
 import stat
@@ -36,6 +37,8 @@ SCAN_S: Final = 60.0
 """A full cache is searched for unused objects at most once in this time."""
 EVICTED_SHARE: Final = 16
 """A search frees up to this part of the cache."""
+OLDEST_MAX: Final = 200_000
+"""The most objects that one search keeps in memory."""
 FREE_SHARE: Final = 10
 """This part of the disk remains free."""
 LOCK_S: Final = 5.0
@@ -209,11 +212,11 @@ class CacheFolder:
     def clear(self) -> int:
         """Delete all objects, and no other file. Return their bytes. Raises as `write`."""
         with self._locked() as usage:
-            entries = self._scan(usage)
-            for _, _, entry in entries:
+            for _, _, entry in self._entries(usage):
                 self._delete(entry)
+            freed_bytes = usage.used_bytes
             usage.used_bytes = usage.hits = usage.hit_bytes = usage.misses = 0
-        return sum(n_bytes for _, n_bytes, _ in entries)
+        return freed_bytes
 
     # ------------------------------------------------------------ room
 
@@ -229,30 +232,40 @@ class CacheFolder:
             if not is_over and abs(time.time() - usage.scanned_s) < SCAN_S:
                 return
             before_s = time.time() - KEEP_S
-        entries = self._scan(usage)
-        wanted = max(needed, usage.limit_bytes // EVICTED_SHARE) - self._room(usage)
-        if usage.used_bytes <= usage.limit_bytes:
-            entries = [one for one in entries if one[0] < before_s]
-        for used_s, n_bytes, entry in sorted(entries):
-            if wanted <= 0 or (used_s >= before_s and usage.used_bytes <= usage.limit_bytes):
-                break
-            self._delete(entry)
-            usage.used_bytes -= n_bytes
-            wanted -= n_bytes
+        while True:
+            entries = self._entries(usage)
+            if usage.used_bytes <= usage.limit_bytes:
+                entries = (one for one in entries if one[0] < before_s)
+            oldest = heapq.nsmallest(OLDEST_MAX, entries)
+            wanted = max(needed, usage.limit_bytes // EVICTED_SHARE) - self._room(usage)
+            for used_s, n_bytes, entry in oldest:
+                if wanted <= 0 or (used_s >= before_s and usage.used_bytes <= usage.limit_bytes):
+                    return
+                self._delete(entry)
+                usage.used_bytes -= n_bytes
+                wanted -= n_bytes
+            if usage.used_bytes <= usage.limit_bytes and (
+                len(oldest) < OLDEST_MAX or needed <= self._room(usage)
+            ):
+                return
 
-    def _scan(self, usage: Usage) -> list[tuple[float, int, str]]:
-        """Count the bytes again. Return the time of use, size and name of each object's file."""
-        entries = []
+    def _scan(self, usage: Usage) -> None:
+        """Count the bytes again."""
+        for _ in self._entries(usage):
+            pass
+
+    def _entries(self, usage: Usage) -> Iterator[tuple[float, int, str]]:
+        """Yield the time of use, size and name of each object's file. Then update the usage."""
+        used_bytes = 0
         with self._opened(".", os.O_RDONLY) as fd, os.scandir(fd) as listing:
             for one in listing:
                 self._show_progress()
                 if _ENTRY.fullmatch(one.name) and one.is_file(follow_symlinks=False):
                     with suppress(FileNotFoundError):
                         status = one.stat(follow_symlinks=False)
-                        entries.append((status.st_mtime, _allocated(status), one.name))
-        usage.used_bytes = sum(n_bytes for _, n_bytes, _ in entries)
-        usage.scanned_s = time.time()
-        return entries
+                        used_bytes += _allocated(status)
+                        yield status.st_mtime, _allocated(status), one.name
+        usage.used_bytes, usage.scanned_s = used_bytes, time.time()
 
     def _delete(self, entry: str) -> None:
         self._show_progress()

@@ -13,6 +13,7 @@ from tests.unit.client.files.test_bodies import blocks, noise
 from tests.unit.client.loopback import Cluster, cluster, served
 
 import nokv
+from nokv import progress
 from nokv.errors import ConfigError, NokvError, NoSpace, NotFound, ObjectMissing
 from nokv.fsspec import NokvFileSystem
 from nokv.objects.cache import disk, files_eviction
@@ -152,3 +153,17 @@ def test_fsspec_and_forked_children_share_the_cache(
             assert other.cat_file("/f") == data
         finally:
             other.close()
+
+
+@with_files
+async def test_a_pack_is_fetched_once_for_many_pages_of_files(running: Cluster) -> None:
+    started, fetched, steps, before = [], [], [], gets(running)
+    with pytest.MonkeyPatch.context() as patch, progress.listening(steps.append):
+        patch.setattr("nokv.client.reads.PAGE", 3)
+        patch.setattr(progress, "COUNT_STEP", 10)
+        async with running.connect() as fs:
+            await fs.warm(
+                "/d/small", on_start=lambda *n: started.extend(n), progress=fetched.append
+            )
+    assert (started, fetched, len(steps)) == ([40, 400_000], [400_000], 4)
+    assert gets(running) == before + 1

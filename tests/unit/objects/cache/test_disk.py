@@ -449,6 +449,18 @@ def test_case(one: Case, world: World) -> None:
     asyncio.run(one(world))
 
 
+def test_more_is_evicted_than_one_search_keeps(world: World) -> None:
+    async def main() -> None:
+        await world.epoch(await world.add(10), 10)
+        world.age()
+        newest = world.files()[-3:]
+        await world.epoch(range(0), 3)
+        assert world.files() in (newest, newest[1:])
+
+    world.patch.setattr(files_eviction, "OLDEST_MAX", 2)
+    asyncio.run(main())
+
+
 RULES: dict[str, tuple[Any, str, str, str]] = {
     "checksums": (disk, "_is_right", "check(data)", "pass"),
     "whole length": (disk, "_is_right", "len(data) != length", "False"),
@@ -458,14 +470,14 @@ RULES: dict[str, tuple[Any, str, str, str]] = {
     "used objects remain": (CacheFolder, "_make_room", "- KEEP_S", ""),
     "unused objects leave": (CacheFolder, "_make_room", "time.time() - KEEP_S", "0"),
     "rare scans": (CacheFolder, "_make_room", "< SCAN_S", "< 0"),
-    "oldest first": (CacheFolder, "_make_room", "sorted(entries)", "sorted(entries)[::-1]"),
+    "oldest first": (CacheFolder, "_make_room", "nsmallest", "nlargest"),
     "hits count as use": (files_eviction, "_is_touch_due", "> TOUCH_S", "< 0"),
     "warming counts as use": (CacheFolder, "read", "touch or", ""),
     "warming evicts": (Reader, "warm", "run, before_s", "run, None"),
     "shrinking": (CacheFolder, "_locked", "self._make_room(usage, 0, None)", "pass"),
     "lock": (CacheFolder, "_lock", "LOCK_EX", "LOCK_UN"),
     "checked count": (CacheFolder, "_locked", "== record[_RECORD.size :]", ""),
-    "own files only": (CacheFolder, "_scan", "_ENTRY.fullmatch(one.name)", "one.name != ROOM"),
+    "own files only": (CacheFolder, "_entries", "_ENTRY.fullmatch(one.name)", "one.name != ROOM"),
     "new folder": (CacheFolder, "_enter", "not os.path.lexists(self.path)", "not self._is_trusted"),
     "no links": (CacheFolder, "_enter", "| os.O_NOFOLLOW", ""),
     "owner": (files_eviction, "_flaw", "folder.st_uid != os.geteuid()", "False"),
@@ -543,10 +555,10 @@ def test_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 READING = """
 import asyncio, random, sys
 from pathlib import Path
-from tests.unit.objects.cache.test_disk import World, disk_folder
+from tests.unit.objects.cache.test_disk import World, files_eviction
 
 async def main():
-    disk_folder.SCAN_S = disk_folder.KEEP_S = 0
+    files_eviction.SCAN_S = files_eviction.KEEP_S = 0
     world, rng = World(Path(sys.argv[1]), None), random.Random(sys.argv[2])
     await world.add(64)
     async with world.client(32) as reader:
