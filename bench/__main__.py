@@ -39,12 +39,13 @@ import uvloop
 
 from bench import features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
-from bench.data import exports, imports, s3_clients, scale, tokens
+from bench.data import exports, imports, s3_clients, tokens
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
 from bench.harness.run import Bench
 from bench.mounts import cached_reads, delegations, distance, dlio, mount, programs, write_back
+from bench.scale import group as scale
 from bench.training import checkpoints
 
 

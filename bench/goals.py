@@ -17,6 +17,8 @@ from bench.harness.report import number, print_table
 from bench.mounts.cached_reads import LOCAL
 from bench.mounts.distance import NEEDED, NO_TAIL
 from bench.peers.juicefs import JUICEFS, ON_ETCD
+from bench.scale.dataset import LAYOUTS, SMALL
+from bench.scale.group import SETS, TENTH
 from bench.training.checkpoints import CONNECTOR
 
 AGAINST: Final = "--against"
@@ -116,6 +118,11 @@ GOALS: Final = (
         *(OFF, "backup-creates", {"serial": 0.9, "create": 0.9}),
     ),
     Goal("continuous backup, restore, time", ORDINARY, "backup-restore", {"restore": 2}),
+    *(
+        Goal(f"{' / '.join(rows)}, time", TENTH, "scale", dict.fromkeys(rows, 13))
+        for _, _, rows in SETS[:-1]
+    ),
+    Goal("a sample, many directories / one, time", SMALL, "scale", dict.fromkeys(LAYOUTS, 1.5)),
     Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
     Goal("checkpoint, save / load, time", CONNECTOR, "checkpoints", {"save": 1, "load": 1}),

@@ -11,6 +11,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from nokv.local.cluster import probe
+from nokv.local.folder import ClusterFolder
 from nokv.testing.cluster import LocalCluster
 
 
@@ -43,6 +45,21 @@ def memory_mib(pids: Sequence[int], kind: str) -> float:
         assert found is not None
         kib += int(found[1])
     return kib / 1024
+
+
+def anonymous_mib(pid: int) -> float:
+    """Return a process's memory without mapped files, cheaply; 0 after it has exited."""
+    found = re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(found[1]) / 1024 if found else 0.0
+
+
+def metric(cluster: ClusterFolder, name: str) -> int:
+    """Return the sum of a metric over all nodes."""
+    pages = [probe(member.http_address, "/metrics", 30)[1].decode() for member in cluster.members]
+    lines = [line for page in pages for line in page.splitlines()]
+    counts = [int(line.split()[1]) for line in lines if line.startswith(f"{name} ")]
+    assert len(counts) == len(pages)
+    return sum(counts)
 
 
 async def count_syncs(cluster: LocalCluster, work: Callable[[], Awaitable[object]]) -> str:

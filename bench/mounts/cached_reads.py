@@ -13,10 +13,10 @@ from typing import Final
 from bench.harness import comparison, file_loads
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
+from bench.harness.processes import metric
 from bench.harness.run import Bench
 from bench.mounts import programs
 from bench.mounts.programs import BY_NAME, EXPIRED_S, Places, drop_pages
-from nokv.local.cluster import probe
 from nokv.local.folder import ClusterFolder
 from nokv.mounts import STATS_XATTR
 
@@ -113,8 +113,4 @@ def _gets(mount: Path) -> int:
 
 def _reads(cluster: ClusterFolder) -> int:
     """Return the reads that all nodes have answered."""
-    pages = [probe(member.http_address, "/metrics")[1] for member in cluster.members]
-    lines = [line for page in pages for line in page.splitlines()]
-    counts = [int(line.split()[1]) for line in lines if line.startswith(b"nokv_reads_total ")]
-    assert len(counts) == len(pages)
-    return sum(counts)
+    return metric(cluster, "nokv_reads_total")

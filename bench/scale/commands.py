@@ -1,0 +1,116 @@
+"""Time and peak memory of whole commands, on one node.
+
+The objects are in a directory; for imports and exports, the other bucket is on MinIO. The memory is
+the command's own, without mapped files.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import nokv
+from bench.harness import workloads
+from bench.harness.processes import anonymous_mib
+from bench.harness.run import Bench, raw_bucket
+from nokv.client.cluster.shipping import flush
+from nokv.local.cluster import LocalCluster
+from nokv.local.folder import NodePorts, node_toml
+from nokv.local.ports import free_ports
+
+Figures = dict[tuple[str, str], float]
+"""By the name of a line, and its unit."""
+
+SAMPLE_BYTES: Final = 5000
+PER_DIRECTORY: Final = 1000
+
+COMMANDS: Final = {
+    "fsck": "fsck --config={config}",
+    "backup": "backup create --to=file:{folder}/backup --config={config}",
+    "restore": "backup restore file:{folder}/backup --config={output}/node.toml",
+    "index": "index --wait /tree",
+    "publish": "publish {folder}/tree /tree",
+    "republish": "publish --replace {folder}/tree /tree",
+    "fsck-deep": "fsck --deep --config={config}",
+    "get": "get -r /tree {output}/copy",
+    "warm": "warm /tree --cache-dir={output}",
+    "cp": "cp -r /tree /copy",
+    "export": "export /tree s3://raw/tree",
+    "import": "import s3://raw/tree /imported --config={config}",
+}
+
+NEEDS: Final = {"restore": "backup", "import": "export"}
+
+
+def with_needed(rows: Sequence[str]) -> list[str]:
+    """Return rows, each after the one whose result it needs."""
+    return [*dict.fromkeys(one for row in rows for one in (NEEDS.get(row, row), row))]
+
+
+def measure(row: str, cluster: LocalCluster, folder: Path) -> Figures:
+    """Run the command of a row, and remove its local output."""
+    (output := folder / "output").mkdir()
+    (output / "node.toml").write_text(node_toml(NodePorts(1, *free_ports(3)), {}))
+    config = cluster.folder.first_path / "node.toml"
+    words = [
+        one.format(folder=folder, output=output, config=config) for one in COMMANDS[row].split()
+    ]
+    variables = {"NOKV_CLUSTER": cluster.addresses, "XDG_CACHE_HOME": str(output)}
+    begun_s, peak_mib = time.perf_counter(), 0.0
+    with subprocess.Popen(
+        [sys.executable, "-m", "nokv", *words],
+        env=os.environ | variables,
+        stdout=subprocess.DEVNULL,
+    ) as process:
+        while process.poll() is None:
+            peak_mib = max(peak_mib, anonymous_mib(process.pid))
+            time.sleep(0.05)
+    took_s = time.perf_counter() - begun_s
+    assert not process.returncode, f"{row} has failed"
+    shutil.rmtree(output)
+    print(f"{row}: {took_s:.1f} s, {peak_mib:.0f} MiB", flush=True)
+    return {(row, "s"): took_s, (f"{row}-memory", "MiB"): peak_mib}
+
+
+async def _measure_all(rows: Sequence[str], cluster: LocalCluster, folder: Path) -> Figures:
+    figures: Figures = {}
+    for row in with_needed(rows):
+        async with nokv.connect(cluster.addresses) as fs:
+            await flush(fs.core)
+        os.sync()
+        figures |= measure(row, cluster, folder)
+    return figures
+
+
+async def on_empty_files(bench: Bench, rows: Sequence[str], count: int) -> Figures:
+    """Measure commands that read only metadata."""
+    with ExitStack() as stack:
+        cluster = bench.cluster(stack, 1)
+        async with nokv.connect(cluster.addresses) as fs:
+            await workloads.fill(fs, "/tree", count)
+        return await _measure_all(rows, cluster, bench.scratch(stack))
+
+
+async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
+    """Publish files of SAMPLE_BYTES, and measure commands on them."""
+    with ExitStack() as stack:
+        if "export" in with_needed(rows):
+            raw_bucket(bench.minio(stack))
+        cluster, folder = bench.cluster(stack, 1), bench.scratch(stack)
+        for number in range(count):
+            directory = folder / "tree" / str(number // PER_DIRECTORY)
+            if not number % PER_DIRECTORY:
+                directory.mkdir(parents=True)
+            (directory / f"{number}.jpg").write_bytes(os.urandom(SAMPLE_BYTES))
+        first = ["publish", *["republish"] * ("republish" in rows)]
+        figures = await _measure_all(first, cluster, folder)
+        shutil.rmtree(folder / "tree")
+        figures |= await _measure_all([one for one in rows if one not in first], cluster, folder)
+    return {key: value for key, value in figures.items() if key[0].removesuffix("-memory") in rows}
