@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from math import inf
+from pathlib import Path
 from typing import Any, Final
 
 from nokv.types import units
@@ -158,3 +159,16 @@ def count(text: str) -> int:
     if number < 0:
         raise ValueError(text)
     return number
+
+
+def add_tls(parser: argparse.ArgumentParser, when: str = "") -> None:
+    """Add the name and the certificate of an HTTP server. `when` begins their help texts."""
+    parser.add_argument(
+        "--name",
+        metavar="HOST",
+        help=f"{when}the host in the URL that clients use (default: that of --listen)",
+    )
+    parser.add_argument(
+        "--tls-cert", type=Path, metavar="FILE", help=f"{when}the server's certificate"
+    )
+    parser.add_argument("--tls-key", type=Path, metavar="FILE", help="the key of the certificate")

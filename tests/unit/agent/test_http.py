@@ -25,7 +25,8 @@ from mcp.shared._httpx_utils import create_mcp_http_client
 import nokv
 from nokv.agent import Verbs
 from nokv.agent.mcp import http
-from nokv.agent.mcp.token_clients import TokenClients
+from nokv.serving import asgi
+from nokv.serving.token_clients import TokenClients
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +156,7 @@ def test_a_batch_gets_one_list_of_answers_within_the_rights_of_its_token(url, to
 
 
 def test_a_connection_without_a_request_ends(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(http, "SILENCE_S", 0.2)
+    monkeypatch.setattr(asgi, "SILENCE_S", 0.2)
     request = b"GET /mcp HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
     async def ends(port: int, *pieces: bytes) -> None:
@@ -171,7 +172,7 @@ def test_a_connection_without_a_request_ends(cluster, tmp_path, monkeypatch):
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listening:
             async with nokv.connect(cluster) as client:
-                address, verbs = http.Address(listening, "127.0.0.1"), Verbs(client)
+                address, verbs = asgi.Address(listening, "127.0.0.1"), Verbs(client)
                 token_clients = TokenClients(lambda secret: nokv.connect(cluster, token=secret))
                 accepted = http.Tokens(tmp_path / "tokens", verbs, token_clients)
                 serving = asyncio.create_task(http.serve(accepted, address))

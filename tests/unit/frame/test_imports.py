@@ -37,7 +37,8 @@ ARROWS: dict[str, set[str]] = {
     | {"nokv.wire", "nokv.objects", "nokv.concurrency", "nokv.default_cluster"},
     # The package itself: the names of the client, for `nokv.connect`.
     "nokv": VOCABULARY | {"nokv.client"},
-    "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.user_folders"},
+    "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client"},
+    "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
     "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client"},
     "nokv.monitoring": {"nokv.wire"},

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-import socket
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-import uvicorn
 from mcp.server.transport_security import TransportSecuritySettings
 from starlette.authentication import (
     AuthCredentials,
@@ -20,40 +18,24 @@ from starlette.middleware.authentication import AuthenticationMiddleware
 from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from nokv.agent.mcp.keys import find
 from nokv.agent.mcp.server import CALL_S, MESSAGE_BYTES_MAX, WRITE, batch_of, make_server
-from nokv.agent.mcp.token_clients import TokenClients
 from nokv.agent.verbs import Verbs
 from nokv.client import AsyncClient
-from nokv.errors import ConfigError, NokvError, TokenRefused
+from nokv.errors import NokvError, TokenRefused
+from nokv.serving import asgi
+from nokv.serving.token_clients import TokenClients
 from nokv.types.tokens import SECRET_PREFIX
 from nokv.types.values import ScopeKind
 
 REQUEST_S: Final = CALL_S + 10
 """Time limit of a request, including its transfer."""
 
-SILENCE_S: Final = 20.0
-"""Time limit for a connection without a request: until the next one's headers are there."""
-
 BATCH_VERSION: Final = "2025-03-26"
 """The only version of the protocol with batches. Its clients send no header with a version."""
 
-CONNECTIONS_MAX: Final = 256
-"""Connections and requests at a time. More get status 503."""
-
 _OF_CLUSTER: Final = re.compile(rf"{SECRET_PREFIX}[\w-]{{1,128}}", re.ASCII)
-
-
-class Address(NamedTuple):
-    """Where a server listens, and how clients name it."""
-
-    listen: socket.socket
-    name: str
-    """The host in the URL that clients use."""
-    certificate: Path | None = None
-    key: Path | None = None
 
 
 class Agent(SimpleUser):
@@ -115,7 +97,9 @@ def _refuse(_: HTTPConnection, error: AuthenticationError) -> Response:
     return JSONResponse({"error": str(error)}, 401, headers={"WWW-Authenticate": "Bearer"})
 
 
-async def serve(tokens: Tokens, address: Address, *, write: bool = False, root: str = "/") -> None:
+async def serve(
+    tokens: Tokens, address: asgi.Address, *, write: bool = False, root: str = "/"
+) -> None:
     """Answer requests until the process gets SIGINT or SIGTERM.
 
     Args:
@@ -124,25 +108,7 @@ async def serve(tokens: Tokens, address: Address, *, write: bool = False, root: 
         write: let tokens for writing use the verbs that change something.
         root: the directory to which all clients are confined.
     """
-    config = uvicorn.Config(
-        make_app(tokens, address.name, write=write, root=root),
-        http=Connection,
-        log_config=None,
-        access_log=False,
-        server_header=False,
-        ws="none",
-        proxy_headers=False,
-        limit_concurrency=CONNECTIONS_MAX,
-        timeout_graceful_shutdown=5,
-        ssl_certfile=address.certificate,
-        ssl_keyfile=address.key,
-    )
-    try:
-        config.load()
-    except OSError as error:
-        message = f"the certificate or its key cannot be used: {error}"
-        raise ConfigError(message, hint="give PEM files that belong together") from None
-    await uvicorn.Server(config).serve(sockets=[address.listen])
+    await asgi.serve(make_app(tokens, address.name, write=write, root=root), address)
 
 
 def make_app(tokens: Tokens, name: str, *, write: bool, root: str) -> ASGIApp:
@@ -161,31 +127,6 @@ def make_app(tokens: Tokens, name: str, *, write: bool, root: str) -> ASGIApp:
         transport_security=security,
     )
     return _Timed(AuthenticationMiddleware(_Batches(app), tokens, _refuse))
-
-
-class Connection(H11Protocol):
-    """Ends if no request begins in time. By itself, uvicorn would wait for ever."""
-
-    _limit: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Begin to wait for the first request."""
-        super().connection_made(transport)
-        self._wait()
-
-    def on_response_complete(self) -> None:
-        """Begin to wait for the next request."""
-        super().on_response_complete()
-        self._wait()
-
-    def _wait(self) -> None:
-        if self._limit is not None:
-            self._limit.cancel()
-        self._limit = self.loop.call_later(SILENCE_S, self._end)
-
-    def _end(self) -> None:
-        if self.cycle is None or self.cycle.response_complete:
-            self.transport.abort()  # the client may not even read the last answer
 
 
 class _Batches:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import socket
 import sys
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
-from nokv.cli.arguments import add_action, add_at, add_flag, set_command
+from nokv.cli.arguments import add_action, add_at, add_flag, add_tls, set_command
 from nokv.cli.connection import connect_to, with_client
 from nokv.cli.paths import new_path
 from nokv.errors import TokenRefused, UsageError
@@ -43,15 +41,7 @@ def add_mcp(parser: argparse.ArgumentParser) -> None:
         metavar="HOST:PORT",
         help="serve HTTP at this address (default: standard input and output, for one client)",
     )
-    parser.add_argument(
-        "--name",
-        metavar="HOST",
-        help="with --listen: the host in the URL that clients use (default: that of --listen)",
-    )
-    parser.add_argument(
-        "--tls-cert", type=Path, metavar="FILE", help="with --listen: the server's certificate"
-    )
-    parser.add_argument("--tls-key", type=Path, metavar="FILE", help="the key of the certificate")
+    add_tls(parser, "with --listen: ")
     add_at(parser)
     set_command(parser, _run)
     groups = parser.add_subparsers(title="for --listen", metavar="[token]")
@@ -103,32 +93,20 @@ async def _listen(verbs: Verbs[AsyncClient] | None, options: argparse.Namespace)
     import logging
 
     from nokv.agent.mcp import keys
-    from nokv.wire.address import format_address, is_loopback, parse_address
+    from nokv.serving.asgi import listening
+    from nokv.serving.token_clients import TokenClients
 
-    host, port = parse_address(options.listen)
-    if (options.tls_cert is None) != (options.tls_key is None):
-        raise UsageError("--tls-cert and --tls-key belong together")
-    if options.tls_cert is None and not is_loopback(host):
-        message = (
-            f"{host} is not a loopback address, and tokens would cross the network unencrypted"
+    with listening(options.listen, options.name, options.tls_cert, options.tls_key) as address:
+        keys.load(keys.keys_path())  # report a damaged file now
+        from nokv.agent.mcp import http  # it takes a second
+
+        token_clients = TokenClients(
+            partial(connect_to, options, options.timeout, limits=BEARER_LIMITS)
         )
-        raise UsageError(message, hint="add --tls-cert and --tls-key, or listen on 127.0.0.1")
-    keys.load(keys.keys_path())  # report a damaged file now
-    from nokv.agent.mcp import http  # it takes a second
-    from nokv.agent.mcp.token_clients import TokenClients
-
-    token_clients = TokenClients(
-        partial(connect_to, options, options.timeout, limits=BEARER_LIMITS)
-    )
-    accepted = http.Tokens(keys.keys_path(), verbs, token_clients, options.at or None)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.create_server((host, port), family=family) as listening:
-        name = options.name or format_address(host, 0).rpartition(":")[0]
-        scheme = "http" if options.tls_cert is None else "https"
+        accepted = http.Tokens(keys.keys_path(), verbs, token_clients, options.at or None)
         logging.basicConfig(format="%(asctime)s %(message)s", level=logging.INFO)
-        sys.stderr.write(f"serving {scheme}://{name}:{listening.getsockname()[1]}/mcp\n")
+        sys.stderr.write(f"serving {address.url}/mcp\n")
         sys.stderr.flush()
-        address = http.Address(listening, name, options.tls_cert, options.tls_key)
         try:
             await http.serve(accepted, address, write=options.write, root=options.root)
         finally:
