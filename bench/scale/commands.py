@@ -1,6 +1,6 @@
 """Time and peak memory of whole commands, on one node.
 
-The objects are in a directory; for imports and exports, the other bucket is on MinIO. The memory is
+The objects are in a directory. For imports and exports, one MinIO has both buckets. The memory is
 the command's own, without mapped files.
 """
 
@@ -19,7 +19,7 @@ from typing import Final
 import nokv
 from bench.harness import workloads
 from bench.harness.processes import anonymous_mib
-from bench.harness.run import Bench, raw_bucket
+from bench.harness.run import Bench, raw_bucket, store_on
 from nokv.client.cluster.shipping import flush
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import NodePorts, node_toml
@@ -102,8 +102,11 @@ async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
     """Publish files of SAMPLE_BYTES, and measure commands on them."""
     with ExitStack() as stack:
         if "export" in with_needed(rows):
-            raw_bucket(bench.minio(stack))
-        cluster, folder = bench.cluster(stack, 1), bench.scratch(stack)
+            raw_bucket(server := bench.minio(stack))
+            cluster = bench.cluster(stack, 1, store=store_on(server))
+        else:
+            cluster = bench.cluster(stack, 1)
+        folder = bench.scratch(stack)
         for number in range(count):
             directory = folder / "tree" / str(number // PER_DIRECTORY)
             if not number % PER_DIRECTORY:
