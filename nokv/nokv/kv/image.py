@@ -422,7 +422,7 @@ class LmdbImageSink:
             self._dbs = {f: self._env.open_db(family_name(f), create=False) for f in Family}
             self._txn: lmdb.Transaction[Any] | None = self._env.begin(write=True)
         except (OSError, lmdb.Error) as error:
-            store_failed(f"create {path}", error)
+            store_failed(f"create {path}", error, path)
 
     def write(self, piece: bytes) -> None:
         """Write the next piece."""
@@ -440,7 +440,7 @@ class LmdbImageSink:
                 self._txn = self._env.begin(write=True)
                 self._bytes = 0
         except lmdb.Error as error:
-            store_failed("write an image", error)
+            store_failed("write an image", error, self.path)
 
     def finish(self) -> ImageInfo:
         """Verify the complete image, make it durable and return its contents."""
@@ -452,7 +452,7 @@ class LmdbImageSink:
             self._env.close()
             sync_directory(self.path)
         except (OSError, lmdb.Error) as error:
-            store_failed("finish an image", error)
+            store_failed("finish an image", error, self.path)
         return info
 
     def abort(self) -> None:

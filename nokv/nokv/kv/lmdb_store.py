@@ -101,7 +101,7 @@ def store_failed(what: str, error: Exception, path: Path | None = None) -> NoRet
         if left < FULL_BYTES or code == errno.ENOSPC:
             message = (
                 f"{what}: {error}: no space left on the disk of {path} ({left} bytes): free some"
-                " space and restart the node; no acknowledged data is lost"
+                " space and start again; no acknowledged data is lost"
             )
             raise StoreFailed(message, errno.ENOSPC) from error
     raise StoreFailed(f"{what}: {error}", code) from error

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import io
+import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -81,6 +83,19 @@ def test_an_image_makes_an_equal_store(kv: LmdbKV, tmp_path: Path) -> None:
     assert (info.header.index, info.header.term, info.header.version) == (7, 3, 70)
     assert pieces_of(copy)[1:] == pieces[1:]
     copy.close()
+
+
+def test_a_disk_that_fills_up_with_an_image_is_reported(kv, tmp_path, monkeypatch) -> None:
+    fill(kv, 10)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    monkeypatch.setattr(lmdb_store, "disk_free_bytes", lambda _: 0)
+    try:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (300_001, limits[1]))
+        with pytest.raises(StoreFailed) as caught:
+            restore_image(pieces_of(kv), tmp_path / "copy")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert caught.value.errno == errno.ENOSPC
 
 
 def test_an_empty_store_has_an_image_too(kv: LmdbKV, tmp_path: Path) -> None:
