@@ -356,6 +356,8 @@ class MergeConflict(NokvError):
 
     conflicts: tuple[Any, ...] = ()
     """Each `nokv.Conflict` that is not resolved, ordered by path."""
+    expect: str = ""
+    """After a dry run: lets a discard require that the source has not changed since."""
 
 
 class SessionExpired(NokvError):

@@ -233,12 +233,14 @@ class NamespaceMachine:
             assert not result.code, result
         self.world.commit()
 
-    def act(self, op: c.Op, caller: Caller = ROOT) -> Result:
+    def act(
+        self, op: c.Op, caller: Caller = ROOT, predicates: tuple[c.Predicate, ...] = ()
+    ) -> Result:
         """Run one command at once."""
         session = self.alive()[0]
         seq = self.next_seq[session]
         self.next_seq[session] = seq + 1
-        command = c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, caller, op)
+        command = c.Command(c.COMMAND_FORMAT, session, seq, seq - 1, caller, op, predicates)
         return self.world.apply([command])[0]
 
     def _opened(self, result: Result) -> None:

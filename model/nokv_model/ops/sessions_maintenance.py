@@ -26,7 +26,7 @@ from nokv_model.core.state import View
 from nokv_model.core.step import Step
 from nokv_model.core.tree import RESERVED, ROOT, Inode
 from nokv_model.ops.backups import end_unfinished
-from nokv_model.ops.views import require_pinnable
+from nokv_model.ops.views import is_unchanged, require_pinnable
 
 TOMBSTONE_NS = 24 * 3600 * 1_000_000_000
 """A dead session answers retries for a day."""
@@ -50,6 +50,8 @@ def check_predicates(step: Step, predicates: tuple[c.Predicate, ...]) -> None:
                 message = f"generation {inode.generation}, not {predicate.generation}"
                 raise GenerationMismatch(message)
             holds = True
+        elif isinstance(predicate, c.Unchanged):
+            holds = is_unchanged(step, inode, predicate.snapshot)
         else:
             holds = True
         if not holds:

@@ -467,6 +467,14 @@ def accepted(step: Step, op: Accept, before: str) -> RolledBack:
     return done
 
 
+def is_unchanged(step: Step, directory: Inode, name: str) -> bool:
+    """Whether a directory is as in a snapshot of it, which must be open to the caller."""
+    since = known(step, name)
+    require_open(step.state, step.caller, since)
+    then = versions(since.shown, since.root)
+    return since.root == directory.key and then == versions(step.forest, directory.key)
+
+
 def require_complete(state: State, snapshot: Snapshot, *, force: bool) -> None:
     """Raise NotPermitted if a snapshot shows an incomplete view, unless that is forced."""
     views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])

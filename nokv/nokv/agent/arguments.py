@@ -99,6 +99,14 @@ class Catalog(Arguments, frozen=True):
     limit: Limit = 100
 
 
+class Series(Arguments, frozen=True):
+    """Values of one metric by step, of a run or a file."""
+
+    path: str
+    metric: str
+    limit: Annotated[int, Meta(ge=4, le=10_000)] = 200
+
+
 class Write(Arguments, frozen=True):
     """Replace a file, given by its citation, or create one at a path."""
 

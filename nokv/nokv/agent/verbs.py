@@ -8,6 +8,7 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypeVar, overload
 from nokv.agent import arguments, cite, edits, grep, log_lineage, private_copies, reading
 from nokv.agent.arguments import Arguments
 from nokv.agent.context import Context
+from nokv.agent.index import points
 from nokv.agent.index import verbs as index
 from nokv.client import AsyncClient
 from nokv.client.inner import Client, run_with
@@ -79,6 +80,7 @@ class Verbs(Generic[C]):
     find = Verb(arguments.Find, index.find)
     aggregate = Verb(arguments.Aggregate, index.aggregate)
     catalog = Verb(arguments.Catalog, index.catalog)
+    series = Verb(arguments.Series, points.series, is_tool=False)
     log = Verb(arguments.Log, log_lineage.log)
     lineage = Verb(arguments.Lineage, log_lineage.lineage)
     resolve = Verb(arguments.Resolve, reading.resolve, is_tool=False)

@@ -223,6 +223,25 @@ def admin_secret(options: argparse.Namespace) -> str:
         raise DataDirectoryError(message, hint=hint) from None
 
 
+def act_as_operator(options: argparse.Namespace) -> None:
+    """Let a command act as root if it has the admin secret. Otherwise it keeps its user's rights.
+
+    The secret is that of the environment, or else that of the cluster of `nokv up` if it is used.
+    """
+    from nokv.types.values import Caller
+    from nokv.wire.secret import is_scoped, token_from_environment
+
+    secret = token_from_environment()
+    if not secret and (local := default_cluster.find()):
+        from nokv.local.folder import ClusterFolder
+
+        if find_cluster(options)[0] == local.addresses:
+            config = ClusterFolder(default_cluster.default_folder()).first_path / "node.toml"
+            secret = admin_secret(argparse.Namespace(config=config))
+    if secret and not is_scoped(secret.encode()):
+        options.node_token, options.caller = secret, Caller()
+
+
 # ---------------------------------------------------------------- running
 
 
@@ -361,7 +380,7 @@ def connect_to(
     return connect(
         cluster,
         config=config,
-        caller=caller,
+        caller=caller or getattr(options, "caller", None),
         cluster_id=cluster_id,
         token=token or options.own_token,
         root=root,

@@ -158,6 +158,7 @@ GROUPS: Final = {
             "nokv.cli.agent.find_aggregate", "count files and measure fields, by groups"
         ),
         "catalog": Command("nokv.cli.agent.find_aggregate", "list the fields that files have"),
+        "series": Command("nokv.cli.agent.find_aggregate", "show the values of one metric by step"),
         "index": Command(
             "nokv.cli.agent.index", "show and build the index for find, aggregate and catalog"
         ),

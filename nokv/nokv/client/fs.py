@@ -24,6 +24,7 @@ from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, on_its_shard
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.cluster.status import ShardStatus, status_of
 from nokv.client.copying import copy_file, move_between_views
 from nokv.client.entries import file_type
 from nokv.client.fields import FIELDS, decode_fields, encode_fields
@@ -134,7 +135,7 @@ from nokv.types.commands import (
     XattrFlag,
 )
 from nokv.types.copies import NO_LIMIT, Copy, CopyMode, GetQuota, QuotaReply, SetQuota
-from nokv.types.reads import PRESENT
+from nokv.types.reads import PRESENT, BackupRow, BackupsReply, ListBackups
 from nokv.types.results import Made, MadeMany, Published, Result
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr, FileType
@@ -1056,6 +1057,21 @@ class AsyncClient(ReadHandle):
 
     # ------------------------------------------------------------ quotas
 
+    async def status(self) -> tuple[ShardStatus, ...]:
+        """Return the role, lag and health of each node, for each shard.
+
+        It asks every node directly, so it also answers while the cluster has no majority.
+        """
+        return await status_of(self._core.router)
+
+    async def backups(self) -> tuple[BackupRow, ...]:
+        """Return the cluster's records of complete backups that it still keeps, oldest first.
+
+        It does not look into the bucket, as `nokv backup verify` does. A token may not call it.
+        """
+        reply = await self._core.read(ListBackups(), BackupsReply)
+        return tuple(row for row in reply.rows if row.complete and not row.ended_cluster_ns)
+
     async def quota(self, path: AnyPath) -> QuotaReply:
         """Return the quota of a directory (0: no limit) and its current usage."""
         return await self._ask(GetQuota(at(path)), QuotaReply)
@@ -1180,6 +1196,7 @@ class AsyncClient(ReadHandle):
         message: str = "",
         keep_s: float = LEASE_S,
         force: bool = False,
+        expect: str | None = None,
     ) -> MergeResult:
         """Bring the changes of a clone into its origin, or those of the origin into the clone.
 
@@ -1201,17 +1218,22 @@ class AsyncClient(ReadHandle):
             message: a note that `log` shows.
             keep_s: how long `undo_merge` is possible, in seconds.
             force: merge the source even if it is incomplete (`workspaces.is_incomplete`).
+            expect: `MergeResult.expect` of a dry run with the same options. The merge then makes
+                exactly the changes of that dry run, or none.
 
         Raises:
             InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
             MergeConflict: the error's `conflicts` lists all conflicts. A locked file counts as one.
             NotFound: the base is gone, because the clone was flattened.
             PermissionDenied: the caller may not read a change, or may not make it in the target.
-            PredicateFailed: other clients kept changing the affected files of the target.
+            PredicateFailed: other clients kept changing the affected files of the target. With
+                `expect`: the source, or its effect on the target, has changed.
             QuotaExceeded: the result is too large for a quota.
             ResultTooLarge: the merge needs `replace`.
         """
-        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s, force)
+        wishes = Wishes(
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force, expect=expect
+        )
         sides = Directory.of(source), Directory.of(target)
         return await merger.merge(self._core, self._options, *sides, wishes)
 
@@ -1228,6 +1250,7 @@ class AsyncClient(ReadHandle):
         replace: bool = False,
         message: str = "",
         keep_s: float = LEASE_S,
+        expect: str | None = None,
     ) -> MergeResult:
         """Reverse a merge, and keep what has changed since. The clone can then be merged again.
 
@@ -1244,7 +1267,9 @@ class AsyncClient(ReadHandle):
         if not merge:
             reason = "0 is no merge: it was a dry run, or there was nothing to merge"
             raise InvalidArgument(reason)
-        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s)
+        wishes = Wishes(
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, expect=expect
+        )
         return await merger.merge(self._core, self._options, merge, Directory.of(path), wishes)
 
     async def rollback(self, path: AnyPath, snapshot: str, *, keep_s: float = LEASE_S) -> str:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from nokv.errors import GenerationMismatch, NotADirectory, NotFound, PredicateFailed, TooLarge
 from nokv.state.arguments import check_at
 from nokv.state.context import Context
+from nokv.state.tree.merge_sides import open_snapshot
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.token_cover import ANCESTOR, Above
-from nokv.types.commands import Absent, Exists, GenerationIs, Predicate, VersionIs
+from nokv.state.views.touched import has_changed, tops_of
+from nokv.types.commands import Absent, GenerationIs, Predicate, Unchanged, VersionIs
 from nokv.types.limits import PREDICATES_MAX
 
 
@@ -20,7 +22,7 @@ def check_predicates(ctx: Context, predicates: tuple[Predicate, ...]) -> None:
         message = f"{len(predicates)} predicates; the limit is {PREDICATES_MAX}"
         raise TooLarge(message)
     for number, predicate in enumerate(predicates):
-        error = _mismatch(predicate, _look(ctx, predicate))
+        error = _mismatch(ctx, predicate, _look(ctx, predicate))
         if error is not None:
             error.predicate = number
             raise error.reworded(f"predicate {number}: {error.message}")
@@ -36,7 +38,7 @@ def _look(ctx: Context, predicate: Predicate) -> Found | None:
         return None
 
 
-def _mismatch(predicate: Predicate, found: Found | None) -> PredicateFailed | None:
+def _mismatch(ctx: Context, predicate: Predicate, found: Found | None) -> PredicateFailed | None:
     if isinstance(predicate, Absent):
         return None if found is None else PredicateFailed(f"inode {found.ino} is there")
     if found is None:
@@ -46,5 +48,9 @@ def _mismatch(predicate: Predicate, found: Found | None) -> PredicateFailed | No
     if isinstance(predicate, GenerationIs) and found.inode.generation != predicate.generation:
         have = found.inode.generation
         return GenerationMismatch(f"generation {have}, not {predicate.generation}")
-    assert isinstance(predicate, Exists | VersionIs | GenerationIs)
+    if isinstance(predicate, Unchanged):
+        since = open_snapshot(ctx.txn, ctx.caller, predicate.snapshot, ctx.cluster_ns)
+        is_same = (since.view, since.inode) == (found.view, found.ino)
+        if not is_same or has_changed(ctx, since.version, tops_of(ctx, since)) is not False:
+            return PredicateFailed("the directory may have changed since the snapshot")
     return None

@@ -16,6 +16,7 @@ from nokv.types.formats import (
     CTIME_FORMAT,
     MERGE_FORMAT,
     TOKEN_CLIENTS_FORMAT,
+    UNCHANGED_FORMAT,
     WRITE_BACK_FORMAT,
     since,
 )
@@ -909,7 +910,16 @@ class GenerationIs(Strict, frozen=True, tag=4):
     generation: int
 
 
-Predicate = Exists | Absent | VersionIs | GenerationIs
+class Unchanged(Strict, frozen=True, tag=5):
+    """The directory and everything below it are as in this snapshot of it."""
+
+    SINCE: ClassVar[int] = UNCHANGED_FORMAT
+
+    at: At
+    snapshot: str
+
+
+Predicate = Exists | Absent | VersionIs | GenerationIs | Unchanged
 
 
 class Command(Strict, frozen=True):

@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 21
+STATE_FORMAT: Final = 22
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -84,6 +84,9 @@ STREAM_FORMAT: Final = 21
 
 SCHEDULE_FORMAT: Final = 21
 """From this format on, the cluster can take snapshots on a schedule."""
+
+UNCHANGED_FORMAT: Final = 22
+"""From this format on, a command can require that a tree has not changed since a snapshot."""
 
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""

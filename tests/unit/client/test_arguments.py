@@ -175,6 +175,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
     yield Call(Snapshots, "delete", {"name": "of-w"})
     yield Call(Workspaces, "create", {"path": free})
     yield Call(Workspaces, "convert", {"path": "/w"})
+    yield Call(Workspaces, "origin", {"path": "/clone"})
     yield Call(Workspaces, "list", {})
     yield Call(Workspaces, "own_bytes", {"view": 0})
     yield Call(Workspaces, "is_incomplete", {"path": "/f"})

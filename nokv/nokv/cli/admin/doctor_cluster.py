@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
-from nokv.cli.admin.status import Seen, has_quorum, look, look_at_others
+from nokv.cli.admin.status import lacks_space
 from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
 from nokv.types.reads import (
@@ -27,6 +27,7 @@ from nokv.types.reads import (
 from nokv.types.values import At
 
 if TYPE_CHECKING:
+    from nokv.client.cluster.status import NodeStatus
     from nokv.client.fs import AsyncClient
     from nokv.client.tokens import TokenInfo
     from nokv.objects.interface import ObjectStore
@@ -69,6 +70,7 @@ def run(
 async def _run(
     cluster: str, on_finding: OnFinding, cluster_id: str, backup_every_ms: int, token: str
 ) -> None:
+    from nokv.client.cluster.status import has_quorum, look, look_at_others
     from nokv.wire.secret import token_from_environment
 
     try:
@@ -108,14 +110,14 @@ async def _run(
         await _round_trips(cluster, on_finding, backup_every_ms, token)
 
 
-def _are_all_members(answered: list[Seen]) -> bool:
+def _are_all_members(answered: list[NodeStatus]) -> bool:
     """Return whether every member that the leader knows has answered."""
     found = [one.status for one in answered if one.status is not None]
     members = {member.node for one in found if one.role == "leader" for member in one.members}
     return bool(members) and members <= {one.node for one in found}
 
 
-def _node(one: Seen) -> Finding:
+def _node(one: NodeStatus) -> Finding:
     if one.status is None:
         advice = one.advice or "check the address, start the node, or read its log"
         text = f"no answer from node {one.node}" if one.node else "no answer"
@@ -129,7 +131,9 @@ def _node(one: Seen) -> Finding:
     return Finding("ok", subject, text)
 
 
-def _quorum(seen: list[Seen], subject: str = "quorum") -> Finding:
+def _quorum(seen: list[NodeStatus], subject: str = "quorum") -> Finding:
+    from nokv.client.cluster.status import has_quorum
+
     for one in seen:
         if one.status is not None and one.status.role == "leader":
             cut = [str(peer.node) for peer in one.status.peers if not peer.connected]
@@ -157,7 +161,7 @@ def _quorum(seen: list[Seen], subject: str = "quorum") -> Finding:
     return Finding("failure", subject, "no node leads", advice)
 
 
-def _lags(seen: list[Seen]) -> list[Finding]:
+def _lags(seen: list[NodeStatus]) -> list[Finding]:
     commit = max(one.status.commit_index for one in seen if one.status is not None)
     found, follow = [], []
     for one in seen:
@@ -178,17 +182,17 @@ def _lags(seen: list[Seen]) -> list[Finding]:
     return found
 
 
-def _disks(seen: list[Seen]) -> list[Finding]:
+def _disks(seen: list[NodeStatus]) -> list[Finding]:
     found, others = [], []
     unknown = 0
     for one in seen:
         if one.status is None or one.free_bytes is None:
             unknown += 1
-        elif one.lacks_space:
+        elif lacks_space(one):
             advice = "free space there: writes are refused unless a majority has it"
             if one.free_bytes >= one.status.reserve_bytes:
                 advice = "free space on the other nodes, or lower disk.reserve_bytes on this one"
-            text = f"{output.size(one.free_bytes)} free for metadata; {one.lacks_space}"
+            text = f"{output.size(one.free_bytes)} free for metadata; {lacks_space(one)}"
             found.append(Finding("failure", f"node {one.status.node}", text, advice))
         elif one.free_bytes < FREE_BYTES_MIN:
             advice = "free disk space on this node before it falls below the reserve"
@@ -213,7 +217,7 @@ def _disks(seen: list[Seen]) -> list[Finding]:
     return found + others
 
 
-def _one_cluster(answered: list[Seen]) -> list[Finding]:
+def _one_cluster(answered: list[NodeStatus]) -> list[Finding]:
     names = {one.status.cluster for one in answered if one.status is not None}
     builds = {one.status.build for one in answered if one.status is not None}
     found = []
@@ -227,7 +231,7 @@ def _one_cluster(answered: list[Seen]) -> list[Finding]:
     return found
 
 
-def _clocks(answered: list[Seen]) -> Finding:
+def _clocks(answered: list[NodeStatus]) -> Finding:
     """Compare the clocks of the nodes with each other and with this machine."""
     skews = {one.status.node: one.skew_ns for one in answered if one.status is not None}
     spread_ns = max(*skews.values(), 0) - min(*skews.values(), 0)

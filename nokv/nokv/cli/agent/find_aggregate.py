@@ -82,6 +82,14 @@ def add_catalog(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_answer("catalog"))
 
 
+def add_series(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `nokv series`."""
+    add_path(parser, "path", READ.but(matches=False), "the directory of one run, or a file")
+    parser.add_argument("metric", metavar="METRIC", help="e.g. loss, or eval/metrics.csv:loss")
+    _add_limit(parser, 200)
+    parser.set_defaults(run=with_verb("series", _show))
+
+
 def _add_path(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
     text = "the directory to search, with everything below"
     if required:

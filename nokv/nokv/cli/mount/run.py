@@ -18,6 +18,7 @@ from nokv._signals import heeded
 from nokv.cli import mount_paths, output
 from nokv.cli.arguments import SnapshotName, add_cache_options, add_flag, filled, set_command
 from nokv.cli.connection import (
+    act_as_operator,
     connect_to,
     find_cluster,
     own_umask,
@@ -91,6 +92,10 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     what.add_argument("--discard", metavar="NAME", nargs="+", help="remove copies")
     what.add_argument("--shell", metavar="NAME", help="open a shell in a copy")
+    add_flag(
+        parser, "--all",
+        "with --list, for the operator: also the copies of others, which are named OWNER/NAME",
+    )  # fmt: skip
     parser.add_argument(
         "--from",
         dest="original",
@@ -119,7 +124,9 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         "merge the copy if the command exits with 0, and then discard it unless it has a name",
     )  # fmt: skip
     add_flag(parser, "--force", "with --accept or --merge: take the copy even if it is incomplete")
-    merge.add_merging(parser.add_argument_group("for --merge and --merge-if-ok"))
+    merge.add_merging(
+        parser.add_argument_group("for --merge and --merge-if-ok; --expect also for --discard")
+    )
     add_flag(
         parser, "--write-back",
         "answer changes of the copy from memory and commit them in batches; after a crash the copy"
@@ -142,7 +149,10 @@ def _run(options: argparse.Namespace) -> int:
         hint = "check the copy first, then: nokv run --accept NAME --force"
         raise UsageError("--force needs --accept or --merge", hint=hint)
     given = [name for name in merge.OPTIONS if getattr(options, name)]
-    if given and not (options.merge or options.merge_if_ok):
+    if options.all and not options.list:
+        raise UsageError("--all needs --list")
+    is_guarded = options.discard and given == ["expect"]
+    if given and not (options.merge or options.merge_if_ok or is_guarded):
         message = f"--{given[0].replace('_', '-')} needs --merge or --merge-if-ok"
         raise UsageError(message, hint="options of the command come after --")
     options.printed = argparse.Namespace(cluster=options.cluster)
@@ -158,6 +168,9 @@ def _run(options: argparse.Namespace) -> int:
             _refuse_command(options)
             with suppress(UsageError):  # an earlier accept may have replaced the present directory
                 find(".")
+            names = [options.diff, options.accept, options.merge, *(options.discard or ())]
+            if options.all or any(re.match(r"\w[^/]*/", name or "") for name in names):
+                act_as_operator(options)
             return with_client(warning_if_partial(decision))(options)
     try:
         options.here = find(".")
@@ -182,7 +195,7 @@ def _refuse_command(options: argparse.Namespace) -> None:
 
 
 async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
-    for run in await fs.runs.list():
+    for run in await fs.runs.list(everyone=options.all):
         try:
             is_incomplete = await fs.runs.is_incomplete(run.name)
         except NotFound:  # it was just accepted or discarded
@@ -190,7 +203,7 @@ async def _list(fs: AsyncClient, options: argparse.Namespace) -> int:
         if options.json:
             fields = {"name": run.name, **output.named("path", run.path), "copy": run.copy}
             times = {"created_ns": run.created_ns, "left_s": run.left_s}
-            output.line({**fields, **times, "incomplete": is_incomplete})
+            output.line({**fields, **times, "incomplete": is_incomplete, "owner": run.owner})
             continue
         left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
         print(f"{run.name}  {output.shown(run.path)}  {left}{'  incomplete' * is_incomplete}")
@@ -276,7 +289,9 @@ def _say_kept(name: str, options: argparse.Namespace) -> None:
 
 
 async def _discard(fs: AsyncClient, options: argparse.Namespace) -> int:
-    return await each(options.discard, fs.runs.discard)
+    return await each(
+        options.discard, lambda name: fs.runs.discard(name, options.original, expect=options.expect)
+    )
 
 
 def _say_next(
@@ -298,7 +313,7 @@ def _warn_if_renewed(name: str, options: argparse.Namespace) -> None:
     if not isinstance(token, str) and token.first != token.last:
         label = label_of(id_of(hash_secret(token.first)))
         text = f"copy {name} belongs to the token with which this run began, not to the renewed one"
-        hint = f"use that token; or an operator can merge it from /.nokv/token-{label} for a week"
+        hint = f"use that token; or an operator can merge it as {label}/{name} for a week"
         output.warn(text, hint)
 
 

@@ -146,6 +146,10 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
         actions, "delete", "delete workspaces or clones with their contents; their clones remain"
     )
     add_path(delete, "paths", CHANGE, "a workspace or clone", "+")
+    delete.add_argument(
+        "--expect", metavar="VALUE",
+        help="refuse if the clone has changed since nokv merge --dry-run --json printed this",
+    )  # fmt: skip
     set_command(delete, with_client(_delete))
 
 
@@ -247,4 +251,4 @@ def _fields(row: ViewReply) -> dict[str, Any]:
 
 
 async def _delete(fs: AsyncClient, options: argparse.Namespace) -> int:
-    return await each(options.paths, fs.workspaces.delete)
+    return await each(options.paths, lambda path: fs.workspaces.delete(path, expect=options.expect))

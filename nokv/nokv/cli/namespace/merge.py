@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import mount_paths, output
-from nokv.cli.arguments import add_flag, count, set_command
+from nokv.cli.arguments import add_flag, count, filled, set_command
 from nokv.cli.connection import with_client
 from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 LEFT_OUT_MAX: Final = 10
 """Ignored paths that are printed."""
 
-OPTIONS: Final = ("dry_run", "ours", "theirs", "ignore", "text", "replace", "message")
+OPTIONS: Final = ("dry_run", "ours", "theirs", "ignore", "text", "replace", "message", "expect")
 """The options that all kinds of merges pass on to the SDK."""
 
 _STILL_MERGED: Final = (
@@ -77,6 +77,10 @@ def add_merging(parser: argparse._ActionsContainer) -> None:
     add_flag(
         parser, "--replace",
         "if the merge is too large for one command, replace the directory as an accept does",
+    )  # fmt: skip
+    parser.add_argument(
+        "--expect", type=filled, metavar="VALUE",
+        help="refuse if anything differs from the dry run whose --json had this `expect`",
     )  # fmt: skip
     parser.add_argument("-m", "--message", default="", metavar="TEXT", help="a note for nokv log")
 
@@ -141,7 +145,10 @@ async def perform(
     except MergeConflict as error:
         if options.json:
             conflicts = [_conflict_fields(one) for one in error.conflicts]
-            output.line({**output.named("path", target), "id": None, "conflicts": conflicts})
+            output.line(
+                {**output.named("path", target), "id": None, "conflicts": conflicts}
+                | _expect(error.expect, options)
+            )
         else:
             for conflict in error.conflicts:
                 say(_conflict_line(conflict))
@@ -154,7 +161,7 @@ async def perform(
     if is_shown and done.id and (done.is_replaced or any(map(_takes_a_name, done.changes))):
         await asyncio.sleep(mount_paths.REMEMBERED_S)
     if options.json:
-        output.line(_fields(done, target))
+        output.line(_fields(done, target) | _expect(done.expect, options))
         return 0
     totals = Totals()
     for change in done.changes:
@@ -187,6 +194,10 @@ async def perform(
             sys.stdout.flush()
             output.note(*_STILL_MERGED)
     return 0
+
+
+def _expect(value: str, options: argparse.Namespace) -> dict[str, str]:
+    return {"expect": value} if value and (options.dry_run or options.expect) else {}
 
 
 def _takes_a_name(change: Difference) -> bool:

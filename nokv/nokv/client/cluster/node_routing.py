@@ -169,7 +169,7 @@ class Router:
         """The cluster time at which that token expires, or 0."""
         self.credential = Credential(token)
         self._agent = agent
-        self._tls, self._renew_tls = tls, renew_tls
+        self.tls, self._renew_tls = tls, renew_tls
         self._tls_problem = ""
         self._rng = rng or random.Random()
         self._nodes = Nodes(addresses)
@@ -263,7 +263,7 @@ class Router:
             cluster=self.cluster,
             agent=self._agent,
             rng=self._rng,
-            tls=self._tls,
+            tls=self.tls,
             renew_tls=self._renew_tls,
             shard=shard,
         )
@@ -327,7 +327,7 @@ class Router:
                 hello_with(secret, self.cluster, self._agent),
                 timeout_s=CONNECT_TIMEOUT_S,
                 shard=shard,
-                tls=self._tls,
+                tls=self.tls,
                 on_close=partial(credential.note, secret),
             )
         except TokenRefused as error:
@@ -384,7 +384,7 @@ class Router:
         if self._renew_tls is None or self.volume is None:
             return
         try:
-            self._tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
+            self.tls, self._tls_problem = await asyncio.to_thread(self._renew_tls), ""
         except ConfigError as error:
             if str(error) != self._tls_problem:
                 log.warning("the nodes may refuse this client: %s", error)

@@ -6,7 +6,7 @@ docs/reference/rules.md (Views) defines what they do.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -66,6 +66,9 @@ from nokv.types.views import (
     WorkspaceCreate,
 )
 from nokv.wire.codec import expect
+
+if TYPE_CHECKING:
+    from nokv.client.versions.log_lineage import LogEntry
 
 DIRECTORY_MODE: Final = 0o755
 
@@ -189,14 +192,45 @@ class Workspaces(Part):
         found = await write_back_of(self._core, self._options, address(path))
         return found is not None and found.is_incomplete
 
-    async def delete(self, path: AnyPath) -> None:
+    async def origin(self, path: AnyPath) -> LogEntry | None:
+        """Return the record of how a clone or private copy was made: when, by whom and for what.
+
+        Its `source` is the directory to merge into, and is empty outside a token's scopes. Return
+        None for another workspace, or if the log has no such record.
+        """
+        from nokv.client.versions.log_lineage import Logs
+
+        view = await view_at(self._core, self._options, await self._root_of(path))
+        steps = (await Logs(self._core, self._options).lineage(path)).steps
+        made = next((one for one in steps if one.kind == "clone"), None)
+        if made and view and view.origin_path and view.origin == view.cloned_view:  # if renamed
+            there = await self._core.shards.path_of(shard_of(view.view), view.origin_path)
+            return made._replace(source=made.source and shown_path(there))
+        return made
+
+    async def delete(self, path: AnyPath, *, expect: str | None = None) -> None:
         """Delete a workspace and its contents in one atomic change.
 
         Its snapshots and clones remain.
 
+        Args:
+            path: the workspace or clone.
+            expect: for a clone, as in `runs.discard`.
+
         Raises:
             InvalidArgument: the path is not a workspace; use `fs.remove_tree`.
+            PredicateFailed: the clone has changed since the dry run of `expect`.
         """
+        if expect is not None:
+            from nokv.client.versions.merging.merger import Directory, discard
+
+            made = await self.origin(path)
+            if made is None or not made.source:
+                message = "expect needs a clone, and {} has no origin"
+                raise InvalidArgument(message, shown_path(path), hint="leave expect out")
+            sides = Directory.of(plain_path(path)), Directory.of(made.source)
+            await discard(self._core, self._options, *sides, expect)
+            return
         parent, name = split(path)
         for attempt in range(TRIES):
             attr = await self._root_of(path)

@@ -34,9 +34,10 @@ from nokv.client.paths import (
 )
 from nokv.client.paths import at as address
 from nokv.client.reads import Part, ReadHandle
+from nokv.client.tokens import Tokens
 from nokv.client.versions.clones_workspaces import clone_to, replace_contents
 from nokv.client.versions.diff import Comparison, Difference
-from nokv.client.versions.merging.merger import Directory, Wishes, merge
+from nokv.client.versions.merging.merger import Directory, Wishes, discard, merge
 from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.snapshots import (
     LEASE_S,
@@ -67,6 +68,7 @@ from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.shards import shard_of
+from nokv.types.tokens import LABEL_CHARACTERS
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import (
     Accept,
@@ -94,6 +96,7 @@ class Run(NamedTuple):
     """A private copy."""
 
     name: str
+    """`OWNER/NAME` if it is not the caller's own."""
     path: str
     """The original."""
     copy: str
@@ -105,10 +108,19 @@ class Run(NamedTuple):
     left_s: float | None
     """Seconds until the cluster removes it; None: its snapshot is held."""
 
+    @property
+    def owner(self) -> str:
+        """The uid of the user who made it, or the label of the token."""
+        return self.snapshot.split("-")[1]
+
 
 @checked_methods
 class Runs(Part):
-    """The caller's private copies of directories."""
+    """Private copies of directories.
+
+    Root without an access token also reaches the copies of others, by the name `OWNER/NAME`. OWNER
+    is a uid or the label of a token. With the admin secret, it can also be the name of a token.
+    """
 
     async def start(
         self, path: AnyPath, name: str = "", *, at: str | None = None, command: Words = ()
@@ -201,10 +213,16 @@ class Runs(Part):
         names = [entry.name.decode() async for page in pages for entry in page.entries]
         return [name for name in names if not reserved.DRAFT.fullmatch(name)]
 
-    async def list(self) -> tuple[Run, ...]:
-        """Return the copies, ordered by name."""
+    async def list(self, *, everyone: bool = False) -> tuple[Run, ...]:
+        """Return the caller's copies, or with `everyone` those of all owners, ordered by name.
+
+        Raises:
+            NotPermitted: only root without an access token may use `everyone`.
+        """
         if not await self._core.speaks(RUNS_FORMAT):
             return ()
+        if everyone:
+            return await self._of_everyone()
         names = []
         async for core in self._core.shards.answering():
             with suppress(NotFound):
@@ -215,24 +233,64 @@ class Runs(Part):
                 found.append(await self.get(name))
         return tuple(found)
 
+    async def _of_everyone(self) -> tuple[Run, ...]:
+        self._need_root()
+        handle, found = ReadHandle(self._core, self._options), []
+        for row in await Snapshots(self._core, self._options).list():
+            parts = re.fullmatch(rf"run-({reserved.OWNER})-({NAME.pattern})", row.name)
+            if parts and not reserved.DRAFT.fullmatch(parts[2]):
+                run = self._run(parts[1], parts[2], row)
+                if await handle.is_dir(run.copy):
+                    found.append(run)
+        return tuple(sorted(found, key=lambda run: run.name))
+
+    def _need_root(self) -> None:
+        if self._core.caller.uid or self._core.caller.token:
+            message = "only root without an access token may use the copies of others"
+            hint = "put the admin secret into NOKV_TOKEN; in Python, connect with caller=Caller()"
+            raise NotPermitted(message, hint=hint)
+
     async def get(self, name: str) -> Run:
         """Return a copy by its name.
 
         Raises:
-            NotFound: the caller has no such copy.
+            NotFound: there is no such copy.
+            NotPermitted: it has another owner, and the caller is not root.
         """
-        _check_name(name)
+        owner, last = await self._split(name)
         try:
-            found = await find_snapshot(self._core, self._options, self._snapshot(name))
+            found = await find_snapshot(
+                self._core, self._options, reserved.snapshot_of(owner, last)
+            )
         except NotFound:
-            message = f"you have no copy named {name}"
-            raise NotFound(message, hint="list them: nokv run --list") from None
-        return self._run(name, found)
+            who, option = ("you have", "") if last == name else ("there is", " --all")
+            message = f"{who} no copy named {name}"
+            raise NotFound(message, hint=f"list them: nokv run --list{option}") from None
+        return self._run(owner, last, found)
 
-    def _run(self, name: str, found: SnapshotReply) -> Run:
-        there = reserved.own(self._core, USE, name.encode(), shard=shard_of(found.version))
-        copy = decode_name(join(there.path))
-        path = decode_name(found.path)
+    async def _split(self, name: str) -> tuple[str, str]:
+        """Return the owner of a copy, as `reserved.owner_of` does, and its own name."""
+        own = reserved.owner_of(self._core.caller)
+        owner, _, last = name.rpartition("/")
+        _check_name(last if re.fullmatch(r"\w[^/]*", owner) else name)
+        if owner in {"", own}:
+            return own, last
+        self._need_root()
+        if re.fullmatch(reserved.OWNER, owner):
+            return owner, last
+        tokens = await Tokens(self._core, self._options).list(ended=True)
+        labels = [one.label for one in tokens if one.name == owner]
+        if len(labels) != 1:
+            message = f"{len(labels) or 'no'} tokens are named {owner}"
+            raise NotFound(message, hint="use the name that nokv run --list --all shows")
+        return labels[0], last
+
+    def _run(self, owner: str, name: str, found: SnapshotReply) -> Run:
+        is_own = owner == reserved.owner_of(self._core.caller)
+        uid = found.maker if len(owner) == LABEL_CHARACTERS else int(owner)
+        above = reserved.directory(owner, uid, USE, shard_of(found.version))
+        copy, path = decode_name(join((*above, name.encode()))), decode_name(found.path)
+        name = name if is_own else f"{owner}/{name}"
         return Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
 
     async def diff(self, name: str) -> AsyncIterator[Difference]:
@@ -396,6 +454,7 @@ class Runs(Part):
         message: str = "",
         keep_s: float = LEASE_S,
         force: bool = False,
+        expect: str | None = None,
     ) -> MergeResult:
         """Bring the changes of a copy into the original, which keeps its own.
 
@@ -410,7 +469,9 @@ class Runs(Part):
             LockHeld: a command works in the copy, unless this is a dry run.
         """
         run = await self.get(name)
-        wishes = Wishes(dry_run, ours, theirs, ignore, text, replace, message, keep_s, force)
+        wishes = Wishes(
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force, expect=expect
+        )
         source = Directory(_address(run), plain_path(run.copy))
         target = Directory.of(run.path if path is None else path)
         async with nullcontext() if dry_run else self._idle(run):
@@ -426,17 +487,33 @@ class Runs(Part):
         if run.left_s is not None:
             await Snapshots(self._core, self._options).renew(run.snapshot, ttl_s=LEASE_S)
 
-    async def discard(self, name: str) -> None:
+    async def discard(
+        self, name: str, path: AnyPath | None = None, *, expect: str | None = None
+    ) -> None:
         """Remove a copy. The original remains as it is.
+
+        Args:
+            name: the copy.
+            path: for `expect`, the original, if it was renamed.
+            expect: the `expect` of a dry run of its merge without `ignore`, or of that dry run's
+                MergeConflict. The copy is removed only if it has not changed since, in one atomic
+                change.
 
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             NotFound: the caller has no such copy.
+            PredicateFailed: the copy has changed since the dry run.
         """
         run = await self.get(name)
         inside(components(run.path), self._core.root)
         async with self._idle(run):
-            await self._remove(run)
+            if expect is None:
+                await self._remove(run)
+                return
+            copy = Directory(_address(run), plain_path(run.copy))
+            original = Directory.of(run.path if path is None else path)
+            await discard(self._core, self._options, copy, original, expect)
+            await Snapshots(self._core, self._options).delete(run.snapshot)
 
     async def _remove(self, run: Run) -> None:
         there = _address(run)

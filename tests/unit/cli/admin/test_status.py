@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from nokv.cli.admin.doctor_cluster import _backups, _disks, _lags, _node, _quorum
-from nokv.cli.admin.status import Seen, _row, look, trouble
+from nokv.cli.admin.status import _row
+from nokv.client.cluster.status import NodeStatus, look, trouble
 from nokv.errors import ConfigError
 from nokv.types.reads import BackupRow, VolumeReply
 from nokv.wire.rpc import PROTOCOL, HelloReply, NodeAddress, PeerStatus, StatusReply
@@ -16,7 +17,7 @@ from nokv.wire.rpc import PROTOCOL, HelloReply, NodeAddress, PeerStatus, StatusR
 VOLUME = VolumeReply("v", "local", "/store", "", "", "", 0, 0, 0)
 
 
-def answered(node: int, *, leader: int = 1, volume: VolumeReply | None = VOLUME) -> Seen:
+def answered(node: int, *, leader: int = 1, volume: VolumeReply | None = VOLUME) -> NodeStatus:
     role = "leader" if leader == node else "follower"
     peers = (PeerStatus(2, True, 9, 0), PeerStatus(3, False, 0, 0)) if node == leader else ()
     free_bytes = 0 if node == 3 else 2**40
@@ -26,7 +27,7 @@ def answered(node: int, *, leader: int = 1, volume: VolumeReply | None = VOLUME)
         wall_ns=0, cluster_ns=0, peers=peers, counters={}, format=1, build="b", fingerprint=b"",
     )  # fmt: skip
     hello = HelloReply(PROTOCOL, "c", node, "", (), volume)
-    return Seen(f"127.0.0.1:{node}", hello, status)
+    return NodeStatus(f"127.0.0.1:{node}", hello, status)
 
 
 def test_what_keeps_a_node_from_being_ready() -> None:
@@ -35,13 +36,15 @@ def test_what_keeps_a_node_from_being_ready() -> None:
     assert trouble(seen[2], seen) == "the leader, node 1, cannot reach it"
     assert trouble(answered(2, volume=None), seen) == "it has no state yet"
     assert trouble(answered(2, leader=0), seen) == "it knows no leader"
-    assert trouble(Seen("a", None, None, "refused"), seen) == "unreachable: refused"
+    assert trouble(NodeStatus("a", None, None, "refused"), seen) == "unreachable: refused"
 
 
 def test_a_leader_with_a_wrong_address_is_named() -> None:
     follower = answered(2, leader=6)
     status = msgspec.structs.replace(follower.status, leader_address="wrong:1")
-    found = _quorum([follower._replace(status=status), Seen("wrong:1", None, None, "refused")])
+    found = _quorum(
+        [follower._replace(status=status), NodeStatus("wrong:1", None, None, "refused")]
+    )
     assert found.level == "failure"
     assert "node 6" in found.text
     assert "wrong:1" in found.text
@@ -52,7 +55,7 @@ def test_a_slow_disk_is_shown() -> None:
     assert seen.status is not None
     status = msgspec.structs.replace(seen.status, slow_disk=True, recent_sync_ns=40_000_000)
     slow = seen._replace(status=status)
-    assert _row(slow, 9)[-1] == "ready, slow disk: a sync takes 40 ms"
+    assert _row(slow)[-1] == "ready, slow disk: a sync takes 40 ms"
     space, disk = _disks([slow, slow])[:2]
     assert (space.level, space.text[:17]) == ("ok", "enough free space"), (
         "what is slow may have space"
@@ -71,13 +74,13 @@ def test_what_a_ready_node_says_is_wrong_is_shown() -> None:
     assert seen.status is not None
     problem = "node 3 came back without entries up to 512 that it had acknowledged"
     told = seen._replace(status=msgspec.structs.replace(seen.status, problem=problem))
-    assert _row(told, 9)[-1] == f"ready, warning: {problem}"
+    assert _row(told)[-1] == f"ready, warning: {problem}"
     assert (_node(told).level, _node(told).text) == ("warning", problem)
     assert _node(seen).level == "ok"
 
 
 def test_advice_about_a_node_that_cannot_be_asked() -> None:
-    stopped = Seen("a", None, None, "no connection", trouble="unreachable")
+    stopped = NodeStatus("a", None, None, "no connection", trouble="unreachable")
     assert "start the node" in _node(stopped).advice
     assert _node(stopped._replace(advice="check the certificates")).advice[:5] == "check"
 
@@ -89,7 +92,7 @@ def test_a_node_says_itself_why_it_is_not_ready() -> None:
     told = seen._replace(status=msgspec.structs.replace(seen.status, not_ready=reason))
     assert trouble(told, [told]) == reason
     shown = told._replace(trouble=trouble(told, [told]))
-    assert _row(shown, 9)[-1] == f"not ready: {reason}"
+    assert _row(shown)[-1] == f"not ready: {reason}"
     assert reason in _node(shown).text
 
 
@@ -99,7 +102,7 @@ def test_a_lack_of_space_is_shown_of_a_node_that_is_ready() -> None:
     full = msgspec.structs.replace(seen.status, free_bytes=168 << 10, reserve_bytes=64 << 20)
     leader = msgspec.structs.replace(full, refuses_growth=True)
     roomy = msgspec.structs.replace(leader, free_bytes=1 << 40)
-    rows = [_row(seen._replace(status=status), 9)[-1] for status in (full, leader, roomy)]
+    rows = [_row(seen._replace(status=status))[-1] for status in (full, leader, roomy)]
     lack = "ready, no space: less free than its reserve of 64.0 MiB"
     refuses = "ready, no space on too many nodes: writes are refused"
     assert rows == [lack, f"{lack}, and writes are refused", refuses]
@@ -112,7 +115,7 @@ def test_a_full_disk_is_shown_of_a_node_that_is_not_ready(reason: str) -> None:
     seen = answered(3)
     full = msgspec.structs.replace(seen.status, reserve_bytes=32 << 20)
     seen = seen._replace(status=full, trouble=reason)
-    *_, free, state = _row(seen, 9)
+    *_, free, state = _row(seen)
     assert (free, state.count("no space")) == ("0 B", 1)
     assert [one.level for one in _disks([seen])] == ["failure"]
 
@@ -134,8 +137,8 @@ def test_a_node_that_is_not_ready_is_no_success() -> None:
     assert (lag.level, lag.text) == ("warning", "2 of 3 nodes are up to date")
     (disks,) = _disks(seen)
     assert (disks.level, disks.text) == ("ok", "enough free space on 2 of 3 nodes, others unknown")
-    assert _row(seen[0], 9)[-1] == "ready"
-    assert _row(seen[2], 9)[-2:] == ("?", f"not ready: {seen[2].trouble}")
+    assert _row(seen[0])[-1] == "ready"
+    assert _row(seen[2])[-2:] == ("?", f"not ready: {seen[2].trouble}")
 
 
 def test_old_backups_are_told_of_where_a_schedule_is_known() -> None:
@@ -161,22 +164,22 @@ def backup_row(backup: int, created_ns: int, *, complete: bool = True) -> Backup
 def test_the_members_are_asked_as_nodes_of_their_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = {}
 
-    async def ask(address: str, cluster_id: str, *_) -> Seen:
+    async def ask(address: str, cluster_id: str, *_) -> NodeStatus:
         asked[address] = cluster_id
         if cluster_id:
-            return Seen(address, None, None, "it is of another cluster")
+            return NodeStatus(address, None, None, "it is of another cluster")
         nodes = (NodeAddress(2, "127.0.0.1:2"),)
-        return Seen(address, HelloReply(PROTOCOL, "old", 1, "", nodes, VOLUME), None)
+        return NodeStatus(address, HelloReply(PROTOCOL, "old", 1, "", nodes, VOLUME), None)
 
-    monkeypatch.setattr("nokv.cli.admin.status._ask", ask)
+    monkeypatch.setattr("nokv.client.cluster.status._ask", ask)
     assert len(asyncio.run(look("127.0.0.1:1"))) == 2
     assert asked == {"127.0.0.1:1": "", "127.0.0.1:2": "old"}
 
 
 def test_nodes_of_two_clusters_are_not_shown_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ask(address: str, *_) -> Seen:
-        return Seen(address, HelloReply(PROTOCOL, address, 1, "", (), VOLUME), None)
+    async def ask(address: str, *_) -> NodeStatus:
+        return NodeStatus(address, HelloReply(PROTOCOL, address, 1, "", (), VOLUME), None)
 
-    monkeypatch.setattr("nokv.cli.admin.status._ask", ask)
+    monkeypatch.setattr("nokv.client.cluster.status._ask", ask)
     with pytest.raises(ConfigError):
         asyncio.run(look("127.0.0.1:1,127.0.0.1:2"))

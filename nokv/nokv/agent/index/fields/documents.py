@@ -34,7 +34,7 @@ def read_toml(data: bytes) -> Extracted:
 
 def flatten(document: object) -> Extracted:
     """Return the fields of a document by their dotted names. A list of scalars is a JSON text."""
-    if _is_series(document):
+    if is_series(document):
         return Extracted.doubting(*_series("", document))
     if not isinstance(document, dict):
         return Extracted({}, "it is no object, and no list of objects" if document else "")
@@ -44,7 +44,7 @@ def flatten(document: object) -> Extracted:
     for name, value in leaves(document):
         if isinstance(value, int | float):
             fields[name] = stored(value)
-        elif _is_series(value):
+        elif is_series(value):
             series.append(_series(f"{name}.", value))
         elif isinstance(value, list) and any(isinstance(one, list | dict) for one in value):
             doubts[name] = f"{name} is left out: it is a nested or mixed list"
@@ -64,7 +64,8 @@ def flatten(document: object) -> Extracted:
     return Extracted.doubting(fields, doubts)
 
 
-def _is_series(value: object) -> bool:
+def is_series(value: object) -> bool:
+    """Return whether a value is a list of objects."""
     return isinstance(value, list) and bool(value) and all(isinstance(one, dict) for one in value)
 
 

@@ -165,10 +165,7 @@ def _extract(kind: str, data: bytes, state: bytes) -> Extracted:
     if kind == TENSORBOARD or kind.startswith(MLFLOW):
         return _extract_log(kind, data, load_state(state))
     is_wide = not state and bool(wide_encoding(data))
-    if is_wide:
-        data = narrowed(data)
-    if b"\r" in data:
-        data = _LONE_CR.sub(b"\n", data)
+    data = plain_text(data, is_start=not state)
     if kind in DOCUMENTS:
         found = DOCUMENTS[kind](data) if data else Extracted({})
         if not is_utf8(data) and not _is_ascii(found.fields):
@@ -185,6 +182,12 @@ def _extract(kind: str, data: bytes, state: bytes) -> Extracted:
     found = _summary(fields, begun, last)
     # Offsets in converted text are not those of the file.
     return found._replace(state=b"") if is_wide else found
+
+
+def plain_text(data: bytes, *, is_start: bool = True) -> bytes:
+    """Return text with newlines instead of lone CRs, and as UTF-8 if it is UTF-16 or UTF-32."""
+    data = narrowed(data) if is_start and wide_encoding(data) else data
+    return _LONE_CR.sub(b"\n", data) if b"\r" in data else data
 
 
 def _extract_log(kind: str, data: bytes, begun: State) -> Extracted:

@@ -42,3 +42,10 @@ def read_metric(name: str, data: bytes, state: State) -> State:
     if end < len(data):
         last.reasons.setdefault(name, "the last row has no newline, and is left out")
     return last
+
+
+def points_of(data: bytes) -> list[tuple[int, float]]:
+    """Return the step and value of each complete line."""
+    lines = filter(None, map(_LINE.match, data.split(b"\n")[:-1]))
+    found = ((int(line[3]), number_in(line[2].decode(errors="replace"))) for line in lines)
+    return [(step, value) for step, value in found if value is not None]

@@ -24,10 +24,11 @@ from nokv.client.paths import AnyPath, components, decode_name, plain_path
 from nokv.client.paths import at as address
 from nokv.client.reads import Part
 from nokv.client.versions import diff
+from nokv.client.versions.merging import expectations
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.database_journals import Databases
 from nokv.client.versions.merging.file_conflicts import Comparison
-from nokv.client.versions.merging.identity import MergeFile, MergeFiles, path_of
+from nokv.client.versions.merging.identity import MergeFile, MergeFiles, path_of, slot_path
 from nokv.client.versions.merging.loading import Loader
 from nokv.client.versions.merging.mtimes import Times
 from nokv.client.versions.merging.patterns import Patterns, relative
@@ -45,6 +46,7 @@ from nokv.errors import (
     DryRunPassed,
     InvalidArgument,
     LockHeld,
+    MergeConflict,
     NokvError,
     NotADirectory,
     NotFound,
@@ -55,8 +57,16 @@ from nokv.errors import (
     TooLarge,
     VersionNotPinned,
 )
-from nokv.types.commands import Merge, MergeSteps, Op, PublishMode, RemoveTree, StageBegin
-from nokv.types.formats import MERGE_FORMAT, SAFE_MERGE_FORMAT
+from nokv.types.commands import (
+    Merge,
+    MergeSteps,
+    Op,
+    PublishMode,
+    RemoveTree,
+    StageBegin,
+    Unchanged,
+)
+from nokv.types.formats import MERGE_FORMAT, SAFE_MERGE_FORMAT, UNCHANGED_FORMAT
 from nokv.types.limits import (
     BLOCK_BYTES,
     MERGE_CHECKS_MAX,
@@ -113,6 +123,7 @@ class Wishes(NamedTuple):
     keeps_own: bool = False
     """The target's removals remain in effect, and its entries remain in a directory that the
     source has removed. This is for a refresh, whose bucket loses nothing by it."""
+    expect: str | None = None
 
 
 async def merge(
@@ -130,11 +141,18 @@ async def merge(
         message = "this cluster is too old for merges"
         raise NotSupported(message, hint="upgrade all nodes")
     options = options._replace(consistency=Consistency.LINEARIZABLE)
+    if wishes.expect is not None:
+        expectations.check(wishes.expect)
     for count in itertools.count(1):
         async with AsyncExitStack() as stack:
             attempt = _Attempt(core, options, wishes, stack)
             try:
                 return await attempt.run(source, target)
+            except expectations.Unexpected as error:
+                raise _unexpected(*error.args) from None
+            except MergeConflict as error:
+                error.expect = attempt.of_source
+                raise
             except (PredicateFailed, Stale, VersionNotPinned) as error:
                 hint = "try again when it is quieter, or leave out what changes with --ignore"
                 if attempt.is_replacing:
@@ -148,17 +166,90 @@ async def merge(
     raise AssertionError("the last attempt returns or raises")
 
 
-class _Attempt(Part):
+async def discard(
+    core: Core, options: Options, clone: Directory, origin: Directory, expect: str
+) -> None:
+    """Remove a clone. Raise PredicateFailed instead if it has changed since a dry run."""
+    expectations.check(expect)
+    if not await core.speaks(UNCHANGED_FORMAT):
+        message = "this cluster is too old to check a copy while it is discarded"
+        raise NotSupported(message, hint="upgrade all nodes")
+    options = options._replace(consistency=Consistency.LINEARIZABLE)
+    async with AsyncExitStack() as stack:
+        try:
+            await _Pinning(core, options, stack).discard(clone, origin, expect)
+        except (expectations.Unexpected, PredicateFailed):
+            raise _unexpected(decode_name(clone.path)) from None
+
+
+def _unexpected(what: str) -> PredicateFailed:
+    hint = "nothing was done: review the changes with another dry run"
+    return PredicateFailed("{} has changed since the dry run", what, hint=hint)
+
+
+class _Pinning(Part):
+    """Pins the states of two directories until `stack` is closed."""
+
+    def __init__(self, core: Core, options: Options, stack: AsyncExitStack) -> None:
+        super().__init__(core, options)
+        self._stack = stack
+        self._home = core
+        """The part of the client for the shard that has both directories."""
+
+    async def discard(self, clone: Directory, origin: Directory, expect: str) -> None:
+        pins, sides = await self._sides(clone, origin)
+        states = await self._states(sides, Patterns((), map(decode_name, sides.ignored)))
+        found = await expectations.of_source(states, sides.source[0].view)
+        if found != expect[: expectations.DIGITS]:
+            raise expectations.Unexpected
+        at = clone.at
+        remove = RemoveTree(replace(at, path=at.path[:-1]), at.path[-1])
+        await self._do(remove, (Unchanged(at, pins.source),))
+
+    async def _sides(
+        self, source: Directory | int, target: Directory
+    ) -> tuple[GetSides, SidesReply]:
+        """Pin both directories. Return the names of the snapshots, and the three states."""
+        paths = [one.path for one in (source, target) if isinstance(one, Directory)]
+        given, undoes = ("", source) if isinstance(source, int) else (await self._pin(source), 0)
+        there, seen = self._home, await self._pin(target)
+        if given and there is not self._home:
+            message = "neither of {} and {} is a clone of the other: they lie on different shards"
+            raise InvalidArgument(message, *map(decode_name, paths))
+        copy = next(filter(None, map(reserved.copy_at, paths)), None)
+        start = reserved.snapshot_of(*copy) if copy else ""
+        read = GetSides(seen, given, start, undoes)
+        return read, await query(self._home, self._options, read, SidesReply)
+
+    async def _states(self, sides: SidesReply, ignore: Patterns) -> States:
+        loader = Loader(self._home, self._options)
+        return States(loader, await match_parts(loader, sides), ignore)
+
+    async def _pin(self, directory: Directory, name: str = "") -> str:
+        """Take a snapshot that ends with this attempt, and return its name."""
+        name = name or f"merging-{os.urandom(8).hex()}"
+        op = temporary_snapshot(directory.at, name, directory.path, WORK_S)
+        made = expect((await self._do(op)).value, SnapshotMade)
+        self._home = await self._core.shards.core(shard_of(made.version))
+        self._stack.push_async_callback(self._clean_up, self._home, SnapshotDelete(name))
+        return name
+
+    async def _clean_up(self, core: Core, op: Op) -> None:
+        with suppress(NokvError):  # it became the base, or expires
+            await core.propose(op, (), self._options.deadline_s)
+
+
+class _Attempt(_Pinning):
     """One attempt, with the snapshots that it has taken."""
 
     def __init__(self, core: Core, options: Options, wishes: Wishes, stack: AsyncExitStack) -> None:
-        super().__init__(core, options)
+        super().__init__(core, options, stack)
         self.is_replacing = False
-        self._wishes, self._stack = wishes, stack
-        self._home = core
-        """The part of the client for the shard that has both directories."""
+        self.of_source = ""
+        """The digest of the source's changes, if it is needed."""
+        self._wishes = wishes
         self._is_safe = False
-        """Whether that shard has SAFE_MERGE_FORMAT."""
+        """Whether the shard has SAFE_MERGE_FORMAT."""
         self._files: list[MergeFile] = []
         self._contents: Contents
 
@@ -167,20 +258,18 @@ class _Attempt(Part):
         keep_ns = lease_ns(wishes.keep_s, hold=False)
         paths = [one.path for one in (source, target) if isinstance(one, Directory)]
         tops = [decode_name(path) for path in reversed(paths)]
-        given, undoes = ("", source) if isinstance(source, int) else (await self._pin(source), 0)
-        there, seen = self._home, await self._pin(target)
-        if given and there is not self._home:
-            message = "neither of {} and {} is a clone of the other: they lie on different shards"
-            raise InvalidArgument(message, *reversed(tops))
-        copy = next(filter(None, map(reserved.copy_at, paths)), None)
-        start = reserved.snapshot_of(*copy) if copy else ""
-        read = GetSides(seen, given, start, undoes)
-        sides = await query(self._home, self._options, read, SidesReply)
+        pins, sides = await self._sides(source, target)
+        seen, given, start, undoes = pins.seen, pins.source, pins.start, pins.undoes
         if sides.is_incomplete and not wishes.force:  # also if it has lost all its changes
             raise incomplete(tops[-1], "merge it with --force")
         self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
         ours, theirs, ignore = await self._patterns(sides, tops)
-        is_empty, conflicts, left_out = await self._plan(sides, ours, theirs, ignore)
+        states, view = await self._states(sides, ignore), sides.source[0].view
+        is_empty, conflicts, left_out = await self._plan(states, ours, theirs)
+        if wishes.dry_run or wishes.expect:
+            self.of_source = await expectations.of_source(states, view)
+        if wishes.expect and wishes.expect[: expectations.DIGITS] != self.of_source:
+            raise expectations.Unexpected(tops[-1])
         conflicts.raise_remaining(tops[0])
         rights = Caller() if sides.is_update else self._core.caller
         plan = Steps(self._files, self._contents, rights, At(), {})
@@ -190,7 +279,19 @@ class _Attempt(Part):
             moved_base=False,
             ignored=ignore.inherited,
             left_out=left_out,
+            texts=tuple(
+                sorted(
+                    (slot_path(slot), one.text)
+                    for one in self._files
+                    if one.text is not None
+                    for slot in one.final
+                )
+            ),
         )
+        if self.of_source:
+            result = result._replace(expect=self.of_source + expectations.of_result(result))
+        if wishes.expect and wishes.expect != result.expect:
+            raise expectations.Unexpected(f"the effect on {tops[0]}")
         if not ways and not wishes.replace:
             raise _too_large(f"it has {len(changes)} changes")
         if (is_empty and not undoes) or (wishes.dry_run and not self._is_safe):
@@ -207,22 +308,11 @@ class _Attempt(Part):
             done = Merged(0, moved_base=False)
         except LockHeld as error:
             raise conflicts.of_locks(tops[0], error.paths, self._files) from None
+        if done.merge and not undoes:  # the source is the base now
+            result = result._replace(expect=expectations.digest((view, [])))
         return result._replace(
             id=done.merge, moved_base=done.moved_base, is_replaced=self.is_replacing
         )
-
-    async def _pin(self, directory: Directory, name: str = "") -> str:
-        """Take a snapshot that ends with this attempt, and return its name."""
-        name = name or f"merging-{os.urandom(8).hex()}"
-        op = temporary_snapshot(directory.at, name, directory.path, WORK_S)
-        made = expect((await self._do(op)).value, SnapshotMade)
-        self._home = await self._core.shards.core(shard_of(made.version))
-        self._stack.push_async_callback(self._clean_up, self._home, SnapshotDelete(name))
-        return name
-
-    async def _clean_up(self, core: Core, op: Op) -> None:
-        with suppress(NokvError):  # it became the base, or expires
-            await core.propose(op, (), self._options.deadline_s)
 
     def _send(self, op: Op) -> Awaitable[Result]:
         return self._home.propose(op, (), self._options.deadline_s, local=True)
@@ -251,12 +341,10 @@ class _Attempt(Part):
         return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
 
     async def _plan(
-        self, sides: SidesReply, ours: Patterns, theirs: Patterns, ignore: Patterns
+        self, states: States, ours: Patterns, theirs: Patterns
     ) -> tuple[bool, Conflicts, tuple[str, ...]]:
         """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
-        loader = Loader(self._home, self._options)
-        states = States(loader, await match_parts(loader, sides), ignore)
-        files = MergeFiles(states)
+        loader, files = states.loader, MergeFiles(states)
         conflicts = Conflicts(states, ours, theirs, keeps_own=self._wishes.keeps_own)
         self._files, self._contents = files.all, Contents(loader)
         comparison = Comparison(files, self._contents, conflicts, text=self._wishes.text)

@@ -50,3 +50,9 @@ class MergeResult(NamedTuple):
     """Additional ignore patterns, inherited from earlier merges in the other direction."""
     left_out: tuple[str, ...] = ()
     """The ignored paths at or below which the source has changes."""
+    expect: str = ""
+    """After a dry run, pass it to the merge or a discard, which then refuses unseen changes. After
+    a merge, it serves a discard. Empty if the source has a new workspace with over 100,000 entries,
+    or with a directory that the caller may not read."""
+    texts: tuple[tuple[str, bytes], ...] = ()
+    """The path and the new contents of each file that is merged by lines."""

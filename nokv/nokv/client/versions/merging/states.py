@@ -60,6 +60,10 @@ class States:
         """Directory -> its path, and whether it is ignored."""
         self._hidden: list[tuple[int, Key, bytes]] = []
 
+    def without_patterns(self) -> States:
+        """Return the same states, in which no name is ignored."""
+        return States(self.loader, self._parts, Patterns(()))
+
     # ------------------------------------------------------------ what the source has changed
 
     async def changed(self) -> list[Key]:

@@ -1,0 +1,186 @@
+"""The verb `series`: the values of one metric by step. It reads the files, and needs no index."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Iterable
+from itertools import pairwise
+from typing import Final
+
+from nokv.agent import arguments
+from nokv.agent.answers import Table
+from nokv.agent.context import Context
+from nokv.agent.index.fields import formats, mlflow
+from nokv.agent.index.fields.documents import is_series
+from nokv.agent.index.fields.series import State
+from nokv.agent.index.fields.tensorboard import read_events
+from nokv.agent.index.fields.values import leaves, load_json
+from nokv.agent.index.folder import load_rules
+from nokv.agent.index.sequences import place_of
+from nokv.client.inner import FIELDS, SKIPPED, ReadHandle, components
+from nokv.errors import NoAttribute, NotFound, ResultTooLarge
+
+ENTRIES_MAX: Final = 10_000
+"""Names below a run that are looked at."""
+
+BYTES_MAX: Final = 256 << 20
+"""Bytes that one call reads."""
+
+STEPS: Final = ("step", "_step", "global_step", "iteration", "iter", "epoch")
+"""Columns that count the steps; the first one that a row has decides."""
+
+Point = tuple[float | None, float]
+"""The step, if the row has one, and the value."""
+
+
+class _Recorder(State):
+    """Also keeps the values of one column. Its copies share them."""
+
+    metric: str = ""
+    points: list[Point] = []  # noqa: RUF012 - msgspec copies it
+
+    def add(self, row: Iterable[tuple[str, object]]) -> None:
+        cells = dict(row)
+        super().add(cells.items())
+        if (value := _number(cells.get(self.metric))) is not None:
+            steps = (_number(cells.get(name, cells.get(name.title()))) for name in STEPS)
+            step = next((one for one in steps if one is not None and math.isfinite(one)), None)
+            self.points.append((step, value))
+
+
+def _number(value: object) -> float | None:
+    is_integer = type(value) is int and value.bit_length() <= 64
+    return (
+        value if isinstance(value, int | float) and (is_integer or type(value) is float) else None
+    )
+
+
+async def series(context: Context, wanted: arguments.Series) -> Table:
+    """Return the steps and values of a metric, thinned out so that its peaks remain."""
+    fs, top = context.fs, context.path(wanted.path)
+    notes: list[str] = []
+    files = [one async for one in _files(fs, top, notes)]
+    places = {path: place_of(path.removeprefix(top).lstrip("/")) for path, _, _ in files}
+    chosen, _, metric = wanted.metric.partition(":")
+    if not any(sequence == chosen for sequence, _ in places.values()):
+        chosen, metric = "", wanted.metric
+    found: dict[str, list[tuple[float, float]]] = {}
+    left = BYTES_MAX
+    for path, kind, size in sorted(files, key=lambda one: places[one[0]]):
+        sequence, numbers = places[path]
+        is_other = kind.startswith(formats.MLFLOW) and kind != formats.MLFLOW + metric
+        if is_other or chosen not in {"", sequence}:
+            continue
+        if size > min(left, formats.bytes_max(kind)):
+            notes.append(f"{path} is left out: it is too large")
+            continue
+        left -= size
+        try:
+            data = await (
+                fs.getxattr(path, FIELDS) if kind == formats.STEP else fs.read(path, 0, size)
+            )
+            points, doubt = await asyncio.to_thread(_points, kind, data, metric)
+        except (NoAttribute, NotFound):
+            continue
+        except SKIPPED as error:
+            points, doubt = [], error.message
+        if doubt:
+            notes.append(f"{path}: {doubt}")
+        if points:
+            points = [(numbers[-1], points[0][1])] if kind == formats.STEP else points
+            _extend(found.setdefault(sequence, []), points)
+    if not found:
+        hint = notes[0] if notes else "for the field loss.min of `catalog`, the metric is loss"
+        raise NotFound("{} has no series {}", top, wanted.metric, hint=hint)
+    first, *others = found
+    if others:
+        notes.insert(0, f"this is from {first}; for another file, ask for {others[0]}:{metric}")
+    every = sorted(found[first], key=lambda point: point[0])
+    rows = [(x, y if math.isfinite(y) else None) for x, y in _thinned(every, wanted.limit)]
+    return Table(("step", metric), rows, len(every), note="; ".join(notes[:3]))
+
+
+async def _files(fs: ReadHandle, top: str, notes: list[str]) -> AsyncIterator[tuple[str, str, int]]:
+    """Yield the path, format and size of everything at or below `top` that may have a series."""
+    rules, kind, count = load_rules(), "", 0
+    for name in components(top):
+        kind = formats.format_of(name, rules, kind)
+    if not await fs.is_dir(top):
+        size = (await fs.stat(top)).size
+        if _has_series(kind):
+            yield top, kind, size
+        return
+    waiting = [(top, kind)]
+    while waiting:
+        directory, above = waiting.pop()
+        try:
+            async for entry in fs.scandir(directory):
+                if (count := count + 1) > ENTRIES_MAX:
+                    hint = "give the path of one run, or of the file with the metric"
+                    raise ResultTooLarge("{} has over {} entries", top, ENTRIES_MAX, hint=hint)
+                kind = formats.format_of(entry.name_bytes, rules, above)
+                if entry.is_dir():
+                    waiting.append((entry.path, kind))
+                    if kind == formats.STEP:
+                        yield entry.path, kind, 0
+                elif entry.is_file() and entry.attr and _has_series(kind):
+                    yield entry.path, kind, entry.attr.size
+        except (NotFound, *SKIPPED) as error:
+            notes.append(f"{directory}: {error.message}")
+
+
+def _has_series(kind: str) -> bool:
+    kinds = (*formats.SERIES, "json", formats.LONG_JSON, formats.TENSORBOARD)
+    return kind in kinds or kind.startswith(formats.MLFLOW)
+
+
+def _points(kind: str, data: bytes, metric: str) -> tuple[list[Point], str]:
+    """Return the values of a metric in a file, and why they may be incomplete."""
+    state = _Recorder(metric=metric)
+    last: State = state
+    try:
+        if kind.startswith(formats.MLFLOW):
+            last = mlflow.read_metric(metric, data, State())
+            state.points += mlflow.points_of(data)
+        elif kind == formats.TENSORBOARD:
+            last = read_events(data, state)
+        elif kind in formats.SERIES:
+            last = formats.SERIES[kind](formats.plain_text(data), state)
+        elif kind == formats.STEP:
+            _read_lists([load_json(data)], state)
+        elif data:
+            _read_lists(load_json(formats.plain_text(data)), state)
+    except Exception as error:  # noqa: BLE001  the parsers are others', and the files hostile
+        return [], f"it cannot be read: {type(error).__name__}"
+    return state.points, (last.problem or last.doubts().get(state.metric, "")) * bool(state.points)
+
+
+def _read_lists(document: object, state: _Recorder) -> None:
+    """Record the list of objects in a document with whose name the metric begins."""
+    for name, rows in leaves(document) if isinstance(document, dict) else [("", document)]:
+        above = name and f"{name}."
+        if isinstance(rows, list) and is_series(rows) and state.metric.startswith(above):
+            state.metric = state.metric.removeprefix(above)
+            for row in rows:
+                state.add_object(row)
+            return
+
+
+def _extend(known: list[tuple[float, float]], points: list[Point]) -> None:
+    """Add the next file of a sequence. Steps that it repeats, as after a restart, replace older."""
+    steps = {step for step, _ in points}
+    known[:] = [point for point in known if point[0] not in steps]
+    for step, value in points:
+        known.append((len(known) + 1 if step is None else step, value))
+
+
+def _thinned(points: list[tuple[float, float]], limit: int) -> list[tuple[float, float]]:
+    """Return both ends, and the lowest and highest point of equal parts. NaN counts as highest."""
+    if len(points) <= limit:
+        return points
+    parts, kept = limit // 2 - 1, {0, len(points) - 1}
+    values = [math.inf if math.isnan(value) else value for _, value in points]
+    for first, end in pairwise(len(points) * part // parts for part in range(parts + 1)):
+        kept |= {pick(range(first, end), key=values.__getitem__) for pick in (min, max)}
+    return [points[index] for index in sorted(kept)]
