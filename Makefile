@@ -298,7 +298,7 @@ dist: $(STAMP)
 	@"$$($(BIN)/python -m nokv.testing.programs helm)" package deploy/helm --destination "$(DIST)"
 	@ls "$(DIST)"
 
-DEV_EXTRAS := --extra agent --extra campaign --extra csi --extra dev
+DEV_EXTRAS := --extra agent --extra campaign --extra console --extra csi --extra dev
 
 ## make lock         resolve the lock again from pyproject.toml (UPGRADE=1 takes newer versions)
 .PHONY: lock

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from nokv.errors import quoted
 from nokv.progress import listening
+from nokv.types.display import duration, plural, shown, size  # noqa: F401
+
+# mypy: implicit-reexport
 
 if TYPE_CHECKING:
     import argparse
@@ -29,7 +32,6 @@ TYPES: Final = {
     0o14: "socket",
 }
 
-UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 """For the logs of mounts and of the CSI driver, which also contains theirs."""
@@ -74,14 +76,6 @@ def attr_fields(attr: Attr) -> dict[str, Any]:
     }
 
 
-def shown(name: str) -> str:
-    """Return a name with control characters and bytes that are not UTF-8 escaped: `\\n`, `\\xff`.
-
-    A name can then neither add a line nor control the terminal. JSON output has the original name.
-    """
-    return name if name.isprintable() else "".join(map(_escaped, name))
-
-
 def note(text: str, hint: str = "") -> None:
     """Print something to standard error that the user may not expect, although it is no error."""
     sys.stderr.write(f"nokv: note: {shown(text)}\n" + (f"hint: {hint}\n" if hint else ""))
@@ -97,14 +91,6 @@ def command(options: argparse.Namespace, *words: str) -> str:
     named = getattr(options, "cluster", None)
     cluster = ("--cluster", named) if named else ()
     return " ".join(map(quoted, ("nokv", *words, *cluster)))
-
-
-def _escaped(character: str) -> str:
-    if character.isprintable():
-        return character
-    if "\udc80" <= character <= "\udcff":  # a byte, by surrogateescape
-        return f"\\x{ord(character) - 0xDC00:02x}"
-    return character.encode("unicode_escape").decode()
 
 
 def bare(name: str) -> str:
@@ -127,34 +113,9 @@ def moment(wall_ns: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall_ns // 1_000_000_000))
 
 
-def size(n_bytes: float) -> str:
-    """Return a size in binary units."""
-    for unit in UNITS[:-1]:
-        if n_bytes < 1024:
-            return f"{n_bytes:.0f} {unit}" if unit == "B" else f"{n_bytes:.1f} {unit}"
-        n_bytes /= 1024
-    return f"{n_bytes:.1f} {UNITS[-1]}"
-
-
 def short_size(n_bytes: float) -> str:
     """Return a size for a column, such as `1.5MiB`. `quota set` accepts it."""
     return size(n_bytes).replace(" ", "")
-
-
-def duration(seconds: float) -> str:
-    """Return a duration in its two largest units, such as `6 d 23 h`."""
-    left = round(seconds)
-    parts: list[str] = []
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
-        many, left = divmod(left, length)
-        if many or parts or unit == "s":
-            parts.append(f"{many} {unit}")
-    return " ".join(part for part in parts[:2] if not part.startswith("0 ")) or parts[0]
-
-
-def plural(count: int, one: str, many: str = "") -> str:
-    """Return a count with its noun, such as `1 file` or `2 files`."""
-    return f"{count} {one if count == 1 else many or one + 's'}"
 
 
 @contextmanager
