@@ -197,6 +197,7 @@ VALUES: tuple[type[Any], ...] = (
     *(client.Outcome, client.MergeResult, client.Conflict),
     *(client.Draft, client.Held),
     *(client.ExportResult, client.Exported),
+    *(client.Space, client.Retainer),
     *(client.Log, client.LogEntry, client.Lineage),
     *(tokens.NewToken, tokens.TokenInfo, tokens.ScopeInfo),
     *(source_types.Source, importing.Imported, importing.Refreshed, copy_into_volume.Copied),

@@ -42,6 +42,8 @@ COMMANDS: Final = {
     "get": "get -r /tree {output}/copy",
     "warm": "warm /tree --cache-dir={output}",
     "cp": "cp -r /tree /copy",
+    "space": "gc status --config={config}",
+    "packs": "gc run --wait=3600 --config={config}",
     "export": "export /tree s3://raw/tree",
     "import": "import s3://raw/tree /imported --config={config}",
 }

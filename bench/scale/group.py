@@ -8,7 +8,7 @@ from bench.harness import comparison
 from bench.harness.builds import NOKV
 from bench.harness.comparison import Line, in_turns
 from bench.harness.run import Bench
-from bench.scale import commands, dataset, operations
+from bench.scale import commands, dataset, operations, packs
 
 TENTH: Final = "a tenth of the files"
 
@@ -17,6 +17,7 @@ SETS: Final = (
     (commands.on_empty_files, 4_000_000, ("index",)),
     (commands.on_samples, 1_000_000, ("publish", "republish", "fsck-deep", "get", "warm", "cp")),
     (commands.on_samples, 200_000, ("export", "import")),
+    (packs.run, 1_000_000, ("packs",)),
     (operations.run, 10_000_000, ("operate",)),
 )
 """The rows that share a cluster, and its files for `--seconds 1`."""

@@ -22,6 +22,7 @@ from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
+from nokv.types.space import Repack
 from nokv.types.streams import SetStreaming
 from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import Caller
@@ -45,6 +46,7 @@ from nokv_model.ops import (
     publishing,
     quotas,
     read_delegations,
+    repacking,
     schedules,
     scopes,
     sessions_maintenance,
@@ -72,6 +74,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.RemoveXattr: attributes.remove_xattr,
     c.Publish: publishing.publish,
     c.Pack: publishing.pack,
+    Repack: repacking.repack,
     c.PublishPacked: publishing.publish_packed,
     c.ClearRange: publishing.clear_range,
     Import: importing.import_files,

@@ -139,6 +139,7 @@ def test_a_drill_stops_the_collector_until_it_is_gone_and_is_never_chosen(laptop
     original.write("/a", "/b")
     assert drill.id in "".join(original("gc", "run", fails=True)[1:])
     wait_until(lambda: drill.id in "".join(original("status")[1:]))
+    assert drill.id in original("gc", "pending").out
     assert drill.read("/a") == BODY
     drill.write("/drill")
     drill("backup", "status", "--wait")

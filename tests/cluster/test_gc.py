@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from tests.cluster.conftest import Done
+from tests.cluster.test_continuous import wait_until
 
 import nokv
 from nokv.cli.admin.fsck import EXIT_DAMAGED, EXIT_REPAIRED
@@ -271,3 +272,43 @@ def test_leaders_killed_while_bodies_come_and_go(
             (report,) = done.json()
         assert report["listed"] == report["objects"] == report["read"] <= 8
         assert report["unjudged"] == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_the_space_of_removed_small_files_returns_on_each_shard(is_ordered, monkeypatch, capfd):
+    def command(*words):
+        capfd.readouterr()
+        assert not main([*words, "--config", str(made.folder.node_path(1) / "node.toml")])
+        return capfd.readouterr().out
+
+    settings = SETTINGS | {"worker.sweep_interval_ms": 200}
+    settings |= {"worker.rewrite_bytes_per_s": 0} if is_ordered else {}
+    files = {str(n): os.urandom(SIZE) for n in range(20)}
+    with LocalCluster.start(1, settings=settings) as made:
+        monkeypatch.setenv("NOKV_CLUSTER", made.addresses)
+        command("shard", "add")
+        command("mkdir", "--shard", "1", "/far")
+        with nokv.connect_sync() as fs:
+            for top in ("/set", "/far/set"):
+                fs.publish(top, files)
+            packs = bodies(made)
+            command("backup", "create", "--name", "all")
+            for top in ("/set", "/far/set"):
+                for name in list(files)[2:]:
+                    fs.unlink(f"{top}/{name}")
+        space = json.loads(command("gc", "status", "--json").splitlines()[0])["space"]
+        (backup,) = space["retainers"]
+        assert (space["live_bytes"], backup["exclusive_bytes"]) == (4 * SIZE, 36 * SIZE)
+        assert backup["command"] in command("gc", "status")
+        assert backup["command"] not in command("gc", "status", "--quick")
+        command(*backup["command"].split()[1:])
+        wait_until(lambda: not command("gc", "pending").count("backup"))
+        if is_ordered:
+            runs = map(json.loads, command("gc", "run", "--json").splitlines())
+            assert [one["freed"]["packs"] for one in runs] == [1, 1]
+        wait_until(lambda: not packs & bodies(made))
+        assert sum(one.stat().st_size for one in bodies(made)) == 4 * SIZE
+        with nokv.connect_sync() as fs:
+            assert fs.read_bytes("/set/1") == fs.read_bytes("/far/set/1") == files["1"]
+        command("fsck", "--deep")

@@ -65,12 +65,14 @@ class Search:
         """Canonical state -> most steps that were left when it was gone on from."""
         self._until = until
 
-    def run(self) -> Explored:
-        """Search; raise Disagreement."""
+    def run(self, first: tuple[str, ...] = ()) -> Explored:
+        """Search, after some first steps; raise Disagreement."""
         began = time.monotonic()
         root = start()
+        for name in first:
+            (alphabet() | further())[name](root)
         comparing.compare(root.world)
-        self._from(root, (), self.explored.depth)
+        self._from(root, first, self.explored.depth)
         self.explored.seconds = time.monotonic() - began
         return self.explored
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tests.exhaustive import canonical as ranges
+from tests.machine import repacking
 from tests.machine.building import MEMBERS
 from tests.machine.replay import ObservedModel
 from tests.machine.rules import VOLUME
@@ -25,6 +26,7 @@ from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Result
 from nokv.types.shards import AddShard, Displace, Place
+from nokv.types.space import Repack
 from nokv.types.trash import (
     TRASH_KEEP_NS_DEFAULT,
     EmptyTrash,
@@ -69,6 +71,8 @@ class Tiny:
     upload: int = 0
     frame: int = ranges.FRAMES
     sessions: int = 0
+    packed: tuple[int, int] = (0, 0)
+    """(session, upload) of the last pack."""
 
     def fork(self) -> Tiny:
         """Return a copy; what was not committed is not committed there either."""
@@ -127,12 +131,20 @@ class Tiny:
     def pack(self) -> Result:
         """Write /a/a and /a/b as the two halves of one object."""
         self.upload += 1
+        self.packed = self.session, self.upload
         at, replace_, size = At(path=(b"a",)), int(PublishMode.REPLACE), (HALF, self.upload)
         files = (
             c.PublishPacked(at, name, replace_, 0o666, *size, half * HALF)
             for half, name in enumerate((b"a", b"b"))
         )
         return self.send(c.Atomic((c.Pack(self.upload, 2 * HALF, b"8bytes.."), *files)))
+
+    def repack(self, half: int) -> Result:
+        """Move a half of the last pack, for all files that have ever existed."""
+        self.upload += 1
+        copied, model = ((half * HALF, (half + 1) * HALF),), self.world.model
+        chunks = repacking.possible_chunks(model, range(ranges.INODES, model.state.next_inode))
+        return self.send(Repack(self.packed, copied, self.upload, b"8bytes..", chunks))
 
     def compact(self, path: tuple[bytes, ...], *, early: bool) -> Result:
         """Store a file again as one object: as it is now, or as it was at the beginning."""
@@ -292,6 +304,8 @@ def further() -> dict[str, Step]:
         "compact /b/a": lambda tiny: tiny.compact((b"b", b"a"), early=False),
         "clear a part of /a/a": _send(c.ClearRange(file, 2, HALF)),
         "pack /a/a /a/b": Tiny.pack,
+        "repack the first half": lambda tiny: tiny.repack(0),
+        "repack the second half": lambda tiny: tiny.repack(1),
         "copy /a/a /b": _send(Copy(file, At(), b"b", CopyMode.REPLACE, 0o666)),
         "place /a/b": lambda tiny: tiny.place(at, b"b"),
         "place /b": lambda tiny: tiny.place(At(), b"b"),

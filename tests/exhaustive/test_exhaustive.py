@@ -61,6 +61,15 @@ PACKS = (
     "collect",
     "crash",
 )
+REPACKS = (
+    *PACKS[1:],
+    "repack the first half",
+    "repack the second half",
+    "publish /a/a",
+    "trash /a/a",
+    "delete tree /a",
+    "expire session",
+)
 SHARDS = (
     "place /a/b",
     "place /b",
@@ -119,13 +128,19 @@ def test_every_program_of_packs() -> None:
 
 
 @pytest.mark.long
+def test_every_program_of_rewritten_packs() -> None:
+    """Beside all that may happen to the files between a survey and its command, and afterwards."""
+    _search(REPACKS, PACKS[:1])
+
+
+@pytest.mark.long
 def test_every_program_of_entries_that_lead_to_other_shards() -> None:
     """Beside what moves, copies or removes the directory above."""
     _search(SHARDS)
 
 
-def _search(kinds: tuple[str, ...]) -> None:
-    explored = Search(DEPTH, reduce=True, only=kinds).run()
+def _search(kinds: tuple[str, ...], first: tuple[str, ...] = ()) -> None:
+    explored = Search(DEPTH, reduce=True, only=kinds).run(first)
     lacking = set(kinds) - set(explored.succeeded)
     assert not lacking, f"steps that no program of {DEPTH} steps succeeds with: {lacking}"
 

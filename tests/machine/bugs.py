@@ -22,7 +22,7 @@ from nokv.state.ops import session as ops_session
 from nokv.state.ops.attributes import set_attr
 from nokv.state.ops.contents import copy, publish, stage
 from nokv.state.ops.delegations import write_back
-from nokv.state.ops.gc import collect_objects, reap, reap_views
+from nokv.state.ops.gc import collect_objects, reap, reap_views, repack
 from nokv.state.ops.merging import merge
 from nokv.state.ops.names import move_to_trash, remove, rename, replace_directory
 from nokv.state.ops.views import rollback, scope, snapshot_clone
@@ -39,6 +39,7 @@ from nokv.state.store.records import (
     is_whiteout,
 )
 from nokv.state.tree import acl, permissions, resolve, trash
+from nokv.state.tree.body_places import Place as BodyPlace
 from nokv.state.views import flatten, flatten_copy, inode_numbers, lifecycle, merge_bases
 from nokv.types.commands import DelegateWrites, PinView, Replay, ReturnWrites
 from nokv.types.diffs import Changed
@@ -349,7 +350,7 @@ def nlink(original: Any, *arguments: Any) -> bool:
     "holds",
     "an object goes with the first of its holds",
     (collect_objects, "_noted"),
-    (collect_objects, "_is_held"),
+    (collect_objects, "is_held"),
 )
 def hold(original: Any, *arguments: Any) -> list[bytes]:
     del original, arguments
@@ -375,6 +376,24 @@ def first_file(original: Any, source: Any, obj: Any) -> Any:
 @plant("packs", "a file's hold of its pack never ends", (packs, "end_hold"))
 def endless_hold(original: Any, *arguments: Any) -> None:
     del original, arguments
+
+
+@plant("holds", "a rewrite moves a file whose bytes it has not copied", (repack, "_moved"))
+def repack_range(original: Any, op: Any, *rest: Any) -> Any:
+    return original(msgspec.structs.replace(op, ranges=((0, 2**22),)), *rest)
+
+
+@plant("holds", "a rewrite moves the files of a removed tree", (repack, "Places"))
+def repack_removed(original: Any, source: Any) -> Any:
+    places = original(source)
+    places._of_top = lambda *_: BodyPlace.LIVE
+    return places
+
+
+@plant("holds", "a rewrite leaves no old map for pins and readers", (repack, "write_chunk"))
+def repack_pinned(original: Any, ctx: Any, key: bytes, chunk: StoredChunk) -> None:
+    del original
+    ctx.txn.set_record(Family.CHUNK, key, ctx.txn.encode(chunk))
 
 
 @plant("holds", "a patch is merged into what its writer saw once", (publish, "load_chunk"))

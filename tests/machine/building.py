@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 
 import msgspec
+from tests.machine import repacking
 from tests.machine.drawing import (
     BAD_SIZES,
     BAD_SNAPSHOTS,
@@ -277,6 +278,11 @@ def publish_packed(d: Drawing, s: int) -> c.Op:
         if d.chance(6):
             ops.append(d.one((c.Unlink(parent, name), d.one(INNER)(d, s))))
     return c.Atomic(tuple(ops[d.chance(20) :]))
+
+
+def repack(d: Drawing, s: int) -> c.Op:
+    """Move what files have of an object, or had of it some commands ago."""
+    return repacking.draw(d, s) or publish_packed(d, s)
 
 
 def stage_swap(d: Drawing, s: int) -> c.InnerOp:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.machine import importing
+from tests.machine import importing, repacking
 from tests.machine.replay import check_replay
 
 from nokv.errors import NokvError
@@ -40,6 +40,7 @@ def compare(world: World) -> None:
     _compare_lists(world)
     importing.compare(world)
     compare_objects(world)
+    repacking.compare_holds(world)
     check_replay(world.model, _all_events(world))
 
 

@@ -360,6 +360,7 @@ class NamespaceMachine:
     publish_patch = _command(building.publish_patch)
     publish_append = _command(building.publish_append)
     publish_handle = _command(building.publish_handle)
+    repack = _command(building.repack)
     publish_packed = _command(building.publish_packed)
     import_files = _command(building.import_files)
     change_sources = _command(building.change_sources)

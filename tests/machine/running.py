@@ -33,6 +33,9 @@ FOCUS = {
     " unpin_view lease_uploads open_session expire_session node body_map",
     "packs": "mkdir unlink publish_packed publish_patch truncate copy snapshot_create clone"
     " lease_uploads remove_tree",
+    "repack": "mkdir link unlink publish_packed repack publish_patch publish_append truncate copy"
+    " copy_range snapshot_create snapshot_delete clone rollback flatten lease_uploads remove_tree"
+    " trash restore_trash remove_view remove_view_with_trash stage_begin create_backup node",
     "foreign": "import_files publish_patch publish_append publish_handle compact clear_range"
     " truncate copy copy_range lease_uploads link unlink rename mkdir remove_tree trash"
     " restore_trash snapshot_create clone rollback workspace_create workspace_convert"
@@ -76,6 +79,7 @@ MACHINES = {
     "flatten": CarefulMachine,
     "merges": MergeMachine,
     "schedules": ScheduleMachine,
+    "repack": CarefulOperator,
     "scopes": CarefulOperator,
     "past": CarefulOperator,
 }

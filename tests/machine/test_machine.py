@@ -76,6 +76,14 @@ def test_foreign_objects(seed: int) -> None:
     run(focused("foreign"), _examples(seed, FOREIGN_EXAMPLES))
 
 
+@pytest.mark.long
+@pytest.mark.seeds(1)
+def test_rewritten_packs(seed: int) -> None:
+    """Files move to new packs in views, the trash and delegated directories, by outdated plans."""
+    run(focused("repack"), _examples(seed, FOREIGN_EXAMPLES))
+    run(delegating(focused("repack")), _examples(seed, DELEGATING_EXAMPLES))
+
+
 @pytest.mark.long(keep=2)
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("area", ["all", "names", "bodies", "replace", "flatten", "runs"])

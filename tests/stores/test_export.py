@@ -18,6 +18,7 @@ from tests.stores.exports import Bucket
 from tests.stores.servers import MinIO
 from tests.unit.client import loopback
 from tests.unit.client.test_incomplete import mark
+from tests.unit.server.worker.rewriting import on_volume
 
 from nokv import connect_sync
 from nokv.cli.main import main
@@ -107,6 +108,21 @@ async def test_a_tree_arrives_and_only_changes_follow(fs: AsyncClient, bucket: B
     await fs.utime("/d/s/large")
     assert await bucket.export(fs) == {"a": "written", "holes": "written"}
     assert bucket.contents() == files | {"a": b"2", "holes": b"y" + files["holes"][1:]}
+
+
+def test_the_rewrite_of_a_pack_sends_nothing_again(bucket: Bucket) -> None:
+    async def test(volume: Any) -> None:
+        await volume.thin()
+        async with volume.connect() as fs:
+            await fs.append("/set/03", b"without a SHA-256")
+            assert len(await bucket.export(fs, "/set")) == 2
+            await volume.rewriter.run_now()
+            assert volume.rewriter.packs == 1
+            assert await bucket.export(fs, "/set") == {}
+            await fs.chmod("/set/03", 0o600)
+            assert await bucket.export(fs, "/set") == {}
+
+    on_volume(test)
 
 
 @with_client

@@ -30,6 +30,7 @@ from nokv.types import (
     merges,
     schedules,
     shards,
+    space,
     tokens,
     trash,
 )
@@ -677,6 +678,9 @@ REFUSED: dict[type, Builder] = {
     r.ListBackups: lambda _: r.ListBackups(),
     r.GetOrigin: lambda _: r.GetOrigin(),
     gc.GetPendingDrops: lambda _: gc.GetPendingDrops(),
+    space.ListHolds: lambda _: space.ListHolds(),
+    space.ListPins: lambda _: space.ListPins(),
+    space.Repack: lambda d: space.Repack((d.some_session(), 1), ((0, 4),), 1, bytes(8), ()),
     gc.GetWaiting: lambda _: gc.GetWaiting(),
     gc.ListWaitingSessions: lambda _: gc.ListWaitingSessions(),
     tokens.GetTokens: lambda d: tokens.GetTokens((d.world.caller.token,)),

@@ -41,6 +41,7 @@ from nokv.types.limits import (
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.schedules import SetSchedule
 from nokv.types.sources import AddSource, Import
+from nokv.types.space import REPACK_MAX, Repack
 from nokv.types.tokens import CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import FileType
 from nokv.types.write_back import INODES_MAX
@@ -218,7 +219,7 @@ def _check_copies_and_views(op: c.Op | c.InnerOp) -> None:
             _require(op.copy_mode in set(CopyMode), "no such copy mode")
             _permissions(op.mode)
             _require(0 <= op.at_version <= UINT63_MAX, "a version out of range")
-        case c.Pack() | c.PublishPacked():
+        case c.Pack() | c.PublishPacked() | Repack():
             _check_packed(op)
         case c.ClearRange():
             check_at(op.target)
@@ -377,7 +378,20 @@ def _check_size(size: int) -> None:
         raise FileTooLarge(message)
 
 
-def _check_packed(op: c.Pack | c.PublishPacked) -> None:
+def _check_repack(op: Repack) -> None:
+    _require(len(op.ranges) <= REPACK_MAX >= len(op.chunks), "too many ranges or chunks")
+    borders = [border for one in op.ranges for border in one]
+    _require(borders == sorted(set(borders)), "ranges that are empty, touch or descend")
+    _require(all(0 <= border <= BLOCK_BYTES for border in borders), "a range outside any object")
+    _check_packed(c.Pack(op.upload, sum(end - start for start, end in op.ranges), op.sums))
+    _require(list(op.chunks) == sorted(set(op.chunks)), "chunks out of order")
+    _require(all(0 <= n <= UINT63_MAX for key in op.chunks for n in key), "a number out of range")
+
+
+def _check_packed(op: c.Pack | c.PublishPacked | Repack) -> None:
+    if isinstance(op, Repack):
+        _check_repack(op)
+        return
     if isinstance(op, c.Pack):
         _require(0 < op.length <= BLOCK_BYTES, "a pack of a bad length")
         _require(len(op.sums) == -(-op.length // SUM_BYTES) * 8, "sums of a bad length")

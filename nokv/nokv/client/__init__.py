@@ -16,6 +16,7 @@ from nokv.client.files.publish import Published
 from nokv.client.files.upload import FileInfo
 from nokv.client.fs import AsyncClient
 from nokv.client.readonly import PinnedView, SnapshotView
+from nokv.client.space.report import Retainer, Space
 from nokv.client.training.checkpoints import Held
 from nokv.client.training.drafts import Draft
 from nokv.client.trees.outcomes import Outcome
@@ -50,7 +51,9 @@ __all__ = [
     "Outcome",
     "PinnedView",
     "Published",
+    "Retainer",
     "SnapshotView",
+    "Space",
     "TlsFiles",
     "Watch",
     "connect",

@@ -65,6 +65,7 @@ from nokv.client.paths import (
 from nokv.client.readonly import PinnedView, SnapshotView
 from nokv.client.reads import ReadHandle
 from nokv.client.shard_placement import ShardSet
+from nokv.client.space.report import Space, measure_space
 from nokv.client.tokens import Tokens
 from nokv.client.training.checkpoints import Checkpoints
 from nokv.client.training.drafts import Drafts
@@ -1075,6 +1076,18 @@ class AsyncClient(ReadHandle):
     async def quota(self, path: AnyPath) -> QuotaReply:
         """Return the quota of a directory (0: no limit) and its current usage."""
         return await self._ask(GetQuota(at(path)), QuotaReply)
+
+    async def space(self, *, progress: Progress | None = None) -> Space:
+        """Return the live, retained and dead bytes of the whole volume, and what retains them.
+
+        This reads the map of every file, so it takes minutes for ten million files. Changes made
+        meanwhile may be counted in part. `progress` receives the number of records in each page.
+
+        Raises:
+            Forbidden: the client has an access token.
+            NotSupported: the cluster is too old.
+        """
+        return await measure_space(self._core, progress)
 
     async def set_quota(
         self, path: AnyPath, *, entries: int | None = None, size_bytes: int | None = None

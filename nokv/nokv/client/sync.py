@@ -781,6 +781,7 @@ class Client(SyncReadHandle[AsyncClient]):
     copy = _sync(AsyncClient.copy)
     copy_range = _sync(AsyncClient.copy_range)
     quota = _sync(AsyncClient.quota)
+    space = _sync(AsyncClient.space)
     set_quota = _sync(AsyncClient.set_quota)
     diff = _sync_iterator(AsyncClient.diff)
     history = _sync(AsyncClient.history)

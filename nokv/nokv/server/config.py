@@ -164,6 +164,9 @@ class WorkerConfig(_Section, frozen=True, kw_only=True):
     single PUT of any client."""
     collect_busy_per_s: Annotated[int, msgspec.Meta(ge=100, le=1_000_000)] = 5_000
     """Bodies collected a second while clients send commands; unlimited otherwise."""
+    rewrite_bytes_per_s: Annotated[int, msgspec.Meta(ge=0)] = 16 * 1024 * 1024
+    """Bytes of mostly dead packs that each shard rewrites a second. With 0, only `nokv gc run`
+    rewrites them."""
     sweep_interval_ms: Millis = 60_000
     """Pause between two searches for uploads of ended sessions."""
     stale_upload_ms: Millis = 86_400_000

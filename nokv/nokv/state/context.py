@@ -655,12 +655,13 @@ def _is_inside(
             break
         path.append(ino)
     else:
-        inside[ino] = _is_shown_root(source, view, ino, record)
+        inside[ino] = is_shown_root(source, view, ino, record)
     inside.update(dict.fromkeys(path, inside[ino]))
     return inside[ino]
 
 
-def _is_shown_root(source: Source, view: int, top: int, record: View) -> bool:
+def is_shown_root(source: Source, view: int, top: int, record: View) -> bool:
+    """Whether the top of a tree is the root, the trash or a staged root of a view."""
     if top in (record.root, record.trash):
         removed = record.dead and record.trash and source.at_version == PRESENT
         return top == record.trash or not removed

@@ -21,6 +21,7 @@ from nokv.state.ops.contents import (
     token_uploads,
 )
 from nokv.state.ops.delegations import read_delegations, write_back
+from nokv.state.ops.gc import repack
 from nokv.state.ops.merging import merge, merge_steps
 from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
 from nokv.state.ops.views import rollback, schedules, scope, snapshot_clone
@@ -85,6 +86,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **set_attr.HANDLERS,
     **publish.HANDLERS,
     **publish_packed.HANDLERS,
+    **repack.HANDLERS,
     **clear_range.HANDLERS,
     **copy.HANDLERS,
     **flatten.HANDLERS,
@@ -114,6 +116,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **arguments.CHECKS,
     **publish.CHECKS,
     **publish_packed.CHECKS,
+    **repack.CHECKS,
     **clear_range.CHECKS,
     **copy.CHECKS,
     **flatten.CHECKS,

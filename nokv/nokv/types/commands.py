@@ -35,6 +35,7 @@ from nokv.types.shards import (
     RemoveShard,
 )
 from nokv.types.sources import AddSource, Import, RemoveSource
+from nokv.types.space import Repack
 from nokv.types.streams import SetStreaming
 from nokv.types.tokens import (
     ContinueToken,
@@ -790,6 +791,7 @@ Op = (
     | RemoveSchedule
     | RunSchedule
     | SetStreaming
+    | Repack
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -834,6 +836,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     RemoveSource,
     SetKmsKey,
     SetStreaming,
+    Repack,
 )
 """Accepted only from clients that have the admin secret."""
 

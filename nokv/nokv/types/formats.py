@@ -88,6 +88,9 @@ SCHEDULE_FORMAT: Final = 21
 UNCHANGED_FORMAT: Final = 22
 """From this format on, a command can require that a tree has not changed since a snapshot."""
 
+REPACK_FORMAT: Final = 22
+"""From this format on, mostly dead packs are rewritten, and the nodes list all holds."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

@@ -32,6 +32,9 @@ class Why(IntEnum):
     """
     SHARED = 9
     """Other files share `at` of its objects. An object is deleted with its last hold."""
+    DRILL = 10
+    """A cluster that was restored from the continuous backup may exist; `name` has the text. The
+    state does not know this, so the client adds it."""
 
 
 class Reason(Lenient, frozen=True):
@@ -175,3 +178,5 @@ class GcTotals(Lenient, frozen=True):
     orphan_bytes: int = 0
     sessions: int = 0
     """Removed session tombstones."""
+    packs: int = 0
+    """Rewritten packs."""

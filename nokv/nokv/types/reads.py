@@ -32,6 +32,7 @@ from nokv.types.merges import (
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
+from nokv.types.space import HoldsReply, ListHolds, ListPins, PinsReply
 from nokv.types.tokens import (
     FindScopes,
     GetTokens,
@@ -301,6 +302,8 @@ Read = (
     | FindScopes
     | ListSources
     | FindForeign
+    | ListHolds
+    | ListPins
 )
 
 OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens)
@@ -651,4 +654,6 @@ ReadValue = (
     | ScopesReply
     | SourcesReply
     | ForeignReply
+    | HoldsReply
+    | PinsReply
 )

@@ -233,6 +233,9 @@ class Cluster:
                 shard=number,
                 now_s=shard.now_s,
                 wall_ns=clock.wall_ns,
+                connect=lambda: self._worker_client(
+                    config.rpc.listen, identity.cluster.worker_token
+                ),
             )
             await shard.start()
             await worker.run()
@@ -366,6 +369,16 @@ class Cluster:
         try:
             await self._loop.start(process, core.start())
             yield fs
+        finally:
+            await core.close()
+
+    @asynccontextmanager
+    async def _worker_client(self, address: str, token: str) -> AsyncIterator[AsyncClient]:
+        config = nokv.ClientConfig(session_ttl_s=5.0, agent="worker")
+        core = self.make_core(address, config, token)
+        try:
+            await core.start()
+            yield AsyncClient(core, Options(config.deadline_s))
         finally:
             await core.close()
 

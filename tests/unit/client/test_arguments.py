@@ -137,7 +137,7 @@ def calls(cluster: Cluster, local: Path) -> Iterator[Call]:
         yield Call(AsyncClient, name, {"path": "/gone", "missing_ok": True})
     for name in ("scandir", "listdir", "usage", "walk", "read_page", "watch", "set_quota", "quota"):
         yield Call(AsyncClient, name, {"path": "/d"})
-    for name in ("statfs", "read_events", "events"):
+    for name in ("statfs", "space", "read_events", "events"):
         yield Call(AsyncClient, name, {})
     yield Call(AsyncClient, "glob", {"pattern": "/*"})
     yield Call(AsyncClient, "read_many", {"paths": ["/f"]})

@@ -140,7 +140,7 @@ def test_the_same_names() -> None:
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
     changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
     changes -= {"status", "backups"}
-    assert changes - {"export_tree", "schedules", "drafts", "checkpoints"} == set(CHANGES)
+    assert changes - {"export_tree", "space", "schedules", "drafts", "checkpoints"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",
         "open",

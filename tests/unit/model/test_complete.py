@@ -20,6 +20,8 @@ NOT_MODELLED = {
     "GetPendingDrops": STORAGE,
     "GetWaiting": STORAGE,
     "ListWaitingSessions": STORAGE,
+    "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
+    "ListPins": STORAGE,
     "ListBodies": STORAGE,
     "CompareFiles": "Its answer depends on how bytes are cut into extents, which is open.",
     "Compare": "It pages through stored rows. Accept decides the same question, and is modelled.",

@@ -29,6 +29,7 @@ from nokv.types import (
     schedules,
     shards,
     sources,
+    space,
     streams,
     tokens,
     trash,
@@ -54,7 +55,7 @@ MODULES = (
         delegations,
         write_back,
     ),
-    *(merges, logs, tokens, sources, encryption, streams, commands, results, reads, rpc),
+    *(merges, logs, tokens, sources, space, encryption, streams, commands, results, reads, rpc),
 )
 BASES = (values.Strict, values.Lenient)
 

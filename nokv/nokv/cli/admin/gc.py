@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import textwrap
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -16,8 +19,9 @@ from nokv.cli import output
 from nokv.cli.arguments import add_action, add_flag, count, seconds
 from nokv.cli.connection import own_cluster, set_for_operators
 from nokv.cli.exit_codes import EXIT_FAILED
-from nokv.errors import NotPermitted, Unavailable
+from nokv.errors import NotPermitted, NotSupported, Unavailable
 from nokv.types.commands import Op
+from nokv.types.formats import STREAM_FORMAT
 from nokv.types.gc import (
     GetPendingDrops,
     GetWaiting,
@@ -33,8 +37,10 @@ from nokv.types.gc import (
 )
 from nokv.types.reads import GetOrigin, OriginReply, Read
 from nokv.types.results import Result
+from nokv.types.streams import held_for
 
 if TYPE_CHECKING:
+    from nokv.client import Space
     from nokv.client.cluster.core import Core
     from nokv.client.fs import AsyncClient
     from nokv.server.worker.garbage_collector import Collector, Orphan
@@ -43,6 +49,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.2
 SILENT_MS: Final = 10_000
 """A worker that has not reported for this long is a problem."""
+RETAINERS_SHOWN: Final = 10
 
 V = TypeVar("V")
 
@@ -50,7 +57,8 @@ V = TypeVar("V")
 def add_gc(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `nokv gc`."""
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-    status = add_action(actions, "status", "show how much was reclaimed, and how much waits for it")
+    status = add_action(actions, "status", "show where the space is, and what waits for collection")
+    add_flag(status, "--quick", "leave out the space, for which the maps of all files are read")
     run = add_action(actions, "run", "reclaim everything eligible now and print what was freed")
     run.add_argument(
         "--wait", type=seconds, default=600.0, metavar="SECONDS",
@@ -67,8 +75,13 @@ def add_gc(parser: argparse.ArgumentParser) -> None:
     add_flag(pending, "--sessions", "show sessions instead of file bodies")
     orphans = add_action(actions, "orphans", "delete the objects of abandoned uploads")
     add_flag(orphans, "--dry-run", "list the objects with the reason, delete nothing")
-    for action, work in ((status, _status), (run, _run), (pending, _pending), (orphans, _orphans)):
-        set_for_operators(action, _each_shard(work, heading=action is not pending))
+    for action, work in (
+        (status, _status),
+        (run, _each_shard(_run, heading=True)),
+        (pending, _each_shard(_pending, heading=False)),
+        (orphans, _each_shard(_orphans, heading=True)),
+    ):
+        set_for_operators(action, work)
         add_flag(action, "--json", "print one JSON object per line")
 
 
@@ -109,6 +122,14 @@ async def _gc(core: Core, *, run: bool = False) -> GcStatus:
     return reply
 
 
+async def _held(core: Core) -> str:
+    """Return why a drill stops the collector, or an empty string."""
+    from nokv.client.cluster.shipping import stream_status
+
+    copies = (await stream_status(core)).copies if await core.speaks(STREAM_FORMAT) else ()
+    return held_for(copies) if copies else ""
+
+
 class _Reader:
     """The read-only part of the interface that the collector needs."""
 
@@ -127,8 +148,36 @@ class _Reader:
 # ---------------------------------------------------------------- status and run
 
 
-async def _status(core: Core, options: argparse.Namespace) -> int:
-    status = await _gc(core)
+async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
+    await _gc(fs.core)  # a wrong secret fails before the long part
+    space = None
+    if not options.quick:
+        with suppress(NotSupported), output.progress("reading maps", None, in_bytes=False) as step:
+            space = await fs.space(progress=step)
+    if space is not None and not options.json:
+        _print_space(space)
+    return await _each_shard(partial(_shard_status, space), heading=True)(fs, options)
+
+
+def _print_space(space: Space) -> None:
+    print(f"stored          {output.size(space.stored_bytes)}")
+    print(f"  live          {output.size(space.live_bytes)}")
+    print(f"  retained      {output.size(space.retained_bytes)}")
+    print(f"  dead          {output.size(space.dead_bytes)}")
+    indent, notes = " " * 16, {""}
+    for one in space.retainers[:RETAINERS_SHOWN]:
+        sizes = f"{output.size(one.size_bytes)}, {output.size(one.exclusive_bytes)} exclusive"
+        print(f"retained by     {f'{one.kind} {one.name}'.strip()} ({sizes}): {one.command}")
+        if one.note not in notes:
+            notes.add(one.note)
+            print(textwrap.indent(textwrap.fill(one.note, 84, break_on_hyphens=False), indent))
+    if more := space.retainers[RETAINERS_SHOWN:]:
+        print(f"retained by     {len(more)} more, which --json lists")
+    print()
+
+
+async def _shard_status(space: Space | None, core: Core, options: argparse.Namespace) -> int:
+    status, held = await _gc(core), await _held(core)
     waiting = await core.read(GetWaiting(), WaitingReply)
     adopted = (await core.read(GetOrigin(), OriginReply)).adopted
     if options.json:
@@ -139,7 +188,11 @@ async def _status(core: Core, options: argparse.Namespace) -> int:
             "reported_ms": status.reported_ms,
             "error": status.error,
             "adopted": adopted,
+            "held": held,
         }
+        if space is not None and not core.shard:
+            retainers = [one._asdict() for one in space.retainers]
+            fields["space"] = space._asdict() | {"retainers": retainers}
         _line(core, fields)
         return 0
     jobs = ", ".join(f"{number} {kind}" for kind, number in waiting.jobs_by_kind.items())
@@ -155,14 +208,15 @@ async def _status(core: Core, options: argparse.Namespace) -> int:
         f"{output.size(totals.orphan_bytes)} since the leader's worker started; "
         f"{output.plural(status.reaped, 'record')} reaped since the leader started"
     )
+    print(f"rewritten       {output.plural(totals.packs, 'pack')}")
     print(f"grace           {status.grace_ns / 1e9:g} s")
-    for problem in _problems(status, adopted=adopted):
+    for problem in _problems(status, held, adopted=adopted):
         print(f"problem         {problem}")
     return 0
 
 
-def _problems(status: GcStatus, *, adopted: bool) -> list[str]:
-    found = []
+def _problems(status: GcStatus, held: str, *, adopted: bool) -> list[str]:
+    found = [held] if held and held not in status.error else []
     if not adopted:
         found.append("the restored volume is not adopted, so nothing is deleted: nokv volume adopt")
     if status.reported_ms < 0 or status.reported_ms > SILENT_MS:
@@ -189,7 +243,7 @@ async def _run(core: Core, options: argparse.Namespace) -> int:
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         message = f"the run has not finished after {options.wait:g} s; it continues"
-        raise Unavailable(message, hint="check its progress: nokv gc status") from None
+        raise Unavailable(message, hint="check its progress: nokv gc status --quick") from None
     freed = _difference(before, now)
     if options.json:
         _line(core, {"freed": freed, "error": now.error})
@@ -201,6 +255,9 @@ async def _run(core: Core, options: argparse.Namespace) -> int:
             f"{output.size(freed['orphan_bytes'])}, {bodies} "
             f"and {output.plural(freed['reaped'], 'record')}"
         )
+        if freed["packs"]:
+            packs = output.plural(freed["packs"], "pack")
+            print(f"rewrote {packs}; the space is freed after the grace period")
         waiting = await core.read(GetWaiting(), WaitingReply)
         if waiting.drops:
             bodies = output.plural(waiting.drops, "ended body waits", "ended bodies wait")
@@ -214,7 +271,7 @@ def _difference(before: GcStatus, after: GcStatus) -> dict[str, int]:
     """Return what was freed between two replies. The counts of a restarted worker begin at 0."""
     first, last = msgspec.structs.asdict(before.totals), msgspec.structs.asdict(after.totals)
     restarted = last["rounds"] < first["rounds"]
-    names = ("rows", "objects", "size_bytes", "orphans", "orphan_bytes", "sessions")
+    names = ("rows", "objects", "size_bytes", "orphans", "orphan_bytes", "sessions", "packs")
     freed = {name: last[name] - (0 if restarted else first[name]) for name in names}
     return {**freed, "reaped": after.reaped - before.reaped}
 
@@ -227,11 +284,18 @@ async def _pending(core: Core, options: argparse.Namespace) -> int:
     if options.sessions:
         return await _pending_sessions(core, options, grace_ns)
 
+    held = await _held(core)
     after, left, more = 0, options.limit, True
     while more and left > 0:
         request = GetPendingDrops(after, min(left, 512), grace_ns)
         page = await core.read(request, PendingDropsReply)
-        for row in page.rows:
+        for found in page.rows:
+            drill = (
+                (Reason(Why.DRILL, name=held),)
+                if held and (found.objects or found.chunk < 0)
+                else ()
+            )
+            row = msgspec.structs.replace(found, reasons=found.reasons + drill)
             if options.json:
                 _line(core, _drop_fields(row, page.cluster_ns))
             else:
@@ -264,6 +328,7 @@ def reason_text(reason: Reason, cluster_ns: int) -> str:
         Why.FLOOR: f"session {reason.by:016x} may still read version {reason.at}",
         Why.GRACE: f"the grace period, {left_s:.0f} s left",
         Why.FOREIGN: "the restored volume is not adopted",
+        Why.DRILL: reason.name,
         Why.SHARED: f"other files share {output.plural(reason.at, 'object')}: the last one deletes",
     }
     return next((text for why, text in texts.items() if why == reason.why), _why(reason))

@@ -275,6 +275,7 @@ class _Export:
                 if row.content == FILLED:
                     continue
                 there, known = self._listed.get(row.key), self._manifest.rows.get(row.key)
+                known = known and self._manifest.identify(known, row.content)
                 if there and (there.etag == FOLDER or known == there._replace(content=row.content)):
                     self.report(Exported(row.key, "unchanged", row.size))
                     continue

@@ -40,7 +40,7 @@ class Row(NamedTuple):
     key: str
     size: int = 0
     content: str = ""
-    """Identifies the bytes; empty if they are unknown."""
+    """Each of its words identifies the bytes; empty if they are unknown."""
     etag: str = ""
     run: str = ""
     """The run that was about to write the key. `etag` is then that of the previous object."""
@@ -143,6 +143,13 @@ class Manifest:
         self.rows.put(*rows)
         self._unsaved += rows
         self.is_changed = True
+
+    def identify(self, row: Row, content: str) -> Row:
+        """Return a row with `content` if both identify the same bytes. `compact` stores that."""
+        if content != row.content and set(content.split()) & set(row.content.split()):
+            self.rows.put(row := row._replace(content=content))
+            self.is_changed = True
+        return row
 
     def remove(self, key: str) -> None:
         """Forget a key. `compact` stores that."""

@@ -27,6 +27,7 @@ from nokv.client.cluster.options import Options
 from nokv.client.entries import SKIPPED, Entry, file_type
 from nokv.client.files import read_many
 from nokv.client.files.read import EAGER_CHUNKS, fetch_map
+from nokv.client.files.small_file_packs import PACKED_BYTES_MAX
 from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, child, decode_name, encode_name
 from nokv.client.reads import ReadHandle
@@ -43,7 +44,7 @@ from nokv.progress import report_count
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, MAPS_MAX, SYMLINK_HOPS_MAX
 from nokv.types.shards import shard_of
 from nokv.types.sources import Place, key_flaw
-from nokv.types.values import At, FileType, StoredChunk
+from nokv.types.values import At, Attr, FileType, StoredChunk
 
 FILLED: Final = "filled"
 """As content: the directory needs no marker, and keeps one that it has."""
@@ -245,6 +246,7 @@ class Tree:
 
         Without a SHA-256, a digest of the map identifies the bytes, because objects never change
         and the map has their checksums. A generation would not: a restored volume issues it again.
+        The rewrite of a pack changes maps, so a second word identifies a file that may lie in one.
         """
         handle = self._handle(folder)
 
@@ -262,20 +264,24 @@ class Tree:
             for position, path, found in group.files:
                 row = files[position]
                 digest = hashlib.sha256(f"{self._core.volume.volume} {row.size}".encode())
+                stamp = ""
                 try:
                     at, options = await locate(path)
                     digest.update(b" %d " % (shard := shard_of(options.at_version)))
-                    for one in found.chunks if found else ():
-                        digest.update(_encoded(one.index, one.chunk))
+                    if found:
+                        for one in found.chunks:
+                            digest.update(_encoded(one.index, one.chunk))
+                            stamp = stamp or _stamp(found.attr, one.chunk)
                     core, step = await self._core.shards.core(shard), EAGER_CHUNKS * CHUNK_BYTES
                     for offset in () if found else range(0, row.size or 1, step):
                         view = await fetch_map(core, options, at, offset, step)
                         for index, chunk in view.chunks.items():
                             digest.update(_encoded(index, chunk))
+                            stamp = stamp or _stamp(view.attr, chunk)
                 except SKIPPED as error:
                     yield row, error
                 else:
-                    yield row._replace(content=f"map:{digest.hexdigest()}"), None
+                    yield row._replace(content=f"map:{digest.hexdigest()}{stamp}"), None
 
 
 @asynccontextmanager
@@ -319,6 +325,14 @@ def _refusal(place: Place, key: str, size: int) -> OSError | None:
     if size > TARGET_BYTES_MAX:
         return FileTooLarge("an object cannot be larger than 5 TiB", hint="split the file")
     return None
+
+
+def _stamp(attr: Attr, chunk: StoredChunk) -> str:
+    """Return a second word for the content of a file, if its chunk may name a pack."""
+    small = (e for e in chunk.extents if e.object >= 0 and e.length <= PACKED_BYTES_MAX)
+    if all(chunk.objects[e.object].chunk or chunk.objects[e.object].block for e in small):
+        return ""
+    return f" file:{attr.inode}:{attr.generation}:{attr.ctime_ns}"
 
 
 def _encoded(index: int, chunk: StoredChunk) -> bytes:

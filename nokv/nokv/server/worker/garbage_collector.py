@@ -28,6 +28,7 @@ from nokv.errors import InvalidArgument, ObjectStoreError
 from nokv.objects.interface import DELETE_NAMES_MAX, LIST_NAMES_MAX, ObjectInfo, ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, session_prefix
 from nokv.paging import Pages
+from nokv.state.ops.gc.collect_objects import HOLDS_ONLY
 from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.types.commands import Collected, Op, Swept
 from nokv.types.gc import GcTotals
@@ -131,6 +132,8 @@ class Collector:
         grace period, if any, and at most RISES_IN_GRACE + 1 later ones."""
         self._swept: dict[int, int] = {}
         """Session -> upload number below which the last round found no objects."""
+        self.shared_rows = 0
+        """Rows for which it has tried to end holds of shared objects."""
         self.rounds = 0
         self.failures = 0
         self.rows = 0
@@ -193,6 +196,7 @@ class Collector:
 
     async def _remove(self, rows: list[tuple[int, int]]) -> None:
         """Remove rows whose objects are deleted."""
+        self.shared_rows += sum(through == HOLDS_ONLY for _, through in rows)
         await self._node.run(Collected(tuple(rows)))
         self.rows += len(rows)
         if self._pace is not None:

@@ -56,11 +56,13 @@ from nokv.server.worker.digester import Digester
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
 from nokv.server.worker.learner_promotion import finish_joining
+from nokv.server.worker.pack_rewriter import Connect, PackRewriter
 from nokv.server.worker.session_client import connect_to
 from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.server.worker.shipper import Shipper
 from nokv.types.commands import Op
 from nokv.types.encryption import SetKmsKey
+from nokv.types.formats import REPACK_FORMAT
 from nokv.types.reads import (
     GetOrigin,
     GetPending,
@@ -74,6 +76,7 @@ from nokv.types.reads import (
 from nokv.types.results import Result
 from nokv.types.shards import ListPlaced, PlacedReply
 from nokv.types.values import Caller
+from nokv.wire.codec import expect
 from nokv.wire.connection import RpcConnection
 from nokv.wire.rpc import (
     PROTOCOL,
@@ -149,10 +152,13 @@ class NodeClient:
             )
         return await self._connection.call(body, timeout_s=CALL_S)
 
+    async def status(self) -> StatusReply:
+        """Return the node's status."""
+        return expect(await self.call(Status()), StatusReply)
+
     async def leads(self) -> bool:
         """Return whether the node leads."""
-        reply = await self.call(Status())
-        return isinstance(reply, StatusReply) and reply.role == "leader"
+        return (await self.status()).role == "leader"
 
     async def read(self, request: Read, kind: type[V], max_stale_ms: int = 0) -> V:
         """Read the current state; linearizably, unless it may be stale."""
@@ -194,6 +200,7 @@ class Worker:
         outcomes: Outcomes | None = None,
         now_s: Callable[[], float] = time.monotonic,
         wall_ns: Callable[[], int] = time.time_ns,
+        connect: Connect | None = None,
     ) -> None:
         self._outcomes = outcomes or Outcomes()
         """Of the attempts on the store, whose retries delay an error for a minute."""
@@ -226,6 +233,15 @@ class Worker:
             grace_ns=config.worker.grace_ms * _MS,
             pace=self._pace,
             check=self._check_mine,
+            protect=self.shipper.protect,
+        )
+        self.rewriter: Final = PackRewriter(
+            self.client,
+            shard,
+            connect or partial(connect_to, config, identity),
+            config.worker,
+            now_s=now_s,
+            pace=self._pace,
             protect=self.shipper.protect,
         )
         self._copies = PrivateCopies(partial(connect_to, config, identity))
@@ -272,6 +288,8 @@ class Worker:
                 return  # the tasks above go on
             tasks.create_task(self.shipper.run(lambda: bool(self._gone)))
             tasks.create_task(self._repeat("collect", worker.interval_ms, self._collect))
+            if worker.rewrite_bytes_per_s:
+                tasks.create_task(self._repeat("packs", worker.interval_ms, self._rewrite))
             if not self.shard:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._backups))
                 tasks.create_task(
@@ -499,6 +517,13 @@ class Worker:
         async with self._collecting:
             await self._counted(self.collector.collect(IDLE_PAGES_MAX))
 
+    async def _rewrite(self) -> None:
+        status = await self.client.status()
+        is_useful = status.format >= REPACK_FORMAT and not self.shipper.holds_collector
+        if is_useful and await self._may_delete():
+            # In another term, another node's worker may have collected.
+            await self.rewriter.run_if_due((status.term, self.collector.shared_rows))
+
     async def _sweep(self) -> None:
         if not await self._may_delete():
             return
@@ -535,7 +560,8 @@ class Worker:
                     await self.client.call(ReportStore(reported))
                     problem = reported
                 stop = self._lost or self.shipper.lost or self._gone
-                reply = await self.client.call(ReportGc(self.collector.totals(), *self._run, stop))
+                totals = msgspec.structs.replace(self.collector.totals(), packs=self.rewriter.packs)
+                reply = await self.client.call(ReportGc(totals, *self._run, stop))
                 assert isinstance(reply, GcOrders), reply
                 last_logged = ""
                 self._busy = reply.busy
@@ -566,7 +592,7 @@ class Worker:
             self._paced_s = now_s
 
     async def _ordered_run(self) -> str:
-        """Collect everything that can be collected.
+        """Collect everything that can be collected, and rewrite the mostly dead packs.
 
         Returns the reason if something was left, or an empty string.
         """
@@ -581,15 +607,21 @@ class Worker:
                 return "the restored volume is not adopted, so its original may need the objects"
             await self.shipper.check(flush=True)
             await self.shipper.look_for_copies()
-            for _ in range(RUN_ROUNDS_MAX):
-                freed = await self._free()
-                waiting = await self.client.read(GetPending(), PendingReply)
-                if not freed and not waiting.jobs:
-                    return ""
-                await asyncio.sleep(JOBS_PAUSE_S if waiting.jobs else 0)
+            left = await self._free_all()
+            if (await self.client.status()).format >= REPACK_FORMAT:
+                await self.rewriter.run_now()
         except NokvError as error:
             log.info("the requested run failed: %s", error)
             return str(error)
+        return left or self.rewriter.problem
+
+    async def _free_all(self) -> str:
+        for _ in range(RUN_ROUNDS_MAX):
+            freed = await self._free()
+            waiting = await self.client.read(GetPending(), PendingReply)
+            if not freed and not waiting.jobs:
+                return ""
+            await asyncio.sleep(JOBS_PAUSE_S if waiting.jobs else 0)
         return "clients keep removing files: the collector continues in the background"
 
     async def _free(self) -> int:

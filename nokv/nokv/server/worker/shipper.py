@@ -171,6 +171,11 @@ class Shipper:
             message = "continuous backup is behind, so collection waits"
             raise NotReady(message, hint="see nokv backup status") from None
 
+    @property
+    def holds_collector(self) -> bool:
+        """Whether a cluster that was restored from the streams is known to exist."""
+        return bool(self._copies)
+
     async def protect(self) -> None:
         """Return when no restore needs what the present state has freed. Raises NokvError."""
         if not self._copies:

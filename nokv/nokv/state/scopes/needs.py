@@ -14,7 +14,20 @@ from typing import Any
 from nokv.errors import Forbidden
 from nokv.state.scopes.guard import Guard
 from nokv.types import commands as c
-from nokv.types import copies, diffs, gc, locks, logs, merges, shards, sources, tokens, trash, views
+from nokv.types import (
+    copies,
+    diffs,
+    gc,
+    locks,
+    logs,
+    merges,
+    shards,
+    sources,
+    space,
+    tokens,
+    trash,
+    views,
+)
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, GetDelegation
 from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
@@ -215,6 +228,8 @@ NEEDS: dict[type, Need] = {
     sources.ListSources: never,
     sources.FindForeign: never,
     gc.GetPendingDrops: never,
+    space.ListHolds: never,
+    space.ListPins: never,
     gc.GetWaiting: never,
     gc.ListWaitingSessions: never,
     **dict.fromkeys(r.OPERATOR_READS, never),

@@ -1,16 +1,20 @@
-"""Garbage: replaced and removed files, ended snapshots, and uploads whose client dies."""
+"""Garbage: replaced and removed files, sparse packs, ended snapshots, and dead clients' uploads."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from nokv.errors import NotFound
 from nokv.testing.evidence import compare_bucket
 from nokv.testing.harness import Harness
+from nokv.types.formats import REPACK_FORMAT
+from nokv.types.space import HoldsReply, ListHolds, Range, is_sparse
+from nokv.types.values import StoredObject
 from nokv_campaign.record import Client
 from nokv_campaign.workloads.workload import Workload
 
@@ -21,6 +25,7 @@ BYTES: Final = 20_000
 """Larger than what the metadata may contain, so each body is an object."""
 READ_PAUSES_S: Final = (0.0, 0.0, 0.0, 4.0)
 """How long clients keep a file open, at most. Some need it for longer than the collector waits."""
+STEPS: Final = {"read": 40, "write": 35, "tree": 10, "thin": 5, "snapshot": 8, "die": 2}
 EXACT: Final = "exactly the objects that files need"
 COLLECT_S: Final = 60.0
 """After the faults, all garbage must be gone within this time."""
@@ -75,6 +80,8 @@ class Collector(Workload):
         self._die = die
         """Lets a client of the cluster die in the middle of an upload, and returns its output."""
         self._dying = False
+        self._survivors: list[str] = []
+        """The files whose neighbours in a pack were removed."""
 
     async def begin(self, client: Client) -> None:
         await client.fs.mkdir(self.top, exist_ok=True)
@@ -83,14 +90,15 @@ class Collector(Workload):
             await self._write(client, name)
 
     async def step(self, client: Client) -> None:
-        kind = client.rng.choices(["read", "write", "tree", "snapshot", "die"], [40, 40, 10, 8, 2])[
-            0
-        ]
-        name, other = client.rng.choice(NAMES), client.rng.choice((KEPT, *NAMES))
+        (kind,) = client.rng.choices(list(STEPS), list(STEPS.values()))
+        name = client.rng.choice((*NAMES, *self._survivors[-1:]))
+        other = client.rng.choice((KEPT, *NAMES, *self._survivors[-3:]))
         if kind == "write":
             await self._write(client, name)
         elif kind == "tree":
             await self._remove_tree(client)
+        elif kind == "thin":
+            await self._thin_pack(client)
         elif kind == "snapshot":
             work = client.fs.snapshots.create("/collector", client.new_value(), ttl_s=1.0)
             await client.do("write", "snapshot", work, key=client.new_value())
@@ -105,7 +113,9 @@ class Collector(Workload):
     async def finish(self, client: Client) -> None:
         for name in (*NAMES, KEPT):
             await self._read(client, name)
-        await client.do("read", None, compare_objects(client), key="objects", shown=str)
+        await client.do("read", None, _compare_space(client), key="objects", shown=str)
+        for name in self._survivors:
+            await self._read(client, name)
 
     async def _write(self, client: Client, name: str) -> None:
         value = client.new_value()
@@ -123,12 +133,47 @@ class Collector(Workload):
 
         await client.do("read", None, read(), key=name, shown=str)
 
+    async def _thin_pack(self, client: Client) -> None:
+        """Publish a pack and remove most of it, so that the worker rewrites it."""
+        value, kept = client.new_value(), client.rng.choice(NAMES)
+        path, survivor = f"/collector/{value}", f"{value}/{kept}"
+        files = dict.fromkeys(NAMES, bytes(BYTES)) | {kept: value.encode().ljust(BYTES)}
+        if await client.do("write", value, client.fs.publish(path, files), key=survivor):
+            self._survivors.append(survivor)
+            for other in (f"{path}/{name}" for name in NAMES if name != kept):
+                await client.do("write", "nothing", client.fs.unlink(other), key=other)
+
     async def _remove_tree(self, client: Client) -> None:
         path = f"/collector/{client.new_value()}"
         files = {name: bytes(BYTES) for name in NAMES}
         await client.do("write", "tree", client.fs.publish(path, files), key=path)
         work = client.fs.remove_tree(path)
         await client.do("write", "nothing", work, key=path, missed=NotFound)
+
+
+async def _compare_space(client: Client) -> str:
+    """Wait until no pack is mostly dead, then return `compare_objects`."""
+    loop = asyncio.get_running_loop()
+    end_s = loop.time() + COLLECT_S
+    while await client.fs.core.speaks(REPACK_FORMAT) and await _has_sparse_pack(client):
+        if loop.time() > end_s:
+            return "a mostly dead pack remains"
+        await asyncio.sleep(0.5)
+    return await compare_objects(client)
+
+
+async def _has_sparse_pack(client: Client) -> bool:
+    async for core in client.fs.core.shards.every():
+        live, after, more = defaultdict[StoredObject, list[Range]](list), b"", True
+        while more:
+            page = await core.read(ListHolds(after), HoldsReply)
+            after, more = page.after, page.more
+            for row in page.rows:
+                if row.use.is_live and row.object.length == len(NAMES) * BYTES:
+                    live[row.object] += row.ranges
+        if any(is_sparse(pack, ranges) for pack, ranges in live.items()):
+            return True
+    return False
 
 
 async def compare_objects(client: Client) -> str:

@@ -397,10 +397,15 @@ def _compact(ctx: Context, op: Publish, found: Found) -> Published:
         if after != old:
             write_chunk(ctx, key, after)
             is_changed = True
-    if is_changed and ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
-        # The removal of a view finds chunk records through the view's own inodes.
-        Copier(ctx, view, None, ctx.txn).inode(ino)
+    if is_changed:
+        own_inode(ctx, view, ino)
     return _unchanged(ctx, view, ino, written)
+
+
+def own_inode(ctx: Context, view: int, ino: int) -> None:
+    """Copy an inherited inode, because the removal of a view finds chunks through its own ones."""
+    if ctx.txn.own(Family.INODE, keys.inode(view, ino)) is None:
+        Copier(ctx, view, None, ctx.txn).inode(ino)
 
 
 def _mtime(ctx: Context, op: Publish) -> int:

@@ -153,7 +153,12 @@ def is_safe(drop: Drop, guards: Guards, grace_ns: int) -> bool:
     # A flattened view owns everything that its pins show.
     if not drop.flat and _any_within(guards.pins(drop.view), drop):
         return False
-    return not _any_within(guards.leases.get(leases_of(drop), ()), drop)
+    return not is_leased(drop, guards)
+
+
+def is_leased(drop: Drop, guards: Guards) -> bool:
+    """Whether a lease lies in the hold."""
+    return _any_within(guards.leases.get(leases_of(drop), ()), drop)
 
 
 def _any_within(versions: tuple[int, ...], drop: Drop) -> bool:
@@ -230,7 +235,7 @@ def _reply(source: Shard, number: int, drop: Drop, ended: _Ended, *, copies: boo
         return DropReply(number, HOLDS_ONLY, ())
     through = ended[-1][0] if ended else 0
     gone = {name_of(obj): obj for _, holds in ended for obj, _ in holds}
-    free = (obj for obj in gone.values() if not _is_held(source, obj, copies=copies))
+    free = (obj for obj in gone.values() if not is_held(source, obj, copies=copies))
     return DropReply(number, through, tuple(map(_name, free)))
 
 
@@ -269,7 +274,7 @@ def _chunk_index(drop: Drop) -> int:
     return keys.chunk_parts(record)[3]
 
 
-def _is_held(source: Shard, obj: StoredObject, *, copies: bool) -> bool:
+def is_held(source: Shard, obj: StoredObject, *, copies: bool) -> bool:
     """Whether a hold of the object is noted, so that another record still needs it."""
     if packs.count_holds(source, obj):
         return True
@@ -368,7 +373,7 @@ def _deletes_nothing(source: Shard, objects: list[StoredObject], *, copies: bool
     """Whether a row ends after its first round, because its objects are packs that others hold."""
     if not objects or any(obj.sums for obj in objects):
         return False
-    return all(_is_held(source, obj, copies=copies) for obj in objects)
+    return all(is_held(source, obj, copies=copies) for obj in objects)
 
 
 def _end_row(ctx: Context, drop: Drop, chunks: _Ended, through: int, *, copies: bool) -> bool:
@@ -388,7 +393,7 @@ def _end_row(ctx: Context, drop: Drop, chunks: _Ended, through: int, *, copies: 
         return False
     else:
         for obj in objects:
-            if not _is_held(txn, obj, copies=copies):
+            if not is_held(txn, obj, copies=copies):
                 packs.forget(txn, obj)
     if drop.history:
         if txn.own(Family.HISTORY, drop.history) is not None:  # rows can share it

@@ -1,0 +1,160 @@
+"""Divide the stored bytes into live, retained and dead ones, and name what retains them."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from nokv.client.cluster.core import Core
+from nokv.client.paths import decode_name
+from nokv.client.space.survey import Surveyed, surveying
+from nokv.errors import NotSupported
+from nokv.paging import Pages
+from nokv.types.formats import REPACK_FORMAT
+from nokv.types.gc import Why
+from nokv.types.space import DEAD, LIVE, HoldsReply, ListHolds, ListPins, PinRow, PinsReply, Use
+
+
+class Retainer(NamedTuple):
+    """Something that keeps bytes in the bucket which no live file has."""
+
+    kind: str
+    """`snapshot`, `backup`, `trash`, `clone`, `readers`, or the `original` of a restored volume."""
+    name: str
+    """The name of a snapshot or backup, or the path of a clone; else empty."""
+    command: str
+    """The shell command that frees the bytes. For clones and readers, it shows more about them."""
+    note: str = ""
+    """Why it retains more than one may expect, and the remedy; or empty."""
+    size_bytes: int = 0
+    exclusive_bytes: int = 0
+    """The part of `size_bytes` that nothing else retains."""
+
+
+class Space(NamedTuple):
+    """The bytes of file contents in the bucket. Bytes that several files share count once."""
+
+    stored_bytes: int
+    """The sum of the next three."""
+    live_bytes: int
+    """Files outside the trash have them."""
+    retained_bytes: int
+    """Only `retainers` need them."""
+    dead_bytes: int
+    """Nothing needs them. They wait for the collector, or share an object with live bytes."""
+    retainers: tuple[Retainer, ...]
+    """Largest first."""
+
+
+_TRASH: Final = Retainer("trash", "", "nokv trash empty")
+_READERS: Final = Retainer(
+    "readers", "", "nokv gc pending --sessions", "Programs have open files or pinned versions."
+)
+_ORIGINAL: Final = Retainer(
+    "original", "", "nokv volume adopt", "Adopt the volume only if its original no longer exists."
+)
+_CLONE: Final = (
+    "A clone, or a rolled-back or converted directory, retains all that its origin had."
+    " Replace it with a copy (nokv cp -r), or remove it."
+)
+_PART: Final = (
+    "{} is an ordinary directory, so this snapshot also retains what is deleted outside of it: in"
+    " the whole volume, or in the workspace around it. To avoid that, move its files into a"
+    " workspace of their own (nokv workspace create), and take snapshots of that."
+)
+
+_Sizes = Counter[frozenset[Use]]
+"""Bytes by all their uses."""
+
+
+async def measure_space(core: Core, progress: Callable[[int], None] | None) -> Space:
+    """Return the space of all shards."""
+    live = retained = dead = 0
+    total, exclusive = Counter[Retainer](), Counter[Retainer]()
+    async for shard in core.shards.every():
+        if not await shard.speaks(REPACK_FORMAT):
+            message = "this cluster is too old to measure its space"
+            raise NotSupported(message, hint="upgrade all nodes")
+        sizes = await _sizes(shard, progress)
+        pins = await _pins(shard, {use.pins[0] for uses in sizes for use in uses if use.pins})
+        for uses, size in (+sizes).items():
+            if LIVE in uses:
+                live += size
+            elif owners := {one for use in uses for one in _retainers(use, pins)}:
+                retained += size
+                total.update(dict.fromkeys(owners, size))
+                if len(owners) == 1:
+                    exclusive[owners.pop()] += size
+            else:
+                dead += size
+            await asyncio.sleep(0)
+    retainers = tuple(
+        one._replace(size_bytes=total[one], exclusive_bytes=exclusive[one])
+        for one in sorted(total, key=lambda one: (-total[one], -exclusive[one], one))
+    )
+    return Space(live + retained + dead, live, retained, dead, retainers)
+
+
+async def _sizes(core: Core, progress: Callable[[int], None] | None) -> _Sizes:
+    sizes = _Sizes()
+    with surveying() as survey:
+        async for page in Pages(lambda after: core.read(ListHolds(after), HoldsReply), b""):
+            survey.add(page)
+            sizes.update({frozenset({use}): size for use, size in page.totals})
+            if progress is not None:
+                progress(page.examined)
+        async for found in survey.objects():
+            sizes.update(_divided(found))
+    return sizes
+
+
+def _divided(found: Surveyed) -> _Sizes:
+    """Divide an object. Without a live byte, all its users together retain the unused ones."""
+    uses = {use: ranges for use, ranges in found.uses.items() if use != DEAD}
+    borders = [(at, use) for use, ranges in uses.items() for one in ranges for at in one]
+    unused = frozenset(() if LIVE in uses else uses)
+    sizes, current, start = _Sizes(), frozenset[Use](), 0
+    for at, use in sorted(borders, key=itemgetter(0)):
+        sizes[current or unused] += at - start
+        current, start = current ^ {use}, at
+    sizes[unused] += found.object.length - start
+    return +sizes
+
+
+async def _pins(core: Core, views: set[int]) -> dict[int, list[tuple[int, Retainer]]]:
+    """Return (version, owner) of the pins of these views, ascending."""
+    pins = defaultdict(list)
+    async for page in Pages(lambda after: core.read(ListPins(after), PinsReply), b""):
+        for row in page.rows:
+            if row.view in views and (owner := await _owner(core, row)):
+                pins[row.view].append((row.version, owner))
+    return pins
+
+
+async def _owner(core: Core, pin: PinRow) -> Retainer | None:
+    """Return the owner of a pin; None for a deleted backup, whose pins end by themselves."""
+    name = "-- " * pin.name.startswith("-") + shlex.quote(pin.name)
+    if pin.why == Why.SNAPSHOT:
+        note = _PART.format(decode_name(pin.path)) if pin.path else ""
+        return Retainer("snapshot", pin.name, f"nokv snapshot delete {name}", note)
+    if pin.why == Why.BACKUP:
+        return Retainer("backup", pin.name, f"nokv backup delete {name}") if pin.name else None
+    if pin.why == Why.CLONE:
+        path = decode_name(await core.shards.path_of(core.shard, pin.path))
+        return Retainer("clone", path, "nokv workspace list", _CLONE)
+    return _READERS
+
+
+def _retainers(use: Use, pins: dict[int, list[tuple[int, Retainer]]]) -> Iterator[Retainer]:
+    flags = {_TRASH: use.in_trash, _READERS: use.is_leased, _ORIGINAL: use.is_restored}
+    yield from (one for one, is_set in flags.items() if is_set)
+    if use.pins is not None:
+        view, oldest, newest = use.pins
+        first = bisect_left(pins[view], oldest, key=itemgetter(0))
+        behind = bisect_right(pins[view], newest, key=itemgetter(0))
+        yield from (owner for _, owner in pins[view][first:behind])

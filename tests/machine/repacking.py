@@ -1,0 +1,68 @@
+"""Rewrites of packs by plans of any age, and a check of the survey that real plans come from."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from nokv.state.bodies.extents import name_of
+from nokv.types.formats import REPACK_FORMAT
+from nokv.types.limits import SUM_BYTES
+from nokv.types.space import DEAD, REPACK_MAX, ListHolds, ListPins, Repack, joined, length_of
+from nokv_model.model import Model
+
+if TYPE_CHECKING:
+    from tests.machine.drawing import Drawing
+    from tests.machine.world import World
+
+
+def possible_chunks(model: Model, inodes: Iterable[int], bodies=None):
+    """Return the first chunks of all bodies that there ever were, under each inode number."""
+    bodies = bodies or model.state.bodies
+    keys = ((view, ino, body, n) for ino in inodes for view, body in bodies for n in (0, 1))
+    return tuple(sorted(keys))[:REPACK_MAX]
+
+
+def draw(d: Drawing, session: int) -> Repack | None:
+    """Return a rewrite of an object that a body has or had; None without one."""
+    model = d._model
+    runs = [
+        (key, run)
+        for key, history in model.state.bodies.items()
+        for shown in history[-2:]
+        for run in shown.content
+        if run.object and not any(run.object[2:])
+    ]
+    if not runs or model.state.format < REPACK_FORMAT:
+        return None
+    old = d.one(runs)[1].object
+    runs = [(key, run) for key, run in runs if run.object == old and not d.chance(5)]
+    ranges = joined((run.object_offset, run.object_offset + run.length) for _, run in runs)
+    ranges = d.often((ranges,), (ranges * 2, ((1, 3),), ((-1, 4),), ((0, 2**40),)))
+    last = model.state.next_inode
+    inodes = {ino for _, ino in model.state.forest.inodes} | {*range(max(0, last - 40), last)}
+    chunks = possible_chunks(model, inodes, {key for key, _ in runs})
+    chunks = d.often((chunks,), (chunks[::2], chunks[::-1], ((-1, 0, 0, 0),), ((99, 1, 0, 0),)))
+    sums = b"r" * 8 * min(16, -(-length_of(ranges) // SUM_BYTES))
+    return Repack(old[:2], ranges, d.upload(session), sums, chunks)
+
+
+def compare_holds(world: World) -> None:
+    """Check that all bytes which a survey lists as live belong to files, and that none is dead."""
+    state, page = world.model.state, None
+    wanted, live, used = defaultdict(list), defaultdict(list), defaultdict(list)
+    for inode in state.forest.inodes.values():
+        for run in inode.content:
+            wanted[run.object].append((run.object_offset, run.object_offset + run.length))
+    while page is None or page.more:
+        page = world.ask(ListHolds(page.after if page else b"", limit=3))
+        for row in page.rows:
+            live[name_of(row.object)] += row.ranges * (row.use.is_live or row.use.in_trash)
+            used[name_of(row.object)] += row.ranges * (row.use != DEAD)
+    for name, ranges in live.items():
+        assert joined(ranges + wanted[name]) == joined(wanted[name]), f"dead bytes of {name} live"
+        assert used[name] or not wanted[name], f"{name} is listed as dead"
+        if len(state.views) == 1:
+            assert joined(ranges) == joined(wanted[name]), f"live bytes of {name} are missing"
+    world.ask(ListPins())
