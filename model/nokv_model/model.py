@@ -71,6 +71,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Rename: names.rename,
     c.SetAttr: attributes.set_attr,
     c.SetXattr: attributes.set_xattr,
+    c.SetEtag: attributes.set_etag,
     c.RemoveXattr: attributes.remove_xattr,
     c.Publish: publishing.publish,
     c.Pack: publishing.pack,

@@ -252,6 +252,13 @@ def compact(d: Drawing, s: int) -> c.InnerOp:
     return d.compacted(s)
 
 
+def set_etag(d: Drawing, s: int) -> c.InnerOp:
+    if not d.has_etags:
+        return truncate(d, s)
+    at = d.at(s, kind=d.one((filled, regular, regular, anything)))
+    return c.SetEtag(at, d.often(("a", "b", "c" * 255), ("", "c" * 256)))
+
+
 def clear_range(d: Drawing, s: int) -> c.InnerOp:
     if not d.newer:
         return truncate(d, s)
@@ -559,6 +566,7 @@ INNER = (
     publish_handle,
     compact,
     clear_range,
+    set_etag,
     import_files,
     stage_swap,
 )

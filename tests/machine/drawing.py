@@ -13,6 +13,7 @@ from typing import TypeVar
 from nokv.errors import NokvError
 from nokv.types import commands as c
 from nokv.types.formats import (
+    ETAG_FORMAT,
     FIRST_STATE_FORMAT,
     FOREIGN_FORMAT,
     KMS_FORMAT,
@@ -147,6 +148,10 @@ class Drawing:
     def encrypts(self) -> bool:
         """Whether the state format has SetKmsKey."""
         return self._model.state.format >= KMS_FORMAT
+
+    @property
+    def has_etags(self) -> bool:
+        return self._model.state.format >= ETAG_FORMAT
 
     def foreign(self) -> bool:
         """Whether a request for maps accepts foreign extents."""

@@ -544,6 +544,7 @@ ALLOWED: dict[type, Builder] = {
     c.Publish: _publish,
     c.Pack: lambda d: c.Pack(_upload(d), 8, bytes(8)),
     c.PublishPacked: _packed,
+    c.SetEtag: lambda d: c.SetEtag(d.address(is_file), "e"),
     c.ClearRange: lambda d: c.ClearRange(d.address(is_file), 1, 2),
     c.StageSwap: _stage_swap,
     c.RemoveTree: lambda d: c.RemoveTree(*_directory_entry(d)),

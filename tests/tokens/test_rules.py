@@ -466,9 +466,11 @@ def test_only_readable_files_show_their_hashes() -> None:
     p = Program(0)
     me, at, digest = p.world.at("team/me"), p.world.at("team/me/hashed"), bytes(32)
     p.world.do(c.Publish(me, b"hashed", c.PublishMode.CREATE, 0, 1, 0, inline(b"x"), sha256=digest))
+    p.world.do(c.SetEtag(at, digest.hex()))
     for uid, mode, shown in ((UID, 0, digest), (0, 0o604, digest), (0, 0o600, b"")):
         p.world.do(c.SetAttr(at, uid=uid, mode=mode))
         assert p.read(GetAttr(at)).attr.sha256 == shown
+        assert p.read(GetAttr(at)).attr.etag == shown.hex()
     p.world.do(c.SetXattr(at, ACCESS_LIST, access_acl((2, 0, UID), (4, 4, -1), others=4)))
     assert not p.read(GetAttr(at)).attr.sha256
 

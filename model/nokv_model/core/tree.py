@@ -56,6 +56,7 @@ class Inode:
     sha256: bytes = b""
     imported: ForeignObject | None = None
     """The object that has exactly the file's bytes."""
+    etag: str = ""
     target: bytes = b""
     entries: dict[bytes, Key] = field(default_factory=dict)
     """Name -> inode. If that is in another view, it is that view's root, and the entry a graft."""
@@ -383,6 +384,7 @@ class Forest:
             parent=parent[1] if parent and parent[0] == inode.view else 0,
             acls=(inode.access_acl is not None) + 2 * (inode.default_acl is not None),
             is_imported=bool(inode.imported),
+            etag=inode.etag,
         )
 
     def check(self) -> None:

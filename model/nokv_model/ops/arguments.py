@@ -21,6 +21,7 @@ from nokv.types.delegations import Delegate
 from nokv.types.limits import (
     BLOCK_BYTES,
     BULK_NAMES_MAX,
+    ETAG_CHARACTERS_MAX,
     FILE_BYTES_MAX,
     MERGE_CHECKS_MAX,
     MERGE_STEPS_MAX,
@@ -152,6 +153,9 @@ def check_arguments(op: c.Op | c.InnerOp) -> None:
             _require(op.flags in set(c.XattrFlag), "xattr flags out of range")
             if op.name in (acls.ACCESS, acls.DEFAULT):
                 acls.parse(op.value)
+        case c.SetEtag():
+            check_at(op.target)
+            _require(len(op.etag) <= ETAG_CHARACTERS_MAX, "an ETag over the limit")
         case c.RemoveXattr():
             check_at(op.target)
             check_xattr_name(op.name)

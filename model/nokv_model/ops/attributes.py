@@ -12,7 +12,7 @@ from nokv.errors import (
     PermissionDenied,
     ResultTooLarge,
 )
-from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetXattr, XattrFlag
+from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetEtag, SetXattr, XattrFlag
 from nokv.types.events import EventKind
 from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.limits import (
@@ -44,6 +44,20 @@ def set_attr(step: Step, op: SetAttr) -> Made:
     step.touch(inode, at_ns=op.ctime_ns)
     step.event_of(EventKind.SETATTR, inode)
     return Made(step.forest.attr(inode))
+
+
+def set_etag(step: Step, op: SetEtag) -> Done:
+    """Label the contents of a file."""
+    inode = step.resolver.resolve(op.target)
+    if not inode.is_regular:
+        message = "an ETag for something else than a regular file"
+        raise InvalidArgument(message)
+    access.require(step.caller, inode, W)
+    access.require_flags_clear(inode, FROZEN)
+    inode.etag = op.etag
+    step.touch(inode)
+    step.event_of(EventKind.SETATTR, inode)
+    return Done()
 
 
 def _set_flags(step: Step, op: SetAttr, inode: Inode) -> None:
@@ -102,7 +116,7 @@ def _set_size(step: Step, op: SetAttr, inode: Inode, before: Inode) -> None:
         raise InvalidArgument(message)
     access.require(step.caller, before, W)
     if op.size != inode.size:
-        inode.generation, inode.sha256, inode.imported = step.version, b"", None
+        inode.generation, inode.sha256, inode.imported, inode.etag = step.version, b"", None, ""
         inode.mtime_ns = step.wall_ns
         kept = _truncated(inode, op.size)
         step.resized(inode)

@@ -50,7 +50,7 @@ def copy(step: Step, op: Copy) -> Published:
     fresh = tuple(run._replace(born=0) for run in content)
     step.set_content(inode, fresh, body=step.new_body() if content else 0)
     inode.size, inode.sha256, inode.generation = size, sha256, step.version
-    inode.imported = source.imported
+    inode.imported, inode.etag = source.imported, source.etag
     step.touch(inode, modified=True)
     step.event(EventKind.PUBLISH, inode, (parent, op.name))
     return Published(inode.number, step.version, size, 0, step.forest.attr(inode))
@@ -76,7 +76,7 @@ def copy_range(step: Step, op: CopyRange) -> Copied:
     if size != inode.size:
         step.resized(inode)
     inode.size, inode.sha256, inode.generation = size, b"", step.version
-    inode.imported = None
+    inode.imported, inode.etag = None, ""
     step.touch(inode, modified=True)
     if not access.is_root(step.caller):
         step.clear_privileges(inode)

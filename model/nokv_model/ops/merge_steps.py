@@ -158,4 +158,4 @@ def _fill(step: Step, source: Inode, inode: Inode) -> None:
     fresh = tuple(run._replace(born=0) for run in content)
     step.set_content(inode, fresh, body=step.new_body() if content else 0)
     inode.size, inode.sha256, inode.generation = source.size, source.sha256, step.version
-    inode.imported = source.imported
+    inode.imported, inode.etag = source.imported, source.etag

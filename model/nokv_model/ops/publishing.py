@@ -97,7 +97,7 @@ def publish_foreign(
     if inode.size != op.size:
         step.resized(inode)
     step.set_content(inode, content, body=step.new_body() if content else 0)
-    inode.size, inode.sha256, inode.imported = op.size, b"", found
+    inode.size, inode.sha256, inode.imported, inode.etag = op.size, b"", found, ""
     inode.generation, inode.mtime_ns = step.version, op.mtime_ns
     step.touch(inode)
     if not created and not access.is_root(step.caller):
@@ -118,7 +118,7 @@ def _publish(step: Step, op: Publish) -> Published:
     else:
         body = inode.body or (step.new_body() if op.chunks else 0)
         inode.sha256 = b""
-    inode.imported = None
+    inode.imported, inode.etag = None, ""
     if inode.size != old_size:
         step.resized(inode)
     step.set_content(inode, content, body=body)
@@ -205,7 +205,7 @@ def clear_range(step: Step, op: ClearRange) -> Published:
     content = clear(inode.content, op.offset, end)
     require_room(content, hit)
     step.set_content(inode, content, body=inode.body)
-    inode.generation, inode.sha256, inode.imported = step.version, b"", None
+    inode.generation, inode.sha256, inode.imported, inode.etag = step.version, b"", None, ""
     step.touch(inode, modified=True)
     if op.clear_set_id or not access.is_root(step.caller):
         step.clear_privileges(inode)

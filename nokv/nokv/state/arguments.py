@@ -32,6 +32,7 @@ from nokv.types.commands import (
     RenameFlag,
     Rmdir,
     SetAttr,
+    SetEtag,
     SetXattr,
     Symlink,
     Unlink,
@@ -40,6 +41,7 @@ from nokv.types.commands import (
 from nokv.types.formats import TOKEN_FORMAT
 from nokv.types.limits import (
     BULK_NAMES_MAX,
+    ETAG_CHARACTERS_MAX,
     FILE_BYTES_MAX,
     GROUPS_MAX,
     MANY_GROUPS_MAX,
@@ -255,6 +257,12 @@ def _check_set_attr(op: SetAttr) -> None:
         _refuse("a SetAttr that sets nothing")
 
 
+def _check_set_etag(op: SetEtag) -> None:
+    check_at(op.target)
+    if len(op.etag) > ETAG_CHARACTERS_MAX:
+        _refuse(f"an ETag of {len(op.etag)} characters", f"at most {ETAG_CHARACTERS_MAX}")
+
+
 def _check_set_xattr(op: SetXattr) -> None:
     check_at(op.target)
     check_xattr_name(op.name)
@@ -285,5 +293,6 @@ CHECKS: dict[type, Callable[[Any], None]] = {
     Rename: _check_rename,
     SetAttr: _check_set_attr,
     SetXattr: _check_set_xattr,
+    SetEtag: _check_set_etag,
     RemoveXattr: _check_remove_xattr,
 }

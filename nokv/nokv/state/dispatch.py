@@ -41,6 +41,7 @@ from nokv.types.commands import (
     Publish,
     PublishPacked,
     SetAttr,
+    SetEtag,
     Symlink,
     Unlink,
 )
@@ -71,7 +72,7 @@ SESSIONLESS: tuple[type, ...] = (
 """Operations that may run without a session."""
 
 _KEEPING_WALKS = frozenset(
-    {Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, Symlink, Unlink}
+    {Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, SetEtag, Symlink, Unlink}
 )
 """Operations after which `Txn.walks` is still right. Only these and the steps of a merge
 may use it.

@@ -14,6 +14,7 @@ from nokv.types.delegations import Delegate, EndRecalls
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import (
     CTIME_FORMAT,
+    ETAG_FORMAT,
     MERGE_FORMAT,
     TOKEN_CLIENTS_FORMAT,
     UNCHANGED_FORMAT,
@@ -234,6 +235,15 @@ class RemoveXattr(Strict, frozen=True, tag=12):
     name: bytes
 
 
+class SetEtag(Strict, frozen=True, tag=28):
+    """Label the contents of a regular file, until they change. Result: Done."""
+
+    SINCE: ClassVar[int] = ETAG_FORMAT
+
+    target: At
+    etag: str
+
+
 class Publish(Strict, frozen=True, tag=13):
     """Make an uploaded body visible as a new generation. Result: Published.
 
@@ -358,6 +368,7 @@ InnerOp = (
     | SetAttr
     | SetXattr
     | RemoveXattr
+    | SetEtag
     | Publish
     | Pack
     | PublishPacked
@@ -711,6 +722,7 @@ Op = (
     | SetAttr
     | SetXattr
     | RemoveXattr
+    | SetEtag
     | Publish
     | Pack
     | PublishPacked

@@ -91,6 +91,9 @@ UNCHANGED_FORMAT: Final = 22
 REPACK_FORMAT: Final = 22
 """From this format on, mostly dead packs are rewritten, and the nodes list all holds."""
 
+ETAG_FORMAT: Final = 22
+"""From this format on, a file can have an ETag."""
+
 READER_FORMAT: Final = 13
 """From this format on, a client that opens a state image names the newest format that it reads."""
 

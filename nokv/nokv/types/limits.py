@@ -234,6 +234,8 @@ VIEW_DEPTH_MAX = 64
 SOURCES_MAX = 1024
 """Sources of imports in a volume."""
 
+ETAG_CHARACTERS_MAX = 255
+
 KEY_BYTES_MAX = 1024
 """The key of a foreign object, as in S3."""
 

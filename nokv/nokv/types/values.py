@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from nokv.types.formats import FOREIGN_FORMAT, TOKEN_FORMAT, since
+from nokv.types.formats import ETAG_FORMAT, FOREIGN_FORMAT, TOKEN_FORMAT, since
 
 ACCESS_LIST = b"system.posix_acl_access"
 DEFAULT_LIST = b"system.posix_acl_default"
@@ -164,6 +164,8 @@ class Attr(Lenient, frozen=True):
     """1: it has an access ACL, 2: a default ACL, 3: both, 0: neither."""
     is_imported: Annotated[bool, since(FOREIGN_FORMAT)] = False
     """Whether the contents came from an import, even if they were since copied into the volume."""
+    etag: Annotated[str, since(ETAG_FORMAT)] = ""
+    """The ETag that the S3 gateway gave these contents; empty if they were written otherwise."""
 
     @property
     def is_whole(self) -> bool:

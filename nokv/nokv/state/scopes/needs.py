@@ -126,6 +126,7 @@ NEEDS: dict[type, Need] = {
     c.RemoveTree: _remove,
     c.Rename: _rename,
     c.SetAttr: _write_target,
+    c.SetEtag: _write_target,
     c.SetXattr: _write_target,
     c.RemoveXattr: _write_target,
     c.ClearRange: _write_target,

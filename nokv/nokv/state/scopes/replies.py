@@ -58,11 +58,12 @@ def _seen(caller: Caller, cover: Cover, one: S) -> S:
 
 def _hashed(caller: Caller, one: H) -> H:
     """Return attributes with the hash only if the mode alone lets the caller read the file."""
-    is_imported = isinstance(one, Node) and one.imported
-    if not (one.sha256 or is_imported) or one.uid == caller.uid:
+    if one.uid == caller.uid:
         return one
     has_list = bool(one.acls if isinstance(one, Attr) else one.acls[0])
     bits = one.mode >> 3 if in_group(caller, one.gid) else one.mode
     if bits & R and not has_list:
         return one
-    return replace(one, imported=b"") if is_imported else replace(one, sha256=b"")
+    if isinstance(one, Node):
+        return replace(one, sha256=b"", imported=b"")
+    return replace(one, sha256=b"", etag="")

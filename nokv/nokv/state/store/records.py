@@ -158,6 +158,8 @@ class Inode(Strict, frozen=True):
     imported: Annotated[bytes, since(18)] = b""
     """xxh3-128 of the `ForeignObject` that has exactly its contents, wherever they lie now. Like
     `sha256`, a copy keeps it and a write clears it."""
+    etag: Annotated[str, since(22)] = ""
+    """From `SetEtag`. A copy keeps it and a write clears it."""
 
 
 class Dentry(Strict, frozen=True):

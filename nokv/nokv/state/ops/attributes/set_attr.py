@@ -48,7 +48,7 @@ from nokv.state.tree.permissions import (
 )
 from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.shard_routes import note_way
-from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetXattr, XattrFlag
+from nokv.types.commands import TIME_NOW, RemoveXattr, SetAttr, SetEtag, SetXattr, XattrFlag
 from nokv.types.events import EventKind
 from nokv.types.formats import LINUX_RIGHTS_FORMAT
 from nokv.types.limits import XATTR_LIST_BYTES_MAX
@@ -136,7 +136,9 @@ def _with_size(ctx: Context, found: Found, inode: Inode, size: int) -> Inode:
     need(found.inode, ctx.caller, W)
     if size != inode.size:
         cut = truncate_body(ctx, found.view, found.ino, inode, size)
-        inode = replace(cut, generation=ctx.version, sha256=b"", imported=b"", mtime_ns=ctx.wall_ns)
+        inode = replace(
+            cut, generation=ctx.version, sha256=b"", imported=b"", etag="", mtime_ns=ctx.wall_ns
+        )
     return replace(inode, mode=clear_privileges(ctx, inode)) if ctx.caller.uid else inode
 
 
@@ -157,6 +159,20 @@ def _with_times(ctx: Context, before: Inode, inode: Inode, op: SetAttr) -> Inode
         if time is not None
     }
     return replace(inode, **changes)
+
+
+def set_etag(ctx: Context, op: SetEtag) -> Done:
+    """Set the ETag of a regular file that the caller may write."""
+    found = resolve(ctx.txn, ctx.caller, ctx.session_id, op.target)
+    if not is_regular(found.inode):
+        message = "only a regular file has an ETag"
+        raise InvalidArgument(message)
+    need(found.inode, ctx.caller, W)
+    need_mutable(found.inode, "the inode")
+    after = replace(found.inode, etag=op.etag, ctime_ns=ctx.wall_ns)
+    ctx.store_inode(found.view, found.ino, after)
+    _announce(ctx, EventKind.SETATTR, found, after)
+    return Done()
 
 
 def _announce(ctx: Context, kind: EventKind, found: Found, after: Inode) -> None:
@@ -255,6 +271,7 @@ def remove_xattr(ctx: Context, op: RemoveXattr) -> Done:
 
 HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     SetAttr: set_attr,
+    SetEtag: set_etag,
     SetXattr: set_xattr,
     RemoveXattr: remove_xattr,
 }

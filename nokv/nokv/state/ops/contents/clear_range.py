@@ -53,6 +53,7 @@ def clear_range(ctx: Context, op: ClearRange) -> Published:
         generation=ctx.version,
         sha256=b"",
         imported=b"",
+        etag="",
     )
     ctx.store_inode(view, ino, after)
     directory, name = place_of(ctx, found)

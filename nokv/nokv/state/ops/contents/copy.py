@@ -241,6 +241,7 @@ def write_whole(
         body_born=ctx.version if number else 0,
         sha256=source.sha256,
         imported=source.imported,
+        etag=source.etag,
     )
 
 
@@ -300,6 +301,7 @@ def copy_range(ctx: Context, op: CopyRange) -> Copied:
         body_born=born,
         sha256=b"",
         imported=b"",
+        etag="",
     )
     if ctx.caller.uid:
         after = replace(after, mode=permissions.clear_privileges(ctx, after))

@@ -153,6 +153,7 @@ def _with_body(
         body_born=version if body else 0,
         sha256=b"",
         imported=xxh3_128_digest(data),
+        etag="",
     )
 
 

@@ -441,6 +441,7 @@ def _new_body(ctx: Context, op: Publish, view: int, ino: int, inode: Inode) -> I
         body_born=ctx.version if body else 0,
         sha256=op.sha256,
         imported=b"",
+        etag="",
     )
 
 
@@ -495,6 +496,7 @@ def _merge_body(
         body_born=born,
         sha256=b"",
         imported=b"",
+        etag="",
     )
     return after, written
 
