@@ -15,6 +15,7 @@ EXIT_REFUSED = 2
 EXTRAS = {
     "agent": ("mcp", "re2", "yaml"),
     "server": ("crc32c", "cryptography", "lmdb", "pysyncobj", "uvloop"),
+    "gateway": ("anycrc", "httptools", "uvicorn", "cryptography", "uvloop"),
     "csi": ("google", "grpc"),
     "campaign": ("docker", "requests", "testcontainers"),
 }

@@ -185,6 +185,7 @@ GROUPS: Final = {
         "volume": Command(
             "nokv.cli.admin.volume", "show or encrypt the volume, or adopt a restored one"
         ),
+        "gateway": Command("nokv.cli.gateway", "serve the namespace over S3, or get keys for that"),
         "csi": Command("nokv_csi.commands", "run a process of the driver for Kubernetes"),
     },
     "access control": {

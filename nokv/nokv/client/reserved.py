@@ -28,6 +28,9 @@ NAME: Final = b".nokv"
 RUN: Final = b"run"
 """The use of the directories that have private copies."""
 
+S3: Final = b"s3"
+"""The use of the directories that have the multipart uploads of the S3 gateway."""
+
 DRAFT: Final = re.compile(r"nokv\.draft\.[0-9a-f]{32}")
 """The name of a draft. It is valid for a private copy too, because older clients list it as one."""
 

@@ -39,6 +39,9 @@ ARROWS: dict[str, set[str]] = {
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
+    "nokv.gateway": VOCABULARY
+    | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.concurrency", "nokv.monitoring"}
+    | {"nokv.serving"},
     "nokv.fsspec": VOCABULARY | {"nokv.wire", "nokv.objects", "nokv.client"},
     "nokv.torch": VOCABULARY | {"nokv._guard", "nokv.client"},
     "nokv.monitoring": {"nokv.wire"},
@@ -81,7 +84,7 @@ SERVER_PACKAGES = {
     "lmdb": {"nokv.kv"},
     "pysyncobj": {"nokv_replication"},
     "crc32c": {"nokv_replication", "nokv.backup", "nokv.kv", "nokv.server"},
-    "cryptography": {"nokv.admin"},
+    "cryptography": {"nokv.admin", "nokv.gateway"},
     "uvloop": {"nokv.server", "nokv.testing", "nokv_fuse", *COMMANDS},
 }
 CLIENT_COMPONENTS = [

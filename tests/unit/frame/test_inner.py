@@ -7,7 +7,7 @@ from tests.unit.frame import source
 import nokv.client
 
 INNER = "nokv.client.inner"
-DOORS = ("nokv_fuse", "nokv_csi", "nokv.agent", "nokv.fsspec", "nokv.torch")
+DOORS = ("nokv_fuse", "nokv_csi", "nokv.agent", "nokv.fsspec", "nokv.gateway", "nokv.torch")
 
 
 def imported() -> list[tuple[str, str]]:

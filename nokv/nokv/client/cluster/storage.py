@@ -49,7 +49,8 @@ class Storage:
         self.retries: Final = RetryPolicy(deadline_s=deadline_s)
         self.ahead: Final = ReadAhead(read_bytes)
         self.read_budget: Final = ByteBudget(read_bytes)
-        self.upload_budget: Final = ByteBudget(upload_bytes)
+        self.upload_budget = ByteBudget(upload_bytes)
+        """Before its first upload, a client may get one that it shares with others."""
         cache = BlockCache(cache_bytes)
         self.cache: Final = cache if cache_bytes else None
         self.prefetched: Final = Prefetched(cache)

@@ -6,12 +6,14 @@ it expires as soon as no client can use it any more. One with citations never ex
 The snapshots that the token has made there expire after that week, even if they are held.
 A draft expires with its snapshot too.
 A listing expires with the directory that was imported from it.
+A multipart upload of the S3 gateway expires a week after its last part.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, NamedTuple
@@ -38,6 +40,8 @@ RESERVED: Final = "/.nokv"
 SHARD: Final = re.compile(rb"shard-\d+")
 USER: Final = re.compile(rb"run-(\d+)")
 IMPORTER: Final = re.compile(rb"import-\d+")
+UPLOADS: Final = re.compile(rb"s3-\d+")
+UPLOAD_NS: Final = 7 * 86_400 * 10**9
 CITED: Final = re.compile(rb"cite-\d+")
 TOKEN: Final = re.compile(PRIVATE_PREFIX + rb"([0-9a-f]{12})")
 IN_PRIVATE: Final = re.compile(rb"/\.nokv(?:/%b)?/%b(?:/|\Z)" % (SHARD.pattern, TOKEN.pattern))
@@ -143,6 +147,17 @@ async def _ended(
                     inside = f"{below}/{decode_name(runs.name)}"
                     async for one in _copies(fs, inside, runs, snapshot_of(label, "")):
                         yield one
+                elif UPLOADS.fullmatch(runs.name):
+                    async for one in _uploads(fs, f"{below}/{decode_name(runs.name)}", runs):
+                        yield one
+
+
+async def _uploads(fs: AsyncClient, path: str, uploads: DirEntry) -> AsyncIterator[_Found]:
+    """Yield the abandoned multipart uploads in a directory."""
+    parent = At(uploads.view, uploads.inode)
+    async for one in _directories(fs, parent, plus=True):
+        if one.attr and one.attr.mtime_ns < time.time_ns() - UPLOAD_NS:
+            yield _Found(f"{path}/{decode_name(one.name)}", parent, one.name)
 
 
 async def _has_citations(fs: AsyncClient, root: At) -> bool:
@@ -196,9 +211,11 @@ async def _listings(fs: AsyncClient, path: str, imports: DirEntry) -> AsyncItera
         yield _Found(f"{path}/{name.decode()}", parent, name)
 
 
-async def _directories(fs: AsyncClient, directory: At) -> AsyncIterator[DirEntry]:
+async def _directories(
+    fs: AsyncClient, directory: At, *, plus: bool = False
+) -> AsyncIterator[DirEntry]:
     async def read(after: bytes) -> DirPage:
-        return await ask(fs.core, fs.core.options, ReadDir(directory, after), DirPage)
+        return await ask(fs.core, fs.core.options, ReadDir(directory, after, plus=plus), DirPage)
 
     with suppress(*_GONE):
         async for page in Pages(read, b""):

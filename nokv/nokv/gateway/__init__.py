@@ -1,0 +1,1 @@
+"""An S3 endpoint for a volume: `nokv gateway`. DESIGN.md explains the design."""

@@ -1,0 +1,1 @@
+"""Buckets, objects and multipart uploads as directories and files, through the SDK."""

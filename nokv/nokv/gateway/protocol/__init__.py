@@ -1,0 +1,1 @@
+"""The wire format of S3: requests, signatures, bodies, XML and errors. It knows no files."""
