@@ -37,7 +37,7 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from bench import features, goals
+from bench import console, features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
 from bench.data import exports, imports, s3_clients, tokens
 from bench.harness.builds import NOKV, ROOT, Build
@@ -94,6 +94,7 @@ GROUPS: Final = {
     "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),
     "scale": Group(scale.run, 1.0, 1),
+    "console": Group(console.run, 1.0),
     "exports": Group(exports.run, 1.0),
 }
 ALIASES: Final = {

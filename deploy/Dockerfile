@@ -9,7 +9,7 @@ FROM python:3.13-slim AS build
 ARG PIP_NO_INDEX
 COPY *.whl /wheels/
 RUN python3 -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir --find-links /wheels \
-    "$(ls /wheels/nokv-*.whl)[server,mount,campaign,csi]"
+    "$(ls /wheels/nokv-*.whl)[server,mount,campaign,console,csi]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/nokv /opt/nokv

@@ -5,6 +5,7 @@
 #   system-packages.sh bench     that, and strace, which counts syncs
 #   system-packages.sh fuse      that Python, and what builds pyfuse3
 #   system-packages.sh programs  that Python, and the programs that the tests run on a mount
+#   system-packages.sh console   that Python, Chromium with a font, git, and npm, which fetches axe-core
 #   system-packages.sh docker    that Python, and a Docker engine that is not started
 #   system-packages.sh promtool  that Python, and promtool, which tests the alerts
 #   system-packages.sh qemu      that Python, QEMU, and the keys that sign Debian's kernel
@@ -80,6 +81,18 @@ if [ "${1:-build}" = qemu ]; then
     [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || set -- "$@" debian-archive-keyring
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing for the tests on another kernel (Debian, Ubuntu: apt install $*)" >&2
+        exit 1
+    fi
+fi
+
+if [ "${1:-build}" = console ]; then
+    set --
+    command -v chromium >/dev/null || set -- chromium fonts-liberation
+    for program in git npm; do
+        command -v $program >/dev/null || set -- "$@" $program
+    done
+    if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
+        echo "Missing for the tests of the console (Debian: apt install $*)" >&2
         exit 1
     fi
 fi

@@ -82,6 +82,16 @@ storageClass:
 # auto: if the cluster has the API for volume snapshots.
 snapshots: auto
 
+console:
+  # The name by which browsers reach the console. "" installs none.
+  host: ""
+  # A Secret with tls.crt and tls.key for that name.
+  tlsSecret: ""
+  readOnly: false
+  serviceType: ClusterIP
+  resources:
+    requests: {cpu: 50m, memory: 256Mi}
+
 monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
   prometheus: false

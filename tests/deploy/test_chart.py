@@ -57,7 +57,9 @@ def pods(objects):
 @ALL
 def test_the_objects_are_valid(values, tmp_path):
     file = tmp_path / "objects.yaml"
-    file.write_text(helm(values, "files").stdout)
+    file.write_text(
+        helm(f"{values},console.host=a.example.org,console.tlsSecret=web", "files").stdout
+    )
     validate = [Path(sys.executable).with_name("kubernetes-validate"), "--strict", "-k", "1.34"]
     done = subprocess.run([*validate, file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -71,6 +73,17 @@ def test_nokv_accepts_the_commands(values):
     assert len(lines) == (3 if values == EXTERNAL else 6)
     for words in lines:
         main.parser_of(words[0]).parse_args(words)
+
+
+def test_the_console_is_shared_over_tls():
+    values = f"{LEAST},console.host=nokv.example.org,console.readOnly=true"
+    assert "console.tlsSecret" in helm(values).stderr
+    (one,) = pods(render(f"{values},console.tlsSecret=web"))["Deployment/nokv-console"][
+        "containers"
+    ]
+    options = main.parser_of("console").parse_args(one["command"][1:] + one["args"])
+    assert (options.name, options.read_only) == ("nokv.example.org", True)
+    assert str(options.tls_cert.parent) in [mount["mountPath"] for mount in one["volumeMounts"]]
 
 
 def test_a_node_accepts_the_settings(tmp_path):

@@ -165,6 +165,7 @@ GROUPS: Final = {
         "resolve": Command("nokv.cli.agent.grep_resolve", "show the lines that a citation names"),
         "cite": Command("nokv.cli.agent.cite", "keep a cited version of a file permanently"),
         "mcp": Command("nokv.cli.agent.mcp", "serve the namespace to agents over MCP"),
+        "console": Command("nokv.cli.console", "review changes and compare runs in a browser"),
     },
     "running a cluster": {
         "up": Command("nokv.cli.admin.up_down", "start a cluster on this machine"),

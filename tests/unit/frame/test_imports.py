@@ -39,6 +39,7 @@ ARROWS: dict[str, set[str]] = {
     "nokv": VOCABULARY | {"nokv.client"},
     "nokv.serving": VOCABULARY | {"nokv.wire", "nokv.client"},
     "nokv.agent": VOCABULARY | {"nokv", "nokv.client", "nokv.serving", "nokv.user_folders"},
+    "nokv.console": VOCABULARY | {"nokv.agent", "nokv.client", "nokv.concurrency", "nokv.serving"},
     "nokv.gateway": VOCABULARY
     | {"nokv.wire", "nokv.objects", "nokv.client", "nokv.concurrency", "nokv.monitoring"}
     | {"nokv.serving"},

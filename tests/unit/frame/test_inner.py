@@ -8,6 +8,7 @@ import nokv.client
 
 INNER = "nokv.client.inner"
 DOORS = ("nokv_fuse", "nokv_csi", "nokv.agent", "nokv.fsspec", "nokv.gateway", "nokv.torch")
+DOORS += ("nokv.console",)
 
 
 def imported() -> list[tuple[str, str]]:

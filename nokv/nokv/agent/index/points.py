@@ -67,7 +67,7 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
         chosen, metric = "", wanted.metric
     found: dict[str, list[tuple[float, float]]] = {}
     left = BYTES_MAX
-    for path, kind, size in sorted(files, key=lambda one: places[one[0]]):
+    for path, kind, size in sorted(files, key=lambda one: (_rank(*one[:2]), places[one[0]])):
         sequence, numbers = places[path]
         is_other = kind.startswith(formats.MLFLOW) and kind != formats.MLFLOW + metric
         if is_other or chosen not in {"", sequence}:
@@ -128,6 +128,12 @@ async def _files(fs: ReadHandle, top: str, notes: list[str]) -> AsyncIterator[tu
                     yield entry.path, kind, entry.attr.size
         except (NotFound, *SKIPPED) as error:
             notes.append(f"{directory}: {error.message}")
+
+
+def _rank(path: str, kind: str) -> tuple[int, ...]:
+    """Order files as `find` does if several have a field: tables first, then the nearest."""
+    logs = kind == formats.STEP, kind == formats.TENSORBOARD, kind.startswith(formats.MLFLOW)
+    return *logs, path.count("/")
 
 
 def _has_series(kind: str) -> bool:

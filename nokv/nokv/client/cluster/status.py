@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from nokv.client.cluster.node_routing import Router, parse_cluster
-from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
+from nokv.errors import ConfigError, NokvError, NotReady, TokenRefused, Unavailable
 from nokv.types.shards import ListedShard, ListPlaced, PlacedReply
 from nokv.types.values import Caller
 from nokv.wire import legacy_errors
@@ -45,6 +45,8 @@ class NodeStatus(NamedTuple):
     """The number that the other nodes know for this address; 0 if they know none."""
     lag: int = 0
     """Committed entries of the log that it has not applied yet."""
+    is_running: bool = False
+    """Whether it has answered. Without a majority, a node shows a token no `status`."""
 
     @property
     def is_full(self) -> bool:
@@ -216,7 +218,14 @@ async def _ask(
         raise
     except NokvError as error:
         advice = error.hint if error.hint != Unavailable.default_hint else ""
-        return NodeStatus(address, None, None, error.message, advice=advice)
+        return NodeStatus(
+            address,
+            None,
+            None,
+            error.message,
+            advice=advice,
+            is_running=isinstance(error, NotReady),
+        )
     sent_ns = time.time_ns()
     try:
         reply = await connection.call(Status(), timeout_s=PROBE_S)
@@ -227,7 +236,7 @@ async def _ask(
         await connection.close()
     assert isinstance(reply, StatusReply)
     skew_ns = reply.clock_ns - (sent_ns + answered_ns) // 2 if reply.clock_ns else 0
-    return NodeStatus(address, connection.hello, reply, "", skew_ns)
+    return NodeStatus(address, connection.hello, reply, "", skew_ns, is_running=True)
 
 
 def has_quorum(seen: list[NodeStatus]) -> bool:

@@ -24,6 +24,14 @@ def history(*points) -> bytes:
 
 
 RUNS = (
+    (
+        "loss",
+        {
+            "a/m.csv": b"loss\n1\n",
+            "a.tfevents.1": event(1, 1),
+            "m.csv": b"step,loss\n10,0.5\n20,0.25\n",
+        },
+    ),
     ("loss", {"m.csv": b"\xef\xbb\xbfstep;loss\r\n10;0,5\r\n15;\r\n20;0,25\r\n"}),
     ("loss", {"m.csv": "Step,loss\n10,0.5\n20,0.25".encode("utf-16")}),
     ("a.b", {"m.jsonl": b'{"step":10,"a":{"b":0.5}}\n{"step":20,"a":{"b":0.25}}\n{"st'}),

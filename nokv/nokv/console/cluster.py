@@ -1,0 +1,28 @@
+"""Cluster: the nodes of each shard, the newest backup, and where the space is."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from starlette.responses import Response
+
+from nokv.console.visits import Visit
+from nokv.errors import Unavailable
+
+WAIT_S: Final = 2.0
+"""For the list of backups. The page must also appear if the leader has just died."""
+
+
+async def nodes(visit: Visit) -> Response:
+    """Show the nodes. This needs no majority."""
+    shards, backups = await visit.fs.status(), None
+    if visit.is_operator and shards[0].has_majority:
+        with suppress(Unavailable, TimeoutError):
+            backups = await visit.fs.within(WAIT_S).backups()
+    return visit.page("cluster", shards=shards, backups=backups)
+
+
+async def space(visit: Visit) -> Response:
+    """Show where the space is. This reads the map of every file, so it has a page of its own."""
+    return visit.page("space", space=await visit.fs.space())

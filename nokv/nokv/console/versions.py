@@ -1,0 +1,81 @@
+"""Files: history, lineage and log; snapshots and rollbacks; the trash."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.responses import Response
+
+from nokv.agent.citations import Citation
+from nokv.console.cards import Cards, Side
+from nokv.console.visits import Visit, go, url
+
+PAGE: Final = 100
+
+
+async def history(visit: Visit) -> Response:
+    """Show the log of a directory, or the generations and the lineage of a file."""
+    fs, path = visit.fs, visit.path
+    if await fs.is_dir(path):
+        log = await fs.log(path)
+        part, pages = visit.part(len(log.entries), PAGE)
+        return visit.page("log", log=log, entries=log.entries[part], pages=pages)
+    every = await fs.history(path)
+    part, pages = visit.part(len(every), PAGE)
+    rows = [(one, str(Citation(path, one.generation))) for one in every[part]]
+    return visit.page("history", generations=rows, pages=pages, lineage=await fs.lineage(path))
+
+
+async def snapshots(visit: Visit) -> Response:
+    """List the snapshots that show a directory or a part of it, the newest first."""
+    here, rows = visit.path.rstrip("/") + "/", []
+    serving = {run.snapshot for run in await visit.fs.runs.list(everyone=visit.is_operator)}
+    for one in await visit.fs.snapshots.list():
+        there = one.path_text.rstrip("/") + "/"
+        is_internal = "+" in one.name or one.name in serving  # the log offers those of merges
+        if (here.startswith(there) or there.startswith(here)) and not is_internal:
+            rows.append((one, max(visit.path, one.path_text, key=len)))
+    rows.sort(key=lambda row: -row[0].created_wall_ns)
+    part, pages = visit.part(len(rows), PAGE)
+    return visit.page("snapshots", snapshots=rows[part], pages=pages)
+
+
+async def take_snapshot(visit: Visit) -> Response:
+    """Take a snapshot of a directory."""
+    name, message, hold = visit.get("name").strip(), visit.get("message"), bool(visit.get("hold"))
+    await visit.fs.snapshots.create(visit.path, name, message=message, hold=hold)
+    return go(visit.but(done="snapshot"))
+
+
+async def before_rollback(visit: Visit) -> Response:
+    """Show what a rollback would change."""
+    snapshot = await visit.fs.snapshots.get(visit.get("to"))
+    changes = [one async for one in visit.fs.diff(visit.path, snapshot.name, expand=False)]
+    cards = Cards(visit, Side(visit.path), Side(snapshot.path_text, snapshot.name))
+    return visit.page("rollback", snapshot=snapshot, **await cards.page(changes))
+
+
+async def roll_back(visit: Visit) -> Response:
+    """Restore a directory from a snapshot."""
+    await visit.fs.rollback(visit.path, visit.get("to"))
+    return go(url("/files/history", path=visit.path, done="rolled"))
+
+
+async def trash(visit: Visit) -> Response:
+    """List what was removed below a directory, the newest first."""
+    above = visit.path.rstrip("/") + "/"
+    rows = [
+        one
+        for one in await visit.fs.trash.list()
+        if above == "/" or one.path_text.startswith(above)
+    ]
+    rows.sort(key=lambda one: -one.trashed_wall_ns)
+    part, pages = visit.part(len(rows), PAGE)
+    return visit.page("trash", rows=rows[part], pages=pages)
+
+
+async def restore(visit: Visit) -> Response:
+    """Restore an entry of the trash, at its old path or another one."""
+    entry = visit.number("view"), visit.number("entry")
+    await visit.fs.trash.restore(entry, visit.get("to") or None)
+    return go(url("/files/trash", path=visit.path, done="restored"))

@@ -1,0 +1,70 @@
+"""Start the console and Chromium, and fetch axe-core."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from contextlib import contextmanager
+from functools import cache
+
+from playwright.sync_api import sync_playwright
+
+from nokv.testing.programs import FOLDER
+
+AXE = "4.14.1"
+AXE_SHA512 = (
+    "FHfa+lmNjQZfJz1q8wKqIDwC6DExcHt/pkjNQb09a3NPjCKg2rhu5qb2S4r76ASyFNNtuFooJpZe37OgudVGtQ=="
+)
+
+
+@contextmanager
+def console(cluster, *options, token=""):
+    """Run `nokv console`, and yield the link that it prints. It must log no traceback."""
+    folder = cluster.folder
+    environ = os.environ | folder.environment | {"XDG_CACHE_HOME": str(folder.path / "cache")}
+    environ |= {"NOKV_TOKEN": token} if token else {}
+    command = [sys.executable, "-m", "nokv", "console", "--listen", "127.0.0.1:0", *options]
+    with (
+        tempfile.TemporaryFile("w+") as log,
+        subprocess.Popen(
+            command, env=environ, stdout=subprocess.PIPE, stderr=log, text=True
+        ) as process,
+    ):
+        try:
+            yield process.stdout.readline().strip()
+        finally:
+            process.terminate()
+            process.wait()
+            log.seek(0)
+            text = log.read()
+            assert "Traceback" not in text, text
+
+
+@contextmanager
+def chromium():
+    """Yield the Chromium of this machine, which can reach only loopback."""
+    program = shutil.which("chromium")
+    assert program, "install Debian's package chromium"
+    only_loopback = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(
+            executable_path=program, args=[only_loopback, "--no-proxy-server"]
+        )
+
+
+@cache
+def axe() -> str:
+    """Return the script of axe-core, from its package on npm."""
+    package = FOLDER / f"axe-core-{AXE}.tgz"
+    if not package.exists():
+        FOLDER.mkdir(exist_ok=True)
+        subprocess.run(["npm", "pack", "--silent", f"axe-core@{AXE}"], cwd=FOLDER, check=True)
+    assert hashlib.sha512(package.read_bytes()).digest() == base64.b64decode(AXE_SHA512)
+    with tarfile.open(package) as archive:
+        return archive.extractfile("package/axe.min.js").read().decode()

@@ -1,0 +1,67 @@
+"""Diffs, charts and previews, without a browser."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+
+import pytest
+
+from nokv.console import text
+from nokv.console.chart import chart
+from nokv.console.previews import preview
+
+
+def changed(old, new):
+    rows = [row for row in text.differences("a.py", old, new) if row.kind in {"add", "del"}]
+    return [html.unescape(re.sub("<[^>]*>", "", row.html)) for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "lines"),
+    [
+        ("a\r\nb\r\n", "a\r\n'<b>'\r\n", ["b", "'<b>'"]),
+        ("a\n", "a\r\n", ["a", "a\\r"]),
+        ("a\n", "a", ["a", "a"]),
+        ("a\n", "\ufeffa\n", ["a", "\\ufeffa"]),
+        ("", "\n# x\rrun()\u202e\udcff\n", ["", "# x\\rrun()\\u202e\\xff"]),
+    ],
+)
+def test_a_diff_hides_no_change(old, new, lines):
+    assert changed(old, new) == lines
+
+
+def test_a_diff_that_takes_too_long_is_coarse_but_complete(monkeypatch):
+    monkeypatch.setattr(text, "MATCH_S", -1)
+    assert changed("a\nb\n", "a\nc\n") == ["a", "b", "a", "c"]
+
+
+@pytest.mark.parametrize("is_log", [False, True])
+@pytest.mark.parametrize(
+    "values", [[1], [1e149], [1, 1 + 1e-15], [0, 5e-324], [-1e308, 2, None, 1e308, -3]]
+)
+def test_each_point_lies_inside_the_chart(values, is_log):
+    (path,) = chart([list(enumerate(values))], is_log=is_log).paths
+    numbers = [float(one) for one in re.split("[MLh ]", path)[1:]]
+    assert 0 <= min(numbers) <= max(numbers) <= 100
+
+
+def test_a_nan_is_a_gap():
+    (path,) = chart([[(0, 0), (1, 5), (2, None), (5, 10)]], is_log=False).paths
+    assert path == "M0.0 100.00h0.01L20.0 50.00M100.0 0.00h0.01"
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.png", "a.json", "a.csv", "a.safetensors"])
+@pytest.mark.parametrize("header_bytes", [(3 << 20) - 8, 1 << 30])
+def test_a_preview_of_10_gib_reads_at_most_4_mib(name, header_bytes):
+    class Reader:
+        read_bytes = 0
+
+        async def read(self, _path, _offset, length):
+            self.read_bytes += length
+            return header_bytes.to_bytes(8, "little").ljust(length)
+
+    reader = Reader()
+    assert not asyncio.run(preview(reader, name, 10 << 30, is_plain=False)).is_image
+    assert reader.read_bytes <= 4 << 20
