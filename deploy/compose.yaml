@@ -68,6 +68,22 @@ services:
     <<: *node
     command: [nokv, serve, --config, /var/lib/nokv/cluster/node-3/node.toml]
 
+  # The S3 gateway, with `--profile gateway`. It borrows a certificate that is valid for 127.0.0.1.
+  gateway:
+    <<: *node
+    profiles: [gateway]
+    command:
+      - nokv
+      - gateway
+      - serve
+      - --listen=0.0.0.0:7120
+      - --metrics=127.0.0.1:7301
+      - --key-file=/var/lib/nokv/gateway.key
+      - --tls-cert=/var/lib/nokv/cluster/certs/node-1.crt
+      - --tls-key=/var/lib/nokv/cluster/certs/node-1.key
+    ports:
+      - 127.0.0.1:7120:7120
+
   # The command line.
   nokv:
     <<: *nokv

@@ -70,6 +70,7 @@ def add_csi(parser: argparse.ArgumentParser) -> None:
     secrets.add_argument(
         "prefix", type=_name, metavar="NAME", help="the prefix of the Secrets' names"
     )
+    secrets.add_argument("--gateway", action="store_true", help="also create the S3 gateways' key")
     secrets.set_defaults(run=_secrets)
 
     unblock = add_action(actions, "unblock", "replace nodes that are outdated and not ready")
@@ -217,7 +218,7 @@ def _secrets(options: argparse.Namespace) -> int:
     need_extra("server")
     from nokv_csi.secrets import provide
 
-    for name in provide(options.prefix):
+    for name in provide(options.prefix, gateway=options.gateway):
         output.note(f"wrote the Secret {name}")
     output.note("the Secrets are up to date")
     return 0

@@ -5,6 +5,7 @@
 | NAME-cluster | `id` and `token`; never changed |
 | NAME-authority | `ca.crt` and `ca.key`; no pod mounts it |
 | NAME-node, NAME-client | `ca.crt`, `tls.crt` and `tls.key` |
+| NAME-gateway | `gateway.key`, on request; never changed |
 
 Each follows from those above it, so the next run completes an interrupted one.
 """
@@ -76,7 +77,7 @@ def changes(found: Mapping[str, Data], now: dt.datetime) -> Iterator[tuple[str, 
             yield part, {key: path.read_bytes() for key, path in files.items()}
 
 
-def provide(name: str) -> Iterator[str]:
+def provide(name: str, *, gateway: bool = False) -> Iterator[str]:
     """Bring the Secrets in this pod's namespace up to date. Yield the name of each written one.
 
     Raises:
@@ -90,6 +91,13 @@ def provide(name: str) -> Iterator[str]:
         if part in stored:
             request("PUT", f"secrets/{name}-{part}", _Secret(stored[part].metadata, dict(data)))
         else:
-            metadata = {"name": f"{name}-{part}", "labels": {"app.kubernetes.io/name": "nokv"}}
-            request("POST", "secrets", _Secret(dict(metadata), dict(data)))
+            _create(f"{name}-{part}", data)
         yield f"{name}-{part}"
+    if gateway and request("GET", f"secrets/{name}-gateway") is None:
+        _create(f"{name}-gateway", {"gateway.key": secrets.token_hex(32).encode()})
+        yield f"{name}-gateway"
+
+
+def _create(name: str, data: Data) -> None:
+    labels = {"app.kubernetes.io/name": "nokv"}
+    request("POST", "secrets", _Secret({"name": name, "labels": labels}, dict(data)))

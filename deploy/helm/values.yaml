@@ -92,6 +92,19 @@ console:
   resources:
     requests: {cpu: 50m, memory: 256Mi}
 
+gateway:
+  # The number of S3 gateways.
+  replicas: 0
+  # A Secret with tls.crt and tls.key for the name by which clients reach them.
+  tlsSecret: ""
+  # A Secret with gateway.key, of at least 32 random characters. "" creates one.
+  keySecret: ""
+  # Options of nokv gateway serve, such as --root=/teams or --name=s3.example.com.
+  options: []
+  serviceType: ClusterIP
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+
 monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
   prometheus: false

@@ -206,3 +206,17 @@ def test_an_error_names_the_wrong_value(values, named):
     done = helm(values)
     assert done.returncode == 1
     assert named in done.stderr
+
+
+@pytest.mark.long
+def test_gateways_get_a_key_but_no_rights(tmp_path):
+    wanted = "gateway.replicas=2,gateway.tlsSecret=s3,gateway.options={--root=/teams}"
+    test_the_objects_are_valid(f"{LEAST},{wanted}", tmp_path)
+    found = pods(render(f"{LEAST},{wanted}"))
+    (job,) = (pod for name, pod in found.items() if name.startswith("Job"))
+    gateway = found["Deployment/nokv-gateway"]
+    for one in (job["containers"][0], *gateway["containers"]):
+        main.parser_of(one["command"][1]).parse_args(one["command"][1:] + one["args"])
+    secrets = [one["secret"] for one in gateway["volumes"] if "secret" in one]
+    assert {one["secretName"] for one in secrets if "items" not in one} == {"nokv-gateway", "s3"}
+    assert "gateway.keySecret" in helm(f"{EXTERNAL},{wanted}").stderr

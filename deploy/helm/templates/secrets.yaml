@@ -15,6 +15,9 @@ template:
       - name: {{ . }}
         {{- include "nokv.image" $ | nindent 8 }}
         command: [nokv, csi, {{ . }}, {{ include "nokv.name" $ }}]
+        {{- if and (eq . "secrets") ($.Values.gateway).replicas }}
+        args: [--gateway]
+        {{- end }}
         terminationMessagePolicy: FallbackToLogsOnError
         resources:
           requests: {cpu: 10m, memory: 64Mi}
@@ -42,7 +45,7 @@ rules:
     verbs: [create] # Kubernetes cannot limit this verb to names.
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ $name }}-cluster]
+    resourceNames: [{{ $name }}-cluster, {{ $name }}-gateway]
     verbs: [get]
   - apiGroups: [""]
     resources: [secrets]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import datetime as dt
 
+import msgspec
 import pytest
 
 from nokv.errors import ConfigError
 from nokv.server.config import TlsConfig
 from nokv.server.tls import load_tls
-from nokv_csi.secrets import PARTS, changes
+from nokv_csi.secrets import PARTS, changes, provide
 
 
 def changed(found, days=0):
@@ -53,3 +54,17 @@ def test_a_lost_id_is_not_invented_again():
     del found["cluster"]
     with pytest.raises(ConfigError):
         changed(found)
+
+
+def test_the_key_of_gateways_is_created_once(monkeypatch):
+    stored = {}
+
+    def request(method, path, body=None):
+        if method == "POST":
+            stored[f"{path}/{body.metadata['name']}"] = msgspec.json.encode(body)
+        return stored.get(path)
+
+    monkeypatch.setattr("nokv_csi.secrets.request", request)
+    assert list(provide("n")) == [f"n-{part}" for part in PARTS]
+    assert list(provide("n", gateway=True)) == ["n-gateway"]
+    assert list(provide("n", gateway=True)) == []
