@@ -8,6 +8,7 @@ from nokv_campaign.workloads.appends import Appends
 from nokv_campaign.workloads.bank import Bank
 from nokv_campaign.workloads.checkpoints import Checkpoints
 from nokv_campaign.workloads.collector import Collector
+from nokv_campaign.workloads.gateways import Gateways
 from nokv_campaign.workloads.locks import Locks
 from nokv_campaign.workloads.merges import Merges
 from nokv_campaign.workloads.opens import Opens
@@ -29,6 +30,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "merges": Merges,
     "restore": Restore,
     "tokens": Tokens,
+    "gateways": Gateways,
     "watches": Watches,
     "checkpoints": Checkpoints,
     "locks": Locks,
