@@ -117,6 +117,29 @@ def test_a_new_volume_names_its_key_in_all_uploads(server: Server, tmp_path: Pat
     assert keys_in(own) == keys_in(other) == {KEY}
 
 
+def test_a_rewritten_pack_has_the_key_and_its_token_reads_it(server: Server) -> None:
+    async def run() -> None:
+        async with agent(cluster) as one:
+            fs, files = one.fs, {name: os.urandom(9000) for name in "abcdefg"}
+            await fs.publish(top := f"{one.home}/set", files)
+            await fs.append(f"{top}/d", b"!")
+            for name in "aceg":
+                await fs.unlink(f"{top}/{name}")
+            async with fs.open(f"{top}/f") as opened:
+                assert await asyncio.to_thread(operate, cluster, "gc", "run") == 0
+                assert await opened.read() == files["f"]
+            assert await fs.read_bytes(f"{top}/b") == files["b"]
+            assert await fs.read_bytes(f"{top}/d") == files["d"] + b"!"
+
+    bucket = Bucket(server)
+    server.demand_key(demands=True)
+    store = Store("s3", bucket.name, bucket.endpoint, "v/", kms_key=KEY)
+    with LocalCluster.start(1, store=store, settings={"worker.rewrite_bytes_per_s": 0}) as cluster:
+        asyncio.run(run())
+    assert 3 * 9000 in {row["Size"] for row in bucket.call("list_objects_v2")["Contents"]}
+    assert keys_in(bucket) == {KEY}
+
+
 def test_running_clients_and_nodes_follow_new_keys(server: Server) -> None:
     async def run() -> None:
         async with agent(cluster) as one, connect(cluster.addresses, config=UNCACHED) as fs:

@@ -9,6 +9,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any
 
+from msgspec import DecodeError
 from msgspec.structs import replace
 
 from nokv.errors import InvalidArgument
@@ -127,7 +128,10 @@ class _Page:
         return HoldsReply(tuple(rows), totals, self.cost, bool(after), after or end, end)
 
     def _decode(self, value: bytes | None) -> StoredChunk:
-        chunk = EMPTY if value is None or is_whiteout(value) else decode_chunk(body_of(value))
+        try:
+            chunk = EMPTY if value is None or is_whiteout(value) else decode_chunk(body_of(value))
+        except DecodeError:  # fsck reports it, and its holds remain
+            chunk = EMPTY
         self.cost += len(chunk.extents) or 1
         return chunk
 

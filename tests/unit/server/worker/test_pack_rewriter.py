@@ -12,6 +12,7 @@ from tests.unit.server.worker.rewriting import FILES, LEFT, SIZE, on_volume
 
 from nokv.errors import NokvError, NoSpace
 from nokv.server.worker import pack_rewriter
+from nokv.state.store.families import Family
 from nokv.types.space import Repack
 
 
@@ -159,6 +160,21 @@ def test_damage_is_reported_and_gets_no_new_checksum():
         await volume.rewriter.run_now()
         assert name in volume.rewriter.problem
         assert await volume.collect() == 21
+
+    on_volume(test)
+
+
+def test_a_damaged_map_stops_no_survey_and_keeps_its_pack():
+    async def test(volume):
+        await volume.thin()
+        await volume.collect()
+        kv = volume.running.machine._kv
+        key, value = next(kv.scan(Family.CHUNK, b"", b"\xff"))
+        kv.write(Family.CHUNK, [(key, value[:-8] + bytes(8))])
+        await volume.rewriter.run_now()
+        kv.write(Family.CHUNK, [(key, value)])
+        assert await volume.collect() == 21
+        await volume.check()
 
     on_volume(test)
 
