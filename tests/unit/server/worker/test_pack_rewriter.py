@@ -13,7 +13,9 @@ from tests.unit.server.worker.rewriting import FILES, LEFT, SIZE, on_volume
 from nokv.errors import NokvError, NoSpace
 from nokv.server.worker import pack_rewriter
 from nokv.state.store.families import Family
+from nokv.types.commands import SetEtag
 from nokv.types.space import Repack
+from nokv.types.values import At
 
 
 @pytest.mark.parametrize(("left", "stored"), [(0, 0), (1, 1), (9, 9), (10, 20)])
@@ -41,6 +43,9 @@ def test_nobody_notices():
         await volume.thin()
         path = "/set/03"
         async with volume.connect() as fs:
+            tagging = SetEtag(At(path=(b"set", b"03")), "0" * 32)
+            await (await fs.core.session(20.0)).stream.submit(tagging, timeout_s=20.0)
+            assert (await fs.stat(path)).etag
             await fs.snapshots.create("/set", "before")
             await fs.clone("/set", "/clone")
             await fs.write_bytes("/clone/11", b"changed")
