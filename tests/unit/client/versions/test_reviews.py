@@ -11,7 +11,8 @@ from tests.unit.agent.reserving import cluster
 
 from nokv import errors
 from nokv.client.versions.merging import expectations
-from nokv.types.values import Caller
+from nokv.types.commands import Unchanged
+from nokv.types.values import At, Caller
 
 
 def reviewing(test):
@@ -128,3 +129,11 @@ async def test_a_clone_of_a_renamed_origin_is_discarded_as_seen(running, root, *
         await root.workspaces.delete("/c", expect=seen.expect)
     await root.workspaces.delete("/c", expect=(await root.merge("/c", "/w/e", dry_run=True)).expect)
     assert not await root.exists("/c")
+
+
+@reviewing
+async def test_the_predicate_needs_a_snapshot_that_the_caller_can_read(running, root, agent, run):
+    await root.snapshots.create("/", "closed")
+    for name in ("closed", "", "\0", "x" * 5000):
+        with pytest.raises((errors.NotFound, errors.InvalidArgument)):
+            await agent.create("/w/new", predicates=(Unchanged(At(path=(b"w",)), name),))
