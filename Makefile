@@ -125,6 +125,18 @@ test-csi: venv
 	@$(BIN)/python -m nokv.testing.programs csi-sanity >/dev/null
 	@$(BIN)/python -m pytest --target test-csi --target test-long --target test tests/csi
 
+## make test-console  each view and button of the console in Chromium; SCREENSHOTS=DIR keeps pictures
+.PHONY: test-console
+test-console: venv
+	@sh deploy/system-packages.sh console >/dev/null
+	@$(BIN)/python -m pytest --target test-console tests/console
+
+## make screenshot   take the picture of the console for the README again
+.PHONY: screenshot
+screenshot: venv
+	@sh deploy/system-packages.sh console >/dev/null
+	@$(BIN)/python -m tests.console.scene
+
 ## make test-images  campaigns in containers, the image, compose file and workflow: minutes, as root
 .PHONY: test-images
 test-images: venv

@@ -20,6 +20,7 @@ MARKERS = {
     "kubernetes": "test-kubernetes",
     "mount": "test-mount",
     "csi": "test-csi",
+    "console": "test-console",
     "long": "test-long",
 }
 """The markers that take a test out of `make test`, and the target that runs it instead.
@@ -30,7 +31,7 @@ With `keep=N`, N evenly spaced cases of the test remain, the first one among the
 
 TARGETS = ("test", *dict.fromkeys(MARKERS.values()))
 
-NO_SKIPS = {"test-libraries", "test-kernels"}
+NO_SKIPS = {"test-console", "test-libraries", "test-kernels"}
 """These targets install what their tests need, so a skip is a failure."""
 
 

@@ -41,6 +41,7 @@ jobs:
           - test-long
           - test-mount
           - test-csi
+          - test-console
           - test-images
           - test-stores
           - test-libraries
