@@ -86,6 +86,7 @@ class Gateway:
                         work = self._patiently(asyncio.create_task(work), request, request_id)
                     response = await work
             except (S3Error, NokvError) as error:
+                await held.__aexit__(type(error), error, None)  # closes an ended token's client
                 response = self._failure(error, request_id)
             response.headers["x-amz-request-id"] = request_id
             if request is None or (request.has_more and "expect" in request.headers):

@@ -64,7 +64,7 @@ class S3:
     def __call__(self, method, path, body=b"", headers=(), **query):
         return self.send(self.signed(method, path, headers, **query), body)
 
-    async def send(self, request, body=b"", piece=1 << 20):
+    async def send(self, request, body=b"", piece=1 << 20, stall=None):
         url, sent = urlsplit(request.url), []
         headers = {"host": url.netloc, "content-length": str(len(body))}
         headers |= {name.lower(): value for name, value in request.headers.items()}
@@ -74,6 +74,9 @@ class S3:
         coming = iter([*coming, {"body": b""}])
 
         async def receive():
+            if stall is not None:
+                stall.set()
+                await asyncio.Future()
             return {"type": "http.request"} | next(coming, {"type": "http.disconnect"})
 
         async def send(message):

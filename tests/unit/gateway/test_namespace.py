@@ -218,3 +218,24 @@ async def test_an_unknown_outcome_is_never_a_failed_condition(s3, monkeypatch):
 
     monkeypatch.setattr(changes, "propose_uploads", lose_the_answer)
     assert (await s3("PUT", "/b/a", b"", {"if-none-match": "*"})).status == 500
+
+
+@in_world
+async def test_a_copy_to_itself_replaces_the_metadata(s3, fs):
+    await fs.publish("/b/d", {"packed": DATA, "other": DATA[1:]})
+    await fs.chmod("/b/d", 0o777)
+    await fs.symlink("d/other", "/b/link")
+    for path, data in {"/b/d/packed": DATA, "/b/link": DATA[1:]}.items():
+        headers = {"x-amz-copy-source": path, "x-amz-metadata-directive": "REPLACE"}
+        await s3("PUT", path, b"", headers | {"x-amz-meta-a": "1"})
+        found = await s3("GET", path)
+        assert (found.body, found.headers["x-amz-meta-a"]) == (data, "1")
+
+
+@in_world
+async def test_a_listing_fails_rather_than_omit_a_closed_directory(s3, fs):
+    await fs.publish("/b/d", {"f": b""})
+    for mode in (0o700, 0o744):
+        await fs.chmod("/b/d", mode)
+        assert (await s3("GET", "/b")).code == "AccessDenied"
+        assert (await s3("GET", "/b", delimiter="/")).texts("CommonPrefixes", "Prefix") == ["d/"]

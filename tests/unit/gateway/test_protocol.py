@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import json
@@ -15,8 +16,9 @@ from tests.unit.gateway.calling import KEY, Signer, in_world
 from nokv.errors import ConfigError
 from nokv.gateway import app
 from nokv.gateway.credentials import Credentials, load_key
+from nokv.gateway.namespace import transfers
 from nokv.gateway.operations import multipart
-from nokv.gateway.protocol import signatures
+from nokv.gateway.protocol import messages, signatures
 from nokv.gateway.protocol.errors import S3Error
 
 DIGITS = b"123456789"
@@ -175,3 +177,19 @@ def test_credentials_work_only_with_their_key_file(tmp_path):
     path.write_bytes(b"short")
     with pytest.raises(ConfigError):
         load_key(path)
+
+
+@pytest.mark.allow_logs("too many uploads")
+@in_world
+async def test_a_stalled_body_holds_up_only_large_ones_and_only_for_a_while(s3, monkeypatch):
+    monkeypatch.setattr(transfers, "RECEIVING_PER_TOKEN_MAX", 1)
+    monkeypatch.setattr(transfers, "TURN_S", 0.01)
+    request, large, stall = s3.signed("PUT", "/b/a"), bytes(300_000), asyncio.Event()
+    stalled = asyncio.create_task(s3.send(request, large, stall=stall))
+    await stall.wait()
+    assert [(await s3.send(request, body)).code for body in (large, b"x")] == ["SlowDown", 200]
+    stalled.cancel()
+    await asyncio.wait([stalled])
+    monkeypatch.setattr(messages, "STALL_S", 0.01)
+    assert (await s3.send(request, large, stall=stall)).code == "RequestTimeout"
+    assert (await s3.send(request, large)).code == 200

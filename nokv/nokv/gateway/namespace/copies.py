@@ -48,7 +48,8 @@ class Range(NamedTuple):
 
 async def copy(target: Target, source: Range, properties: Properties) -> int:
     """Write one range to a planned key. Returns and raises like `join`."""
-    is_itself = target.replaced is not None and target.replaced.inode == source.attr.inode
+    old = target.replaced  # the command removes it first, so it must not lead to the source
+    is_itself = old and (old.inode == source.attr.inode or stat.S_ISLNK(old.mode))
     if source.end - source.start == source.attr.size and not is_itself:
         with suppress(CopyTooLarge):
             return await target.commit(

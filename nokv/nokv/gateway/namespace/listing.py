@@ -142,6 +142,8 @@ class _Walk(NamedTuple):
 
     async def _file(self, names: Components, entry: DirEntry) -> Attr | None:
         """Return the attributes that a GET finds. A page omits the ETags of files with ACLs."""
+        if entry.attr is None:
+            raise PermissionDenied("the token may not enter {}", b"/".join(names).decode() + "/")
         attr = entry.attr if entry.file_type == FileType.REGULAR else None
         if entry.file_type == FileType.SYMLINK or (attr and attr.acls and not attr.etag):
             with suppress(PermissionDenied, CrossesShard, VersionNotPinned):
