@@ -8,6 +8,7 @@
     python -m bench commands programs --charts docs/images
     python -m bench programs --work create --work tar --work git-clone
     python -m bench s3-clients                 obstore and aioboto3 at a distance
+    python -m bench gateway                    the S3 gateway, beside versitygw on JuiceFS
     python -m bench backup-creates backup-restore
     python -m bench warm                       reading again, with a disk cache and from a snapshot
     python -m bench write-back                 many small changes, beside JuiceFS --writeback
@@ -39,7 +40,7 @@ import uvloop
 
 from bench import console, features, goals
 from bench.cluster import commands, continuous, fair_share, nodes, rust_workloads
-from bench.data import exports, imports, s3_clients, tokens
+from bench.data import exports, gateway, imports, s3_clients, tokens
 from bench.harness.builds import NOKV, ROOT, Build
 from bench.harness.comparison import Line
 from bench.harness.report import machine
@@ -90,6 +91,7 @@ GROUPS: Final = {
     "backup-restore": Group(continuous.restores, 1.0),
     "shards": Group(features.sharded),
     "tokens": Group(tokens.run, 1.0, 5),
+    "gateway": Group(gateway.run, 1.0),
     "shares": Group(fair_share.run, 1.0),
     "s3-clients": Group(s3_clients.run, 1.0, 5),
     "imports": Group(imports.run, 1.0),

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from bench.cluster.commands import ETCD
 from bench.cluster.continuous import OFF, ORDINARY
 from bench.data.exports import RCLONE
+from bench.data.gateway import LIMIT
 from bench.data.imports import RAW
 from bench.data.tokens import KEYS
 from bench.harness.builds import NOKV, Build
@@ -16,7 +17,7 @@ from bench.harness.comparison import Line
 from bench.harness.report import number, print_table
 from bench.mounts.cached_reads import LOCAL
 from bench.mounts.distance import NEEDED, NO_TAIL
-from bench.peers.juicefs import JUICEFS, ON_ETCD
+from bench.peers.juicefs import JUICEFS, ON_ETCD, VERSITYGW
 from bench.scale.dataset import LAYOUTS, SMALL
 from bench.scale.group import SETS, TENTH
 from bench.training.checkpoints import CONNECTOR
@@ -125,6 +126,14 @@ GOALS: Final = (
     Goal("a sample, many directories / one, time", SMALL, "scale", dict.fromkeys(LAYOUTS, 1.5)),
     Goal("import, time / imported file, rate", RAW, "imports", {"import": 2, "read": 0.9}),
     Goal("export of large / small files, rate", RCLONE, "exports", {"large": 0.9, "small": 0.9}),
+    Goal(
+        "gateway, large PUT / GET, rate", VERSITYGW, "gateway", {"put-large": 0.9, "get-large": 0.9}
+    ),
+    Goal(
+        "gateway, small PUT / GET / listing, rate",
+        *(VERSITYGW, "gateway", {"put-small": 0.7, "get-small": 0.7, "list": 1}),
+    ),
+    Goal("gateway, huge object / 64 clients, memory", LIMIT, "gateway", {"huge": 1, "many": 1}),
     Goal("checkpoint, save / load, time", CONNECTOR, "checkpoints", {"save": 1, "load": 1}),
     Goal("the same at a distance", CONNECTOR, "checkpoints", {"far-save": 1, "far-load": 1}),
     Goal(

@@ -7,6 +7,7 @@ As root, JuiceFS raises its own priority, and adds itself to /etc/updatedb.conf 
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +21,7 @@ from nokv.testing.s3server import S3Server
 
 JUICEFS: Final = "JuiceFS"
 ON_ETCD: Final = "JuiceFS, etcd"
+VERSITYGW: Final = "versitygw on JuiceFS"
 TIMEOUT_S: Final = 60.0
 UPLOADS_S: Final = 600.0
 
@@ -101,3 +103,25 @@ def _running(command: Sequence[str], log: Path, is_ready: Callable[[], bool]) ->
             yield
         finally:
             process.terminate()
+
+
+@contextmanager
+def behind_versitygw(juicefs: str, directory: Path, server: S3Server) -> Iterator[dict[str, str]]:
+    """Serve `bucket` of a new mount over S3 during a block, and yield the variables of a client.
+
+    The mount has no disk cache, like NoKV's gateway.
+    """
+    log, (port,), key = directory / "versitygw.log", free_ports(1), os.urandom(8).hex()
+    with mounted(juicefs, directory, server, "--enable-xattr", "--cache-size", "0") as top:
+        (top / "s3" / "bucket").mkdir(parents=True)
+        command = [str(program("versitygw")), "--quiet", "--keep-alive", "--access", key]
+        command += ["--secret", key, "--port", f"127.0.0.1:{port}", "posix"]
+        command += ["--disableotmp", str(top / "s3")]  # with O_TMPFILE, its files lose their bytes
+        with _running(command, log, lambda: _accepts(port)):
+            keys = dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), key)
+            yield keys | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}"}
+
+
+def _accepts(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
