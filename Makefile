@@ -137,6 +137,15 @@ screenshot: venv
 	@sh deploy/system-packages.sh console >/dev/null
 	@$(BIN)/python -m tests.console.scene
 
+## make test-gateway  the S3 gateway with real clients and public suites; S3_TESTS: a checkout of ceph/s3-tests
+.PHONY: test-gateway
+test-gateway: venv
+	@echo "== S3 clients: the first time, they are installed, and versitygw is compiled"
+	@for name in aws delta-rs duckdb rclone versitygw; do \
+		$(BIN)/python -m nokv.testing.programs $$name >/dev/null || exit; done
+	@$(BIN)/python -m pytest --target test-gateway --target test-long --target test \
+		tests/unit/gateway tests/gateway $(ARGS)
+
 ## make test-images  campaigns in containers, the image, compose file and workflow: minutes, as root
 .PHONY: test-images
 test-images: venv

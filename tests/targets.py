@@ -21,6 +21,7 @@ MARKERS = {
     "mount": "test-mount",
     "csi": "test-csi",
     "console": "test-console",
+    "gateway": "test-gateway",
     "long": "test-long",
 }
 """The markers that take a test out of `make test`, and the target that runs it instead.

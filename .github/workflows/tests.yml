@@ -42,6 +42,7 @@ jobs:
           - test-mount
           - test-csi
           - test-console
+          - test-gateway
           - test-images
           - test-stores
           - test-libraries
