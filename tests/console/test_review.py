@@ -90,6 +90,52 @@ def test_conflicts_are_settled_by_ours_theirs_and_lines(tab, agent, root):
     assert root.read_bytes(f"{agent.path}/val/confusion.png") == scene.heatmap(25)
 
 
+@pytest.mark.parametrize("side", ["path", "copy"])
+def test_a_choice_holds_only_for_the_conflict_that_was_shown(tab, agent, side):
+    agent.fs.write_text(f"{agent.path}/config.yaml", "ours\n")
+    tab.click("Review", agent.name)
+    for late, button in (("one", "Keep ours"), ("two", "Take theirs")):
+        agent.fs.write_text(f"{getattr(agent, side)}/config.yaml", f"{late}\n")
+        tab.click(button)
+        assert late in tab.texts("#conflict-1 .text")
+    tab.click("Keep ours")
+    agent.fs.write_text(f"{getattr(agent, side)}/config.yaml", "three\n")
+    tab.click("Merge")
+    assert "three" in tab.texts("#conflict-1 .text")
+
+
+def test_a_choice_for_a_directory_does_not_settle_its_files(tab, agent):
+    for top, mode in ((agent.path, 0o775), (agent.copy, 0o700)):
+        agent.fs.chmod(f"{top}/src", mode)
+    agent.fs.write_text(f"{agent.path}/src/train.py", "ours")
+    tab.click("Review", agent.name, "Keep ours", "Take theirs", "Merge")
+    assert agent.fs.read_text(f"{agent.path}/src/train.py") == "ours"
+    assert agent.fs.stat(f"{agent.path}/src").mode & 0o777 == 0o700
+
+
+def test_the_files_of_a_new_workspace_are_shown(tab, agent, root):
+    root.clone(f"{agent.copy}/src", f"{agent.copy}/exp")
+    root.mkdir(f"{agent.copy}/exp/bin")
+    root.write_text(f"{agent.copy}/exp/bin/run.sh", "hidden\n")
+    tab.click("Review", agent.name)
+    assert {"exp/train.py", "exp/bin/run.sh"} <= set(tab.texts("summary code"))
+    assert "hidden" in tab.texts(".add .text")
+
+
+def test_a_rollback_and_a_discard_after_it_ask_again(tab, agent, root):
+    root.snapshots.create(agent.path, agent.name)
+    tab.click("Review", agent.name, "Merge")
+    root.rollback(agent.path, agent.name)
+    for remains in (True, False):
+        tab.click("Discard…", "Discard permanently")
+        assert root.exists(agent.copy) == remains
+    tab.open("/files/rollback", path=agent.path, to=agent.name)
+    root.create(f"{agent.path}/unseen")
+    for remains in (True, False):
+        tab.click("Roll back")
+        assert root.exists(f"{agent.path}/unseen") == remains
+
+
 def test_hostile_names_and_contents_stay_text(tab, agent, root):
     for name in NAMES:
         agent.fs.write_text(f"{agent.copy}/{name}", SCRIPT)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import hashlib
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from nokv.agent.text.charsets import wide_encoding
 from nokv.client import Conflict, Difference
 from nokv.concurrency.tasks import in_parallel
 from nokv.console import text
@@ -15,7 +17,7 @@ from nokv.console.downloads import IMAGE_BYTES_MAX, image_type
 from nokv.console.visits import Reader, Visit, child, url
 from nokv.errors import GenerationMismatch, NotADirectory, NotFound, ObjectStoreError, Stale
 from nokv.types.diffs import Changed, Seen
-from nokv.types.values import FileType
+from nokv.types.values import Attr, FileType
 
 PAGE: Final = 25
 """Cards of a page."""
@@ -79,16 +81,26 @@ class Cards:
         await self._fill(card)
         return card
 
+    async def with_workspaces(self, changes: Sequence[Difference]) -> AsyncIterator[Difference]:
+        """Yield changes, and the contents of each new workspace, for which a merge has one row."""
+        listed = {one.path.rpartition("/")[0] for one in changes if one.after}
+        for one in changes:
+            yield one
+            if one.kind in "AT" and one.after and one.after.entries and one.path not in listed:
+                top = child(self._new.path, await self._find(self._new, one.path, one.after))
+                async for _, directories, others in self._reader(self._new).walk(top):
+                    for entry in (*directories, *others):
+                        assert entry.attr is not None
+                        path = one.path + entry.path.removeprefix(top)
+                        yield Difference("A", path, None, None, _as_seen(entry.attr), Changed(0))
+
     def _reader(self, side: Side) -> Reader:
         return self._visit.fs.at(side.at) if side.at else self._visit.fs
 
     async def _seen(self, side: Side, path: str, generation: int | None) -> Seen | None:
         if generation is not None:
             with suppress(NotFound, NotADirectory, PermissionError):
-                one = await self._reader(side).lstat(child(side.path, path))
-                kind, mode = divmod(one.mode, 0o10000)
-                counts = one.size, one.generation, one.children
-                return Seen(one.view, one.inode, kind, *counts, mode, one.uid, one.gid)
+                return _as_seen(await self._reader(side).lstat(child(side.path, path)))
         return None
 
     async def _fill(self, card: Card) -> None:
@@ -123,6 +135,8 @@ class Cards:
                     )
                 else:
                     contents[name] = await _read(self._reader(side), path, seen)
+        was, now = (wide_encoding(one) or "utf-8" for one in contents.values())
+        card.notes += [f"Encoding: {was} → {now}"] * (was != now and all(contents.values()))
         old, new = map(text.decoded, contents.values())
         if old is None or new is None:
             card.notes.append("Binary contents are not shown.")
@@ -146,6 +160,17 @@ class Cards:
                 rows = self._visit.fs.diff(other.at or other.path, side.at or side.path)
                 self._paths[side] = {one.after.inode: one.path async for one in rows if one.after}
         return self._paths[side].get(seen.inode, path)
+
+
+def digest(shown: object) -> str:
+    """Return a value for a link or form, by which the next request notices a change."""
+    return hashlib.sha256(repr(shown).encode()).hexdigest()[:32]
+
+
+def _as_seen(one: Attr) -> Seen:
+    kind, mode = divmod(one.mode, 0o10000)
+    counts = one.size, one.generation, one.children
+    return Seen(one.view, one.inode, kind, *counts, mode, one.uid, one.gid)
 
 
 async def _read(reader: Reader, path: str, seen: Seen) -> bytes:

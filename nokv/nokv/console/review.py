@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePosixPath
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -15,7 +16,7 @@ from starlette.responses import Response
 from nokv import errors
 from nokv.client import AsyncClient, Conflict, LogEntry, MergeResult
 from nokv.concurrency.tasks import in_parallel
-from nokv.console.cards import PAGE, Cards, Side
+from nokv.console.cards import PAGE, Cards, Side, digest
 from nokv.console.visits import Visit, go, url, user
 
 LISTED: Final = 50
@@ -50,6 +51,17 @@ class Plan(NamedTuple):
     expect: str = ""
     conflicts: tuple[Conflict, ...] = ()
     error: errors.NokvError | None = None
+    seen: str = ""
+    """Names the copy's changes and their conflicts before any choice. Choices hold only for it."""
+
+
+class History(NamedTuple):
+    """The entries about a copy in the log of its original."""
+
+    merges: list[LogEntry]
+    """Those that can be undone, the newest first."""
+    rollback: int = 0
+    """The id of the last rollback that went back before a merge of the copy."""
 
 
 _PAGED: Final[WeakKeyDictionary[AsyncClient, tuple[str, Plan]]] = WeakKeyDictionary()
@@ -83,9 +95,9 @@ async def changes(visit: Visit) -> Response:
     subject, key = await _subject(visit), visit.but(page=None, file=None, expect=None)
     known, plan = _PAGED.get(visit.fs, ("", Plan()))
     if known != key or plan.expect != visit.get("expect", "none"):
-        plan = await _plan(subject, _choices(visit))
-    if visit.get("expect", plan.expect) != plan.expect:  # earlier pages showed something else
-        return _again(visit)
+        plan = await _whole_plan(visit, subject)
+    if (visit.get("expect", plan.expect), visit.get("seen", plan.seen)) != (plan.expect, plan.seen):
+        return _again(subject)  # earlier pages showed something else
     old, rows = Side(subject.target), plan.result.changes if plan.result else ()
     cards = Cards(visit, old, subject.source, plan.result.texts if plan.result else ())
     wanted = [one for one in plan.conflicts if visit.get("file") in {"", one.path, one.their_path}]
@@ -97,7 +109,13 @@ async def changes(visit: Visit) -> Response:
         cards = Cards(visit, old._replace(at=subject.start), subject.source)
     elif len(rows) > PAGE:
         _PAGED[visit.fs] = key, plan
-    values = await cards.page(rows) | {"merges": await _merges(visit.fs, subject)}
+    values = await cards.page(rows) | (await _history(visit.fs, subject))._asdict()
+    # A choice for a directory would also settle everything in it.
+    values["outer"] = {
+        one.path
+        for one, _ in conflicts
+        if any(PurePosixPath(one.path) in PurePosixPath(it.path).parents for it in plan.conflicts)
+    }
     values["has_git"] = shutil.which("git")  # it merges lines
     return visit.page("review", subject=subject, plan=plan, conflicts=conflicts, **values)
 
@@ -109,7 +127,7 @@ async def merge(visit: Visit) -> Response:
     try:
         await subject.merge(expect=visit.get("expect"), **options, **_choices(visit))
     except (errors.PredicateFailed, errors.MergeConflict):
-        return _again(visit)
+        return _again(subject)
     if subject.kind == "undo":
         return go(url("/files/history", path=subject.target, done="undone"))
     return go(f"{subject.link}&done=merged")
@@ -120,15 +138,17 @@ async def discard(visit: Visit) -> Response:
     subject = await _subject(visit)
     if subject.discard is None:
         raise errors.InvalidArgument("only a private copy or a clone can be discarded")
+    if (await _history(visit.fs, subject)).rollback > visit.number("rollback"):
+        return _again(subject)
     try:
         await subject.discard(expect=None if visit.get("unchecked") else visit.get("expect"))
     except errors.PredicateFailed:
-        return _again(visit)
+        return _again(subject)
     return go(url("/", done="discarded"))
 
 
-def _again(visit: Visit) -> Response:
-    return go(visit.but("/review", expect=None, replace=None, page=None, file=None, done="changed"))
+def _again(subject: Subject) -> Response:
+    return go(f"{subject.link}&done=changed")
 
 
 def _choices(visit: Visit) -> dict[str, Any]:
@@ -145,6 +165,18 @@ def _pattern(path: str) -> str:
     """Return the pattern that matches this path. Sets protect what the end of a line would lose."""
     escaped = re.sub(r"[*?[\\]", r"\\\g<0>", path)
     return "./" + re.sub(r"[ \r\n]\Z", r"[\g<0>]", escaped)
+
+
+async def _whole_plan(visit: Visit, subject: Subject) -> Plan:
+    choices = _choices(visit)
+    plan = first = await _plan(subject, choices)
+    if any(choices.values()):
+        first = await _plan(subject, {"ours": []})
+    if plan.result and plan.expect:
+        cards = Cards(visit, Side(subject.target), subject.source)
+        rows = tuple([one async for one in cards.with_workspaces(plan.result.changes)])
+        plan = plan._replace(result=plan.result._replace(changes=rows))
+    return plan._replace(seen=digest((first.expect, first.conflicts)))
 
 
 async def _plan(subject: Subject, choices: dict[str, Any]) -> Plan:
@@ -165,15 +197,17 @@ async def _plan(subject: Subject, choices: dict[str, Any]) -> Plan:
     return Plan(result, result.expect)
 
 
-async def _merges(fs: AsyncClient, subject: Subject) -> list[LogEntry]:
-    """Return the merges of a copy that can be undone, the newest first."""
+async def _history(fs: AsyncClient, subject: Subject) -> History:
     try:
         log = await fs.log(subject.target)
     except (*_GONE, errors.NotADirectory):
-        return []
-    open_ = set(log.kept) - {one.undoes for one in log.entries}
-    own = (one for one in log.entries if (one.kind, one.source) == ("merge", subject.source.path))
-    return [one for one in own if one.id in open_ and one.wall_ns >= subject.created_ns]
+        return History([])
+    undone = {one.undoes for one in log.entries}
+    own = [one for one in log.entries if (one.kind, one.source) == ("merge", subject.source.path)]
+    own = [one for one in own if one.id not in undone and one.wall_ns >= subject.created_ns]
+    rollbacks = (one for one in log.entries if one.kind == "rollback")
+    losing = (one.id for one in rollbacks if any(one.base < it.id < one.id for it in own))
+    return History([one for one in own if one.id in log.kept], next(losing, 0))
 
 
 async def _owners(visit: Visit) -> dict[str, str]:

@@ -7,7 +7,8 @@ from typing import Final
 from starlette.responses import Response
 
 from nokv.agent.citations import Citation
-from nokv.console.cards import Cards, Side
+from nokv.client import Difference
+from nokv.console.cards import Cards, Side, digest
 from nokv.console.visits import Visit, go, url
 
 PAGE: Final = 100
@@ -50,15 +51,22 @@ async def take_snapshot(visit: Visit) -> Response:
 async def before_rollback(visit: Visit) -> Response:
     """Show what a rollback would change."""
     snapshot = await visit.fs.snapshots.get(visit.get("to"))
-    changes = [one async for one in visit.fs.diff(visit.path, snapshot.name, expand=False)]
+    changes = await _lost_by_rollback(visit)
+    expect = visit.get("expect", digest(changes))  # of the first page
     cards = Cards(visit, Side(visit.path), Side(snapshot.path_text, snapshot.name))
-    return visit.page("rollback", snapshot=snapshot, **await cards.page(changes))
+    return visit.page("rollback", snapshot=snapshot, expect=expect, **await cards.page(changes))
 
 
 async def roll_back(visit: Visit) -> Response:
-    """Restore a directory from a snapshot."""
+    """Restore a directory from a snapshot, unless it has changed since the page was shown."""
+    if visit.get("expect") != digest(await _lost_by_rollback(visit)):
+        return go(visit.but(expect=None, page=None, file=None, done="changed"))
     await visit.fs.rollback(visit.path, visit.get("to"))
     return go(url("/files/history", path=visit.path, done="rolled"))
+
+
+async def _lost_by_rollback(visit: Visit) -> list[Difference]:
+    return [one async for one in visit.fs.diff(visit.path, visit.get("to"), expand=False)]
 
 
 async def trash(visit: Visit) -> Response:
