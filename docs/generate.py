@@ -27,7 +27,7 @@ from nokv import client, errors
 from nokv.cli import main as cli
 from nokv.client import shard_placement, tokens, trash, watch
 from nokv.client.buckets import copy_into_volume, find_foreign, importing, sources
-from nokv.client.cluster import status
+from nokv.client.cluster import shipping, status
 from nokv.client.files import file_objects, foreign_origins, locks, publish, upload
 from nokv.client.training import checkpoints, drafts
 from nokv.client.versions import clones_workspaces, diff, file_history, private_copies, snapshots
@@ -193,6 +193,7 @@ VALUES: tuple[type[Any], ...] = (
         private_copies.Run,
         status.ShardStatus,
         status.NodeStatus,
+        shipping.BackupStatus,
     ),
     *(client.Outcome, client.MergeResult, client.Conflict),
     *(client.Draft, client.Held),

@@ -116,7 +116,12 @@ def test_the_operator_signs_in_with_the_admin_secret_and_out(visit, shared, clus
 def test_the_operator_sees_the_backup_and_the_space(tab, cluster, root):
     tab.click("Cluster")
     environ = os.environ | cluster.folder.environment | {"NOKV_TOKEN": cluster.folder.token}
-    subprocess.run([sys.executable, "-m", "nokv", "backup", "create"], env=environ, check=True)
+    backup = [sys.executable, "-m", "nokv", "backup"]
+    for state, light in (("off", "warn"), ("on", "good")):
+        subprocess.run([*backup, "continuous", state], env=environ, check=True)
+        expect(tab.page.locator(f"#continuous .{light}")).to_be_visible()
+        assert [one.is_on for one in root.backup_status()] == [state == "on"]
+    subprocess.run([*backup, "create"], env=environ, check=True)
     expect(tab.main).to_contain_text(root.backups()[0].name)
     tab.audit("cluster")
     root.publish("/models", {"old": os.urandom(3 << 20), "new": os.urandom(5 << 20)})

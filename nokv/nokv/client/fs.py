@@ -24,6 +24,7 @@ from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.calls import change, on_its_shard
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.cluster.shipping import BackupStatus, backup_status
 from nokv.client.cluster.status import ShardStatus, status_of
 from nokv.client.copying import copy_file, move_between_views
 from nokv.client.entries import file_type
@@ -1072,6 +1073,10 @@ class AsyncClient(ReadHandle):
         """
         reply = await self._core.read(ListBackups(), BackupsReply)
         return tuple(row for row in reply.rows if row.complete and not row.ended_cluster_ns)
+
+    async def backup_status(self) -> tuple[BackupStatus, ...]:
+        """Return whether continuous backup is on, and how far it is behind, for each shard."""
+        return tuple([one async for one in backup_status(self._core)])
 
     async def quota(self, path: AnyPath) -> QuotaReply:
         """Return the quota of a directory (0: no limit) and its current usage."""

@@ -775,6 +775,7 @@ class Client(SyncReadHandle[AsyncClient]):
     clone = _sync(AsyncClient.clone)
     merge = _sync(AsyncClient.merge)
     status = _sync(AsyncClient.status)
+    backup_status = _sync(AsyncClient.backup_status)
     backups = _sync(AsyncClient.backups)
     undo_merge = _sync(AsyncClient.undo_merge)
     rollback = _sync(AsyncClient.rollback)

@@ -1,4 +1,4 @@
-"""Cluster: the nodes of each shard, the newest backup, and where the space is."""
+"""Cluster: the nodes of each shard, the backups, and where the space is."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from nokv.console.visits import Visit
 from nokv.errors import Unavailable
 
 WAIT_S: Final = 2.0
-"""For the list of backups. The page must also appear if the leader has just died."""
+"""For each question about backups. The page must also appear if the leader has just died."""
 
 
 async def nodes(visit: Visit) -> Response:
     """Show the nodes. This needs no majority."""
-    shards, backups = await visit.fs.status(), None
+    shards, backups, continuous = await visit.fs.status(), None, None
     if visit.is_operator and shards[0].has_majority:
         with suppress(Unavailable, TimeoutError):
             backups = await visit.fs.within(WAIT_S).backups()
-    return visit.page("cluster", shards=shards, backups=backups)
+            continuous = await visit.fs.within(WAIT_S).backup_status()
+    return visit.page("cluster", shards=shards, backups=backups, continuous=continuous)
 
 
 async def space(visit: Visit) -> Response:

@@ -139,7 +139,7 @@ def test_the_same_names() -> None:
     changes = names(AsyncClient) - names(ReadHandle)
     changes -= {"core", "close", "session_id", "pinned", "at", "quota", "snapshots", "workspaces"}
     changes -= {"trash", "shards", "runs", "diff", "history", "log", "lineage", "tokens", "sources"}
-    changes -= {"status", "backups"}
+    changes -= {"status", "backups", "backup_status"}
     assert changes - {"export_tree", "space", "schedules", "drafts", "checkpoints"} == set(CHANGES)
     for name in names(AsyncClient) - {
         "core",

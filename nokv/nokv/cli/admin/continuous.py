@@ -11,7 +11,7 @@ from nokv.cli.arguments import add_action, add_cluster, add_flag
 from nokv.cli.connection import add_gone, add_node, own_cluster, set_for_operators, with_client
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import UsageError
-from nokv.types.streams import BEHIND_S, held_for
+from nokv.types.streams import held_for
 
 if TYPE_CHECKING:
     from nokv.admin.missing_objects import Missing
@@ -42,32 +42,28 @@ def add_actions(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
 
 
 async def _status(fs: AsyncClient, options: argparse.Namespace) -> int:
-    from nokv.client.cluster.shipping import flush, read_switch, stream_status
+    from nokv.client.cluster.shipping import backup_status, flush
 
     if options.wait:
         await flush(fs.core)
-    switch, code, copies = await read_switch(fs.core), 0, set[str]()
-    async for shard in fs.core.shards.every():
-        status = await stream_status(shard) if switch.number else None
-        lag_s, problem = (status.lag_ms / 1000, status.problem) if status else (0.0, "")
-        is_stored = bool(status and status.switch == switch and status.shipped_index)
-        copies.update(status.copies if status else ())
+    is_on, code, copies = False, 0, set[str]()
+    async for one in backup_status(fs.core):
+        is_on, lag_s, problem = one.is_on, one.lag_s, one.problem
+        copies.update(one.copies)
         if options.json:
-            fields = {"shard": shard.shard, "on": switch.is_on, "restorable": is_stored}
+            fields = {"shard": one.shard, "on": is_on, "restorable": one.is_restorable}
             output.line(fields | {"lag_s": lag_s, "problem": problem, "copies": sorted(copies)})
-        elif switch.is_on:
+        elif is_on:
             state = f"is {lag_s:.1f} s behind" if lag_s else "has every change"
-            state = state if is_stored else "has no confirmed state yet"
-            print(
-                f"shard {shard.shard}: the bucket {state}{problem and '; '}{output.shown(problem)}"
-            )
-        if problem or lag_s >= BEHIND_S:
+            state = state if one.is_restorable else "has no confirmed state yet"
+            print(f"shard {one.shard}: the bucket {state}{problem and '; '}{output.shown(problem)}")
+        if one.needs_attention:
             code = EXIT_FAILED
-    if not (switch.is_on or options.json):
+    if not (is_on or options.json):
         print("continuous backup is off; turn it on: nokv backup continuous on")
     if copies:
         output.note(held_for(tuple(sorted(copies))))
-    return EXIT_FAILED if options.wait and not switch.is_on else code
+    return EXIT_FAILED if options.wait and not is_on else code
 
 
 async def _switch(fs: AsyncClient, options: argparse.Namespace) -> int:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.errors import NotSupported, Unavailable
 from nokv.types.formats import STREAM_FORMAT
-from nokv.types.streams import SetStreaming, Switch
+from nokv.types.streams import BEHIND_S, SetStreaming, Switch
 from nokv.wire.codec import expect
 from nokv.wire.rpc import GetStream, StreamStatus
 from nokv.wire.sessionless import proposal, result_of
@@ -18,6 +18,40 @@ if TYPE_CHECKING:
 
 PAUSE_S: Final = 0.005
 PAUSE_MAX_S: Final = 0.1
+
+
+class BackupStatus(NamedTuple):
+    """The continuous backup of one shard."""
+
+    shard: int
+    is_on: bool = False
+    is_restorable: bool = False
+    """Whether the bucket is known to have a state of this shard."""
+    lag_s: float = 0.0
+    """The age of the oldest change that the bucket lacks; 0 if it has every change."""
+    problem: str = ""
+    """Why the backup fails, or empty."""
+    copies: tuple[str, ...] = ()
+    """Clusters that were restored from it. No garbage is collected while they exist."""
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the backup fails, or is far behind."""
+        return bool(self.problem) or self.lag_s >= BEHIND_S
+
+
+async def backup_status(core: Core) -> AsyncIterator[BackupStatus]:
+    """Yield the status of each shard, as its leader knows it."""
+    switch = await read_switch(core)
+    async for shard in core.shards.every():
+        if not switch.number:
+            yield BackupStatus(shard.shard)
+            continue
+        one = await stream_status(shard)
+        is_stored = one.switch == switch and one.shipped_index > 0
+        yield BackupStatus(
+            shard.shard, switch.is_on, is_stored, one.lag_ms / 1000, one.problem, one.copies
+        )
 
 
 async def stream_status(core: Core, *, flush: bool = False) -> StreamStatus:
