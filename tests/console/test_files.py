@@ -150,3 +150,29 @@ def test_runs_are_sorted_filtered_and_drawn(tab, root):
     tab.page.get_by_label("Filter").fill("lr <")
     tab.click("Apply")
     expect(tab.page.get_by_role("alert")).to_be_visible()
+
+
+def test_diverged_runs_close_values_and_single_points(tab, root):
+    root.mkdir("/odd/unlogged", parents=True)
+    losses = ("0.9999991", "0.9999992\n0.9999998", "0.9999995\nnan", "inf", "nan", "-1")
+    for name, values in zip("abcdef", losses, strict=True):
+        root.publish(f"/odd/{name}", {"m.csv": f"loss\n{values}\n".encode()})
+    tab.open("/runs", path="/odd", show="loss.last", sort="name")
+    assert tab.texts("td.number") == ["0.9999991", "0.9999998", "NaN", "inf", "NaN", "-1", "\u2013"]
+    assert (len(tab.texts(".legend .bad")), len(tab.texts(".chart circle"))) == (3, 2)
+    tab.audit("runs-diverged")
+    tab.open("/runs", path="/odd", show="loss.min", run="f", log="on")
+    assert tab.texts("td:has(.bad) a") == ["c", "d"]
+    expect(tab.page.locator(".note")).to_be_visible()
+
+
+def test_a_restore_onto_an_existing_name_asks_for_another(tab, root):
+    root.publish("/taken", {"f": b"old"})
+    root.trash.put("/taken/f")
+    root.write_text("/taken/f", "new")
+    tab.open("/files/trash", path="/taken")
+    tab.click("Restore")
+    tab.page.get_by_role("alert").get_by_label("Another path").fill("/taken/g")
+    tab.audit("trash-taken")
+    tab.click("Restore")
+    assert (root.read_text("/taken/f"), root.read_text("/taken/g")) == ("new", "old")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 LARGEST: Final = 1e150
@@ -14,6 +14,8 @@ class Chart(NamedTuple):
     """Lines, and the position and label of each tick."""
 
     paths: list[str]
+    dots: list[list[tuple[float, float]]]
+    """The points of each line that have no neighbour."""
     across: list[tuple[float, str]]
     up: list[tuple[float, str]]
 
@@ -25,16 +27,41 @@ def chart(series: Sequence[Sequence[Sequence[Any]]], *, is_log: bool) -> Chart |
     if not points:
         return None
     across, up = _ticks([x for x, _ in points]), _ticks([y for _, y in points])
-    paths = []
+    drawn = Chart([], [], [(_percent(x, across), f"{x:,.15g}") for x in across], [])
     for line in lines:
-        path = ""
-        for before, point in zip([None, *line], line, strict=False):
+        path, dots = "", []
+        for before, point, after in zip([None, *line], line, [*line[1:], None], strict=False):
             if point:
-                place = f"{_percent(point[0], across)} {100 - _percent(point[1], up):.2f}"
-                path += f"L{place}" if before else f"M{place}h0.01"  # a single point is a dot
-        paths.append(path)
-    labels = [(100 - _percent(y, up), f"{10.0**y:.3g}" if is_log else f"{y:g}") for y in up]
-    return Chart(paths, [(_percent(x, across), f"{x:,.10g}") for x in across], labels)
+                x, y = _percent(point[0], across), 100 - _percent(point[1], up)
+                path += f"L{x} {y:.2f}" if before else f"M{x} {y:.2f}h0.01"
+                if not before and after in {None, point}:
+                    dots.append((x, y))
+        drawn.paths.append(path)
+        drawn.dots.append(dots)
+    values = [10.0**y for y in up] if is_log else up
+    for y, value in zip(up, values, strict=True):
+        drawn.up.append((100 - _percent(y, up), _rounded(value, values, 3 if is_log else 6)))
+    return drawn
+
+
+def label(value: float, others: Iterable[object]) -> str:
+    """Return a finite number, rounded so that it looks neither like the others nor whole."""
+    return _rounded(value, [*others, round(value)], 5)
+
+
+def _rounded(value: float, others: Iterable[object], digits_min: int) -> str:
+    gaps = [abs(value - one) for one in others if isinstance(one, int | float) and one != value]
+    error_max = min(gaps, default=math.inf) / 20
+    texts = (f"{value:.{digits}g}" for digits in range(digits_min, 15))
+    return next((one for one in texts if abs(float(one) - value) <= error_max), f"{value:.15g}")
+
+
+def omission(points: Sequence[Sequence[Any]], *, is_log: bool) -> str:
+    """Return why a chart lacks some numbers of a series; empty if it has all."""
+    lacking = [y for x, y in points if y is not None and not _point(x, y, is_log=is_log)]
+    if is_log and any(y <= 0 for y in lacking):
+        return "a log scale cannot show its values of 0 or less"
+    return f"the chart cannot show its numbers beyond {LARGEST:g}" * bool(lacking)
 
 
 def _point(x: float, y: float | None, *, is_log: bool) -> tuple[float, float] | None:
@@ -46,7 +73,7 @@ def _point(x: float, y: float | None, *, is_log: bool) -> tuple[float, float] | 
 def _ticks(values: list[float]) -> list[float]:
     """Return a few round numbers that enclose the values."""
     low, high = min(values), max(values)
-    rough = max(high - low, abs(high) * 1e-4, 1 / LARGEST) / 5 if high > low else max(abs(high), 1)
+    rough = max(high - low, abs(high) * 1e-9, 1 / LARGEST) / 5 if high > low else max(abs(high), 1)
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10, 20) if power * factor >= rough)
     first = math.floor(low / step)

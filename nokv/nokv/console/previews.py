@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import csv
-import io
 import math
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,6 +12,9 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from nokv.agent.index.fields.formats import plain_text
+from nokv.agent.index.fields.tables import read_cells
+from nokv.agent.text.charsets import is_utf8
 from nokv.console import text
 from nokv.console.downloads import IMAGE_BYTES_MAX, image_type
 from nokv.console.visits import Reader
@@ -94,8 +96,8 @@ def _of_text(path: str, data: bytes, *, is_whole: bool, is_plain: bool) -> Previ
         content = content.rpartition("\n")[0] or content
     ending = "" if is_plain else path.lower().rpartition(".")[2]
     with suppress(csv.Error, msgspec.DecodeError, UnicodeError, RecursionError):
-        if ending in {"csv", "tsv"} and content.strip():
-            return _table(content, is_whole=is_whole)
+        if ending in {"csv", "tsv"} and (table := _table(content, is_whole=is_whole)):
+            return table
         depth_max = content.count("[") + content.count("{")
         is_small = depth_max * (depth_max + content.count(",")) < INDENTS_MAX
         if ending == "json" and content.count("\n") <= 1 and is_small:
@@ -108,10 +110,15 @@ def _of_text(path: str, data: bytes, *, is_whole: bool, is_plain: bool) -> Previ
     return found._replace(note="Only the beginning is shown.", next_line=next_line)
 
 
-def _table(content: str, *, is_whole: bool) -> Preview:
-    delimiter = max(",\t;|", key=content.lstrip().partition("\n")[0].count)
-    every = csv.reader(io.StringIO(content, newline=""), delimiter=delimiter)
-    rows = list(islice(filter(None, every), ROWS_MAX + 1))
-    is_cut = not is_whole or len(rows) > ROWS_MAX or max(map(len, rows)) > COLUMNS_MAX
+def _table(content: str, *, is_whole: bool) -> Preview | None:
+    data = plain_text(content.encode(errors="surrogateescape"), is_start=False)
+    above, rows = read_cells(data, ROWS_MAX + 1)
+    is_cut = not is_whole or len(rows) > ROWS_MAX or any(len(row) > COLUMNS_MAX for row in rows)
+    notes = (
+        "The plain text has more lines above this table." * bool(above.strip()),
+        "This file is not UTF-8, so it is shown as Windows-1252." * (not is_utf8(data)),
+        "Only the beginning is shown." * is_cut,
+    )
     table = [row[:COLUMNS_MAX] for row in rows[:ROWS_MAX]]
-    return Preview(tables=[table], is_formatted=True, note="Only the beginning is shown." * is_cut)
+    note = " ".join(filter(None, notes))
+    return Preview(tables=[table], is_formatted=True, note=note) if rows else None

@@ -11,7 +11,7 @@ from nokv import errors
 from nokv.agent.citations import path_of, shown_path
 from nokv.agent.index.conditions import quoted
 from nokv.agent.verbs import Verbs
-from nokv.console.chart import chart
+from nokv.console.chart import chart, label, omission
 from nokv.console.visits import Visit, child
 
 PAGE: Final = 50
@@ -42,7 +42,7 @@ async def table(visit: Visit) -> Response:
     ) as error:
         is_shown = visit.get("path") or not isinstance(error, errors.NotFound)
         values = {"error": error if is_shown else None, "rows": [], "fields": [], "show": ""}
-    return visit.page("runs", path=path, **values)
+    return visit.page("runs", path=path, label=label, **values)
 
 
 async def _table(visit: Visit, path: str) -> dict[str, Any]:
@@ -71,15 +71,45 @@ async def _table(visit: Visit, path: str) -> dict[str, Any]:
     rows = [(*_run(path_of(row[0])), [row[at] for at in order]) for row in found.rows[part]]
     chosen = visit.query.get("run") or [row[0] for row in rows[:LINES]]
     metric = visit.get("metric") if visit.get("metric") in metrics else next(iter(metrics), "")
+    columns = [keys[at] for at in order]
+    used = {metric, *(_unquoted(key).rpartition(".")[0] for key in columns)}
+    ends = await _bad_ends(visit, path, [one for one in metrics if one in used], limit)
+    drawn = await _lines(visit, path_of(path), chosen if metric else [], metric)
+    for name, points in drawn["lines"].items():
+        if all(value is None for _, value in points):  # to `find`, this is like no series
+            ends.setdefault(name, {}).setdefault(quoted(f"{metric}.last"), "NaN")
     return {
         "error": None, "fields": fields, "show": show, "found": found, "rows": rows, "pages": pages,
-        "columns": [keys[at] for at in order], "metrics": metrics, "metric": metric,
-        **await _lines(visit, path_of(path), chosen if metric else [], metric),
+        "columns": columns, "metrics": metrics, "metric": metric, "ends": ends, **drawn,
     }  # fmt: skip
+
+
+async def _bad_ends(
+    visit: Visit, path: str, metrics: list[str], limit: int
+) -> dict[str, dict[str, str]]:
+    """Return the last values that are not finite, by run and field.
+
+    `find` has no value for NaN. Unlike a metric that was not logged, such a one has a minimum.
+    """
+    pairs = [(f"{one}.min", f"{one}.last") for one in metrics]
+    show = ", ".join(quoted(name) for pair in pairs for name in pair)
+    found = await Verbs(visit.fs).find(
+        path, visit.get("where"), "directories", visit.get("sort"), show, limit
+    )
+    ends = {}
+    for row in found.rows:
+        cells = dict(zip(map(_unquoted, found.columns), row, strict=True))
+        ends[_run(path_of(row[0]))[1]] = {
+            quoted(last): cells[last] or "NaN"
+            for low, last in pairs
+            if cells[low] is not None and cells[last] in {None, "inf", "-inf"}
+        }
+    return ends
 
 
 async def _lines(visit: Visit, path: str, chosen: list[str], metric: str) -> dict[str, Any]:
     lines, notes = {}, [f"The chart shows up to {LINES_MAX} runs."] * (len(chosen) > LINES_MAX)
+    is_log = bool(visit.get("log"))
     for name in (unquote(one, errors="surrogateescape") for one in chosen[:LINES_MAX]):
         try:
             found = await Verbs(visit.fs).series(shown_path(child(path, name)), metric, POINTS)
@@ -87,8 +117,9 @@ async def _lines(visit: Visit, path: str, chosen: list[str], metric: str) -> dic
             notes.append(error.message)
         else:
             lines[name] = found.rows
-            notes += [f"{name}: {found.note}"] * bool(found.note)
-    drawn = chart([*lines.values()], is_log=bool(visit.get("log")))
+            reasons = found.note, omission(found.rows, is_log=is_log)
+            notes += [f"{name}: {one}" for one in reasons if one]
+    drawn = chart([*lines.values()], is_log=is_log)
     return {"chosen": chosen, "lines": lines, "chart": drawn, "notes": notes}
 
 

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from nokv.console import text
-from nokv.console.chart import chart
+from nokv.console.chart import chart, label
 from nokv.console.previews import preview
 
 
@@ -48,8 +48,9 @@ def test_each_point_lies_inside_the_chart(values, is_log):
 
 
 def test_a_nan_is_a_gap():
-    (path,) = chart([[(0, 0), (1, 5), (2, None), (5, 10)]], is_log=False).paths
-    assert path == "M0.0 100.00h0.01L20.0 50.00M100.0 0.00h0.01"
+    drawn = chart([[(0, 0), (1, 5), (2, None), (5, 10)]], is_log=False)
+    assert drawn.paths == ["M0.0 100.00h0.01L20.0 50.00M100.0 0.00h0.01"]
+    assert drawn.dots == [[(100, 0)]]
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.png", "a.json", "a.csv", "a.safetensors"])
@@ -65,3 +66,32 @@ def test_a_preview_of_10_gib_reads_at_most_4_mib(name, header_bytes):
     reader = Reader()
     assert not asyncio.run(preview(reader, name, 10 << 30, is_plain=False)).is_image
     assert reader.read_bytes <= 4 << 20
+
+
+@pytest.mark.parametrize(
+    ("data", "rows"),
+    [
+        (b'"a","b"\n"1",10,0.5\n', ["|a|b", "1|10|0.5"]),
+        (b"My run, final\n\na;b\n1;0,5\n2;0,4\n", ["a|b", "1|0,5", "2|0,4"]),
+        (b"sep=;\ra;b\r1;2,5\r", ["a|b", "1|2,5"]),
+        (b'a\tb\n"Hi" he said\t1\n"open\t0\nx\t1\n', ["a|b", '"Hi" he said|1', '"open|0', "x|1"]),
+        (b"a,b\n\xe4,2\n", ["a|b", "\xe4|2"]),
+        (b"loss\n0,5\n0,4\n", ["loss", "0,5", "0,4"]),
+    ],
+)
+def test_a_preview_has_the_cells_of_a_table(data, rows):
+    class Reader:
+        async def read(self, *_):
+            return data
+
+    (table,) = asyncio.run(preview(Reader(), "a.csv", len(data), is_plain=False)).tables
+    assert ["|".join(row) for row in table] == rows
+
+
+@pytest.mark.parametrize("is_log", [False, True])
+@pytest.mark.parametrize("values", [[0.9999991, 0.9999998], [1234567.0, 1234568.0]])
+def test_close_values_remain_apart(values, is_log):
+    assert [float(label(one, values)) for one in values] == values
+    ticks = [text for _, text in chart([list(enumerate(values))], is_log=is_log).up]
+    assert len(set(ticks)) == len(ticks) > 3
+    assert label(1 / 3, [0.5, None, "inf"]) == "0.33333"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterable
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import pairwise
 from typing import Final
 
@@ -20,6 +21,7 @@ from nokv.agent.index.folder import load_rules
 from nokv.agent.index.sequences import place_of
 from nokv.client.inner import FIELDS, SKIPPED, ReadHandle, components
 from nokv.errors import NoAttribute, NotFound, ResultTooLarge
+from nokv.types.display import plural
 
 ENTRIES_MAX: Final = 10_000
 """Names below a run that are looked at."""
@@ -28,7 +30,7 @@ BYTES_MAX: Final = 256 << 20
 """Bytes that one call reads."""
 
 STEPS: Final = ("step", "_step", "global_step", "iteration", "iter", "epoch")
-"""Columns that count the steps; the first one that a row has decides."""
+"""Columns that count the steps; the first one that a row has decides for the rest of its file."""
 
 Point = tuple[float | None, float]
 """The step, if the row has one, and the value."""
@@ -38,15 +40,22 @@ class _Recorder(State):
     """Also keeps the values of one column. Its copies share them."""
 
     metric: str = ""
+    counters: tuple[str, ...] = STEPS
     points: list[Point] = []  # noqa: RUF012 - msgspec copies it
 
     def add(self, row: Iterable[tuple[str, object]]) -> None:
         cells = dict(row)
         super().add(cells.items())
         if (value := _number(cells.get(self.metric))) is not None:
-            steps = (_number(cells.get(name, cells.get(name.title()))) for name in STEPS)
-            step = next((one for one in steps if one is not None and math.isfinite(one)), None)
-            self.points.append((step, value))
+            self.points.append((self._step(cells), value))
+
+    def _step(self, cells: dict[str, object]) -> float | None:
+        for name in self.counters:
+            step = _number(cells.get(name, cells.get(name.title())))
+            if step is not None and math.isfinite(step):
+                self.counters = (name,)
+                return step
+        return self.points[-1][0] if self.points else None
 
 
 def _number(value: object) -> float | None:
@@ -66,6 +75,7 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
     if not any(sequence == chosen for sequence, _ in places.values()):
         chosen, metric = "", wanted.metric
     found: dict[str, list[tuple[float, float]]] = {}
+    abandoned: Counter[str] = Counter()
     left = BYTES_MAX
     for path, kind, size in sorted(files, key=lambda one: (_rank(*one[:2]), places[one[0]])):
         sequence, numbers = places[path]
@@ -89,16 +99,30 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
             notes.append(f"{path}: {doubt}")
         if points:
             points = [(numbers[-1], points[0][1])] if kind == formats.STEP else points
-            _extend(found.setdefault(sequence, []), points)
+            abandoned[sequence] += _extend(found.setdefault(sequence, []), points)
     if not found:
         hint = notes[0] if notes else "for the field loss.min of `catalog`, the metric is loss"
         raise NotFound("{} has no series {}", top, wanted.metric, hint=hint)
     first, *others = found
     if others:
         notes.insert(0, f"this is from {first}; for another file, ask for {others[0]}:{metric}")
-    every = sorted(found[first], key=lambda point: point[0])
+    every = found[first]
+    notes = [*_remarks(metric, every, abandoned[first]), *notes[:3]]
     rows = [(x, y if math.isfinite(y) else None) for x, y in _thinned(every, wanted.limit)]
-    return Table(("step", metric), rows, len(every), note="; ".join(notes[:3]))
+    return Table(("step", metric), rows, len(every), note="; ".join(notes))
+
+
+def _remarks(metric: str, points: list[tuple[float, float]], abandoned: int) -> Iterator[str]:
+    """Yield what the rows do not show: that a run has diverged, or was resumed."""
+    if odd := [point for point in points if not math.isfinite(point[1])]:
+        step, value = odd[0]
+        more = f", and not finite at {plural(len(odd) - 1, 'later step')}" * (len(odd) > 1)
+        yield f"{metric} is {'NaN' if math.isnan(value) else value} at step {step}{more}"
+    if abandoned:
+        yield (
+            "the steps go back, as in a resumed run, so the series leaves out"
+            f" {plural(abandoned, 'older value')}, which {metric}.min and {metric}.max include"
+        )
 
 
 async def _files(fs: ReadHandle, top: str, notes: list[str]) -> AsyncIterator[tuple[str, str, int]]:
@@ -173,12 +197,23 @@ def _read_lists(document: object, state: _Recorder) -> None:
             return
 
 
-def _extend(known: list[tuple[float, float]], points: list[Point]) -> None:
-    """Add the next file of a sequence. Steps that it repeats, as after a restart, replace older."""
-    steps = {step for step, _ in points}
-    known[:] = [point for point in known if point[0] not in steps]
-    for step, value in points:
-        known.append((len(known) + 1 if step is None else step, value))
+def _extend(known: list[tuple[float, float]], points: list[Point]) -> int:
+    """Add the next file of a sequence, and return how many values it abandons.
+
+    A run that goes back to a step abandons all values from there on. Within a file, several values
+    in a row may have one step. A checkpoint that repeats the history abandons nothing.
+    """
+    dropped = []
+    for number, (step, value) in enumerate(points):
+        if step is not None and known and (step < known[-1][0] or not number):
+            while known and known[-1][0] >= step:
+                dropped.append(known.pop())
+        following = known[-1][0] + 1 if known else 1
+        # Tuples with NaN are equal only if it is the same object.
+        known.append(
+            (following if step is None else step, math.nan if math.isnan(value) else value)
+        )
+    return len(set(dropped).difference(known)) if dropped else 0
 
 
 def _thinned(points: list[tuple[float, float]], limit: int) -> list[tuple[float, float]]:

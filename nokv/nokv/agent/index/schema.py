@@ -11,7 +11,7 @@ from nokv.agent.index.sequences import sequence_of
 from nokv.client.inner import decode_name, encode_name
 from nokv.types.values import FileType
 
-SCHEMA_VERSION: Final = 11
+SCHEMA_VERSION: Final = 12
 """A database with another one is deleted."""
 
 DATABASE_BYTES_MAX: Final = 16 * 1024**3

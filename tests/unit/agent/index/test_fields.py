@@ -439,3 +439,20 @@ def test_a_number_that_becomes_an_object_has_no_last_value() -> None:
     found = read("jsonl", b'{"loss": 0.9}\n{"loss": {"total": 0.1}}\n')
     assert (found.fields["loss.last"], found.fields["loss.total.last"]) == (None, 0.1)
     assert found.error
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"loss\n0,5\n0,4\n",
+        b'\xef\xbb\xbfloss\r\n1\r\nNA\r\n\r\n"0,4"\r\n',
+        b"My run\nacc;loss\n0,1;0,5\n0,2;0,4\n",
+    ],
+)
+def test_a_table_of_decimal_commas_alone(data: bytes) -> None:
+    assert fields("csv", data)["loss.last"] == 0.4
+
+
+def test_one_column_that_may_have_thousands_is_not_guessed() -> None:
+    found = read("csv", b"tokens\n1,234\n2,500\n")
+    assert (found.fields, found.about) == ({"rows": 2}, ("tokens",))

@@ -74,3 +74,26 @@ def test_a_long_series_keeps_its_ends_peaks_and_nans():
     assert len(found.rows) <= 20
     assert found.total == 2000
     assert {(1, 1), (777, 99), (1234, -5), (1900, None), (2000, 1)} <= set(found.rows)
+
+
+def test_resumed_and_diverged_runs_end_at_their_last_value_and_have_a_note():
+    events = {"e.tfevents.1": event(1, 9) + event(3, 8), "e.tfevents.2": event(2, 4)}
+    repeated = {"ckpt-1/s.csv": b"step,loss\n1,9\n", "ckpt-2/s.csv": b"step,loss\n1,9\n2,4\n"}
+    cases = (
+        ({"m.csv": b"step,loss\n1,9\n2,8\n3,7\n4,6\n2,4\n3,3\n"}, [(1, 9), (2, 4), (3, 3)], True),
+        (events, [(1, 9), (2, 4)], True),
+        (repeated, [(1, 9), (2, 4)], False),
+        ({"m.csv": b"epoch,loss\n1,9\n1,8\n"}, [(1, 9), (1, 8)], False),
+        ({"m.csv": b"epoch,step,loss\n1,50,9\n1,,8\n"}, [(50, 9), (50, 8)], False),
+        ({"m.csv": b"loss\n9\nnan\n"}, [(1, 9), (2, None)], True),
+        ({"m.csv": b"loss\ninf\n9\n"}, [(1, None), (2, 9)], True),
+    )
+
+    async def main():
+        async with client(count=1) as (_, fs):
+            for number, (files, rows, has_note) in enumerate(cases):
+                await fs.publish(f"/{number}", files)
+                found = await Verbs(fs).series(f"/{number}", "loss")
+                assert (found.rows, bool(found.note)) == (rows, has_note)
+
+    asyncio.run(main())

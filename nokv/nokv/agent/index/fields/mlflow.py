@@ -45,7 +45,8 @@ def read_metric(name: str, data: bytes, state: State) -> State:
 
 
 def points_of(data: bytes) -> list[tuple[int, float]]:
-    """Return the step and value of each complete line."""
-    lines = filter(None, map(_LINE.match, data.split(b"\n")[:-1]))
+    """Return the step and value of each complete line, ordered by step and time."""
+    lines = list(filter(None, map(_LINE.match, data.split(b"\n")[:-1])))
+    lines.sort(key=lambda line: (int(line[3]), int(line[1])))
     found = ((int(line[3]), number_in(line[2].decode(errors="replace"))) for line in lines)
     return [(step, value) for step, value in found if value is not None]

@@ -24,8 +24,8 @@ _DECIMAL_COMMA: Final = re.compile(r"[-+\u2212]?\d+,\d+([eE][-+]?\d+)?")
 _THOUSANDS: Final = re.compile(r"[-+\u2212]?[1-9]\d{0,2}([,.'\s]\d{3})+([.,]\d+)?")
 _SEVERAL_NAMES: Final = re.compile(r"[\s:]")
 _SEVERAL_CELLS: Final = re.compile(r"[^\s:][\s:]++-?[\d.]++\s*$")
-_LONE_QUOTE: Final = re.compile(r'(?<![^\t]) *"(?!(?:[^"\t]|"")*+" *(?:\t|\r?$))')
-"""A quote that begins a cell of TSV, but does not enclose it."""
+_LONE_QUOTE: Final = re.compile(r'(?<![^\t]) *"(?!(?:[^"\t]|"")*+" *(?:\t|\r?$))[^\t\r]*')
+"""A cell of TSV that begins with a quote, but is not enclosed in quotes."""
 
 Head = list[tuple[int, list[str]]]
 """The first rows with their offsets."""
@@ -87,7 +87,20 @@ class _Rows:
             return text
         following = b"".join(self._lines[number + 1 : number + 2])
         may_go_on = "\t" not in text[lone.end() :] and following.count(b"\t") != tabs
-        return text if may_go_on else _LONE_QUOTE.sub("'", text)
+        if may_go_on:
+            return text
+        return _LONE_QUOTE.sub(lambda cell: '"' + cell[0].replace('"', '""') + '"', text)
+
+
+def read_cells(data: bytes, rows_max: int) -> tuple[str, list[list[str]]]:
+    """Return the text above a table, and its first rows with the header. Raises csv.Error."""
+    delimiter, start = _layout(data)
+    rows = list(islice(filter(_width, _Rows(data[start:], delimiter)), rows_max))
+    if rows:
+        rows[0] = [""] * _has_row_names(data[start : start + HEAD_BYTES], delimiter) + _names(
+            rows[0]
+        )
+    return decoded(data[:start]), rows
 
 
 def read_csv(data: bytes, state: State) -> State:
@@ -185,6 +198,8 @@ def _layout(data: bytes) -> tuple[str, int]:
 def _delimiter(data: bytes) -> tuple[str, Head]:
     """Return the delimiter that gives most rows the same length, and these rows."""
     heads = {one: _head(data, one) for one in ",\t;"}
+    if _is_column_of_fractions(heads["\t"]):
+        return "\t", heads["\t"]
     if b"|" in data.partition(b"\n")[0]:
         heads["|"] = _head(data, "|")
 
@@ -202,6 +217,19 @@ def _delimiter(data: bytes) -> tuple[str, Head]:
         if is_regular and any(map(_is_number, rows[-1])):
             return " ", head
     return delimiter, heads[delimiter]
+
+
+def _is_column_of_fractions(head: Head) -> bool:
+    """Return whether one name stands above numbers with decimal commas."""
+    name, *cells = ["\t".join(row).strip() for _, row in head if _width(row)] or [""]
+    return (
+        not set(name) & set(",;|\t")
+        and any(map(_DECIMAL_COMMA.fullmatch, cells))
+        # The last number may be half written.
+        and all(
+            _is_number(one.rstrip(",")) or one == name or one.lower() in MISSING for one in cells
+        )
+    )
 
 
 def _first_table(head: Head) -> Head:
@@ -249,7 +277,7 @@ def _width(cells: list[str]) -> int:
 
 
 def _is_number(text: str) -> bool:
-    return number_in(text) is not None
+    return number_in(text) is not None or bool(_DECIMAL_COMMA.fullmatch(text.strip()))
 
 
 def _value(text: str, state: State) -> float | str:
