@@ -100,7 +100,7 @@ def _of_text(path: str, data: bytes, *, is_whole: bool, is_plain: bool) -> Previ
             return table
         depth_max = content.count("[") + content.count("{")
         is_small = depth_max * (depth_max + content.count(",")) < INDENTS_MAX
-        if ending == "json" and content.count("\n") <= 1 and is_small:
+        if ending == "json" and "\n" not in content.strip() and is_small:
             content, is_formatted = msgspec.json.format(content), True
     lines = content.removesuffix("\n").split("\n")
     found = Preview(text.coloured(path, lines[:LINES_MAX]), is_formatted=is_formatted)

@@ -588,7 +588,11 @@ def _summary(tree: Tree, rows: Rows, columns: Sequence[Column]) -> object:
         for order in ("ASC", "DESC")
     ]
     numbers = [one for one in ends if isinstance(one, int | float)]
-    return f"{_rounded(min(numbers), 3)}..{_rounded(max(numbers), 3)}" if numbers else ""
+    if not numbers:
+        return ""
+    low, high = min(numbers), max(numbers)
+    digits = next((n for n in range(3, SUM_DIGITS) if _rounded(low, n) != _rounded(high, n)), 3)
+    return f"{_rounded(low, digits)}..{_rounded(high, digits)}"
 
 
 def _some_values(tree: Tree, rows: Rows, column: Column) -> list[Value]:

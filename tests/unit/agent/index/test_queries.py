@@ -616,3 +616,8 @@ def test_answers_name_links_because_they_do_not_follow_them(fs: Client) -> None:
     assert link in error.value.hint
     fs.unlink(link)
     assert "/d/latest" in verbs.catalog("/d").note
+
+
+def test_the_catalog_keeps_the_ends_of_a_narrow_range_apart(fs: Client) -> None:
+    fs.publish("/d", {"a.csv": b"acc\n0.99991\n0.99994\n"})
+    assert Verbs(fs).catalog("/d").rows[0] == ["acc.min/max/last", 1, "0.99991..0.99994"]
