@@ -71,6 +71,8 @@ def _without_removed(world: World, events: Iterable[Event | WatchEvent]) -> Iter
 
 def differences(full: Any, bare: Any, where: str = "") -> Iterator[str]:
     """Yield where two answers differ, except in counters."""
+    if where == "Result.message":  # the usage under an ancestor's quota is a counter too
+        full, bare = (re.sub(r"this change needs \d+", "", one) for one in (full, bare))
     if full == bare:
         return
     if isinstance(full, msgspec.Struct) and type(full) is type(bare):
