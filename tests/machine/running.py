@@ -67,6 +67,7 @@ FOCUS = {
     "schedules": "mkdir create unlink rename remove_tree chmod chown publish_patch clone rollback"
     " workspace_create workspace_convert snapshot_renew snapshot_delete stage_swap trash"
     " restore_trash",
+    "scheduled-packs": "publish_packed repack clone snapshot_delete",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"
     " publish_create clone workspace_create remove_tree set_xattr list_trash node",
@@ -82,6 +83,7 @@ MACHINES = {
     "flatten": CarefulMachine,
     "merges": MergeMachine,
     "schedules": ScheduleMachine,
+    "scheduled-packs": ScheduleMachine,
     "repack": CarefulOperator,
     "scopes": CarefulOperator,
     "past": CarefulOperator,

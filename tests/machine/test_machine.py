@@ -190,3 +190,4 @@ def test_registry_covers_every_area() -> None:
 def test_schedules(seed: int) -> None:
     """Both sides agree on the snapshots that schedules take and delete."""
     run(focused("schedules"), _examples(seed, 6))
+    run(focused("scheduled-packs"), _examples(seed, 3))

@@ -45,6 +45,8 @@ class Reason(Lenient, frozen=True):
     by: int = 0
     at: int = 0
     name: str = ""
+    is_ended: bool = False
+    """The backup was deleted, so its pins end by themselves."""
 
 
 class GetPendingDrops(Strict, frozen=True, tag=53):

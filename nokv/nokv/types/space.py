@@ -45,6 +45,8 @@ class Use(Lenient, frozen=True):
     """The original of a restored volume may need them."""
     pins: tuple[int, int, int] | None = None
     """The view, and the oldest and newest pinned version that retain them."""
+    is_origin: bool = False
+    """It has no ranges, and only the clones among `pins` count: a rewrite leaves them the pack."""
 
 
 LIVE, DEAD = Use(is_live=True), Use()
@@ -92,7 +94,7 @@ class ListPins(Strict, frozen=True, tag=132):
 
 
 class PinRow(Lenient, frozen=True):
-    """A pin and its owner."""
+    """A pin and its owner. The pin of a clone also has rows for the clones of that clone."""
 
     view: int
     version: int
@@ -102,6 +104,8 @@ class PinRow(Lenient, frozen=True):
     """Of a snapshot or backup; empty for a deleted backup."""
     path: bytes = b""
     """Of a clone in its shard; or of a snapshot, if its directory is only a part of its view."""
+    is_original: bool = False
+    """The clone has replaced its source, as in a rollback, so it may be the only copy."""
 
 
 class PinsReply(Lenient, frozen=True, tag=132):

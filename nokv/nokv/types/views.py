@@ -245,8 +245,8 @@ class SnapshotReply(Lenient, frozen=True, tag=17):
     cluster_ns: int
     """Cluster time of the reply."""
     alone_bytes: int = 0
-    """Exclusive bytes: contents that only this snapshot shows. Its deletion frees at most that
-    much, because copies may share them."""
+    """Exclusive bytes: contents that only this snapshot shows. Its deletion frees less if copies
+    share them, and more if they are the last of a pack. `fs.space()` has the exact figure."""
     backups: int = 0
     """Number of backups that keep the same version."""
     maker: int = 0

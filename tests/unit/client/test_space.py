@@ -10,6 +10,8 @@ from tests.unit.server.worker.rewriting import SIZE, on_volume
 
 from nokv.errors import NotSupported
 from nokv.state.reads import holds
+from nokv.types.commands import EndBackup
+from nokv.types.gc import GetPendingDrops, PendingDropsReply, Why
 
 
 @pytest.fixture(autouse=True, params=[1, 1000])
@@ -98,6 +100,49 @@ def test_a_snapshot_retains_a_whole_pack_that_no_file_has():
             await volume.rewriter.run_now()
             assert [one.note for one in (await fs.space()).retainers] == [""]
         assert await space(volume) == (2, 20, 0, {"root": (20, 20)})
+
+    on_volume(test)
+
+
+@pytest.mark.parametrize("kind", ["clone", "private", "rolled back twice"])
+def test_a_clone_retains_a_sparse_pack_and_has_a_command_that_fits(kind):
+    async def test(volume):
+        await volume.thin()
+        async with volume.connect() as fs:
+            if kind == "clone":
+                await fs.clone("/set", path := "/clone", keep_base=True)
+            elif kind == "private":
+                path = (await fs.runs.start("/set", "r")).copy
+            else:
+                for name in "ab":
+                    await fs.snapshots.create(path := "/set", name)
+                    await fs.rollback(path, name)
+                for snapshot in await fs.snapshots.list():
+                    await fs.snapshots.delete(snapshot.name)
+        await volume.collect()
+        await volume.collect()
+        async with volume.connect() as fs:
+            (one,) = (await fs.space()).retainers
+        assert await space(volume) == (2, 18, 0, {path: (18, 18)})
+        start = "nokv run --discard r" if kind == "private" else f"nokv cp -a {path} "
+        assert one.command.startswith(start)
+        assert ("nokv rm" in one.note) == (kind == "clone")
+        assert "nokv workspace create" in one.note
+
+    on_volume(test)
+
+
+def test_the_drop_queue_agrees_about_a_deleted_backup():
+    async def test(volume):
+        async def ended():
+            rows = (await volume.read(GetPendingDrops(), PendingDropsReply)).rows
+            return {one.is_ended for row in rows for one in row.reasons if one.why == Why.BACKUP}
+
+        number = await volume.backup("b")
+        await volume.thin(())
+        assert await ended() == {False}
+        volume.running.internal(EndBackup(number, release=False))
+        assert (await ended(), await space(volume)) == ({True}, (0, 0, 20, {}))
 
     on_volume(test)
 

@@ -323,7 +323,9 @@ def reason_text(reason: Reason, cluster_ns: int) -> str:
         Why.SNAPSHOT: f"snapshot {reason.name or reason.by}",
         Why.CLONE: f"clone (view {reason.by}) of version {reason.at}",
         Why.SESSION_PIN: f"a pin of session {reason.by:016x}",
-        Why.BACKUP: f"backup {reason.name or reason.by}",
+        Why.BACKUP: f"the grace period of the deleted backup {reason.name or reason.by}"
+        if reason.is_ended
+        else f"backup {reason.name or reason.by}",
         Why.LEASE: f"a lease of session {reason.by:016x}, which has the file open",
         Why.FLOOR: f"session {reason.by:016x} may still read version {reason.at}",
         Why.GRACE: f"the grace period, {left_s:.0f} s left",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from nokv.client import reserved
 from nokv.client.cluster.core import Core
 from nokv.client.paths import decode_name
 from nokv.client.space.survey import Surveyed, surveying
@@ -17,7 +19,19 @@ from nokv.errors import NotSupported
 from nokv.paging import Pages
 from nokv.types.formats import REPACK_FORMAT
 from nokv.types.gc import Why
-from nokv.types.space import DEAD, LIVE, HoldsReply, ListHolds, ListPins, PinRow, PinsReply, Use
+from nokv.types.space import (
+    DEAD,
+    LIVE,
+    HoldsReply,
+    ListHolds,
+    ListPins,
+    PinRow,
+    PinsReply,
+    Use,
+    is_sparse,
+    joined,
+)
+from nokv.types.values import ROOT_VIEW
 
 
 class Retainer(NamedTuple):
@@ -28,7 +42,7 @@ class Retainer(NamedTuple):
     name: str
     """The name of a snapshot or backup, or the path of a clone; else empty."""
     command: str
-    """The shell command that frees the bytes. For clones and readers, it shows more about them."""
+    """The shell command that frees the bytes. For readers and removed clones, it shows more."""
     note: str = ""
     """Why it retains more than one may expect, and the remedy; or empty."""
     size_bytes: int = 0
@@ -58,9 +72,23 @@ _READERS: Final = Retainer(
 _ORIGINAL: Final = Retainer(
     "original", "", "nokv volume adopt", "Adopt the volume only if its original no longer exists."
 )
-_CLONE: Final = (
-    "A clone, or a rolled-back or converted directory, retains all that its origin had."
-    " Replace it with a copy (nokv cp -r), or remove it."
+_REMOVED: Final = Retainer(
+    "clone",
+    "",
+    "nokv gc pending",
+    "A removed clone retains its origin for the grace period, and while the trash, a snapshot or a"
+    " backup has it.",
+)
+_PRIVATE: Final = "Discarding a private copy loses its changes."
+_REPLACE: Final = (
+    "This directory retains all that its origin had. The command replaces it with an ordinary"
+    " directory that has the same files, so stop its writers first. Afterwards it cannot be merged,"
+    " or rolled back to its older snapshots."
+)
+_REMOVE: Final = " If you do not need this clone, remove it instead (nokv rm -r)."
+_VOLUME: Final = (
+    " Its origin is an ordinary directory, so it also retains what is deleted in the whole volume."
+    " To avoid that, use workspaces (nokv workspace create)."
 )
 _PART: Final = (
     "{} is an ordinary directory, so this snapshot also retains what is deleted outside of it: in"
@@ -114,10 +142,16 @@ async def _sizes(core: Core, progress: Callable[[int], None] | None) -> _Sizes:
 
 
 def _divided(found: Surveyed) -> _Sizes:
-    """Divide an object. Without a live byte, all its users together retain the unused ones."""
+    """Divide an object. Without a live byte, all its users together retain the unused ones.
+
+    Clones also retain those of a pack that a rewrite would free without them.
+    """
     uses = {use: ranges for use, ranges in found.uses.items() if use != DEAD}
     borders = [(at, use) for use, ranges in uses.items() for one in ranges for at in one]
-    unused = frozenset(() if LIVE in uses else uses)
+    unused = frozenset(uses)
+    if LIVE in uses:
+        is_due = is_sparse(found.object, joined(one for ranges in uses.values() for one in ranges))
+        unused = frozenset(use for use in uses if use.is_origin and is_due)
     sizes, current, start = _Sizes(), frozenset[Use](), 0
     for at, use in sorted(borders, key=itemgetter(0)):
         sizes[current or unused] += at - start
@@ -128,11 +162,12 @@ def _divided(found: Surveyed) -> _Sizes:
 
 async def _pins(core: Core, views: set[int]) -> dict[int, list[tuple[int, Retainer]]]:
     """Return (version, owner) of the pins of these views, ascending."""
-    pins = defaultdict(list)
+    pins, owners = defaultdict(list), dict[str, Retainer]()
     async for page in Pages(lambda after: core.read(ListPins(after), PinsReply), b""):
         for row in page.rows:
             if row.view in views and (owner := await _owner(core, row)):
-                pins[row.view].append((row.version, owner))
+                # A clone with several origins gets one line, with the note of the oldest.
+                pins[row.view].append((row.version, owners.setdefault(owner.command, owner)))
     return pins
 
 
@@ -145,9 +180,22 @@ async def _owner(core: Core, pin: PinRow) -> Retainer | None:
     if pin.why == Why.BACKUP:
         return Retainer("backup", pin.name, f"nokv backup delete {name}") if pin.name else None
     if pin.why == Why.CLONE:
-        path = decode_name(await core.shards.path_of(core.shard, pin.path))
-        return Retainer("clone", path, "nokv workspace list", _CLONE)
+        return await _clone(core, pin) if pin.path else _REMOVED
     return _READERS
+
+
+async def _clone(core: Core, pin: PinRow) -> Retainer:
+    path = decode_name(await core.shards.path_of(core.shard, pin.path))
+    volume = _VOLUME * (pin.view == ROOT_VIEW)
+    top = re.match(rf"{reserved.ABOVE}/run-\d+/[\w.-]+", path)
+    if top and (copy := reserved.copy_at(top[0].encode())):
+        name = copy[1] if copy[0] == reserved.owner_of(core.caller) else "/".join(copy)
+        return Retainer("clone", top[0], f"nokv run --discard {name}", _PRIVATE + volume)
+    if path.startswith(("/.nokv/", "(")):  # NoKV's own, or out of the caller's reach
+        return Retainer("clone", path, "nokv workspace list")
+    old, new = shlex.quote(path), shlex.quote(f"{path}.nokv-copy")
+    command = f"nokv cp -a {old} {new} && nokv mv --exchange {new} {old} && nokv rm -r {new}"
+    return Retainer("clone", path, command, _REPLACE + _REMOVE * (not pin.is_original) + volume)
 
 
 def _retainers(use: Use, pins: dict[int, list[tuple[int, Retainer]]]) -> Iterator[Retainer]:
@@ -157,4 +205,5 @@ def _retainers(use: Use, pins: dict[int, list[tuple[int, Retainer]]]) -> Iterato
         view, oldest, newest = use.pins
         first = bisect_left(pins[view], oldest, key=itemgetter(0))
         behind = bisect_right(pins[view], newest, key=itemgetter(0))
-        yield from (owner for _, owner in pins[view][first:behind])
+        owners = (owner for _, owner in pins[view][first:behind])
+        yield from (one for one in owners if one.kind == "clone" or not use.is_origin)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
@@ -22,11 +23,14 @@ from nokv.errors import GenerationMismatch, ObjectCorrupt, ObjectMissing, Object
 from nokv.paging import Pages
 from nokv.server.config import WorkerConfig
 from nokv.server.worker.garbage_collector import Node
+from nokv.types.gc import Why
 from nokv.types.space import (
     DEAD,
     REPACK_MAX,
     HoldsReply,
     ListHolds,
+    ListPins,
+    PinsReply,
     Range,
     Repack,
     is_sparse,
@@ -43,6 +47,11 @@ SURVEYED_PER_S: Final = 2_000
 """A survey is followed by a rest, so that surveys examine at most so many extents on average."""
 RETRY_MAX_S: Final = 3600.0
 """The rest after a failure doubles up to this."""
+CLONES_S: Final = 60.0
+"""How often it asks whether the clones still exist for which it has left a pack."""
+
+_PRIVATE_COPY: Final = re.compile(rb"/(\.nokv|\d+)(/token-\w+)?/run-\d+/")
+"""How the path of a private copy begins in its shard."""
 
 Connect = Callable[[], AbstractAsyncContextManager[AsyncClient]]
 
@@ -80,7 +89,9 @@ class PackRewriter:
         self._stamp: object = None
         self._changed_s: float | None = None
         """The time of the first change since the last survey."""
-        self._rested_s = self._retry_s = 0.0
+        self._awaited: set[tuple[int, int]] = set()
+        """The pins of clones for which the last round has left packs."""
+        self._rested_s = self._retry_s = self._asked_s = 0.0
         self.packs = 0
         """Rewritten packs."""
         self.problem = ""
@@ -97,7 +108,7 @@ class PackRewriter:
             is_removing = await self._have_holds_ended() or stamp != self._stamp
             self._stamp, now_s = stamp, self._now_s()
             if self._changed_s is None:
-                self._changed_s = now_s if is_removing else None
+                self._changed_s = now_s if is_removing or await self._have_clones_ended() else None
                 return
             if not is_removing or now_s - self._changed_s > self._config.grace_ms / 1000:
                 await self._round()
@@ -124,6 +135,22 @@ class PackRewriter:
                 await self._pace(page.examined)
         return False
 
+    async def _clones(self) -> set[tuple[int, int]]:
+        """Return the pins (view, version) of clones, but not of private copies, which expire."""
+        pages = Pages(lambda after: self._node.read(ListPins(after), PinsReply), b"")
+        return {
+            (row.view, row.version)
+            async for page in pages
+            for row in page.rows
+            if row.why == Why.CLONE and row.path and not _PRIVATE_COPY.match(row.path)
+        }
+
+    async def _have_clones_ended(self) -> bool:
+        if not self._awaited or self._now_s() < self._asked_s + CLONES_S:
+            return False
+        self._asked_s = self._now_s()
+        return not self._awaited <= await self._clones()
+
     async def _round(self) -> None:
         examined, end, self.problem = 0, b"", ""
         self._retry_s = min(2 * self._retry_s + 1, RETRY_MAX_S)
@@ -140,8 +167,8 @@ class PackRewriter:
 
     async def _rewrite_all(self, survey: Survey) -> None:
         async with AsyncExitStack() as stack:
-            core = None
-            async for batch in _batches(survey):
+            core, self._awaited = None, set()
+            async for batch in _batches(survey, await self._clones(), self._awaited):
                 if core is None:
                     await self._protect()
                     fs = await stack.enter_async_context(self._connect())
@@ -188,18 +215,30 @@ def _to_copy(found: Surveyed) -> tuple[Range, ...]:
     return joined(one for use, ranges in uses if use.is_live or use.in_trash for one in ranges)
 
 
-async def _batches(survey: Survey) -> AsyncIterator[list[Surveyed]]:
+async def _batches(
+    survey: Survey, clones: set[tuple[int, int]], awaited: set[tuple[int, int]]
+) -> AsyncIterator[list[Surveyed]]:
     """Yield the packs to rewrite.
 
     Retained bytes count as used, and do not forbid a rewrite: under a schedule of backups, a pin
-    always retains the remaining files and those that were removed last.
+    always retains the remaining files and those that were removed last. But one of `clones`
+    would retain the old pack without a time limit, so it is added to `awaited` instead.
     """
     batch = []
     async for found in survey.objects():
         used = joined(one for use, ranges in found.uses.items() if use != DEAD for one in ranges)
         fits = 0 < len(found.chunks) <= REPACK_MAX and len(_to_copy(found)) <= REPACK_MAX
         if fits and is_sparse(found.object, used):
-            batch.append(found)
+            spans = [use.pins for use in found.uses if use.pins and use.is_origin]
+            pins = {
+                pin
+                for view, low, high in spans
+                for pin in clones
+                if (view, low) <= pin <= (view, high)
+            }
+            awaited |= pins
+            if not pins:
+                batch.append(found)
         if len(batch) == PARALLEL:
             yield batch
             batch = []

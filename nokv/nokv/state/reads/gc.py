@@ -92,7 +92,8 @@ class _Holders(msgspec.Struct, frozen=True):
     leases: dict[tuple[int, ...], list[tuple[int, int]]]
     """(version, session) of the leases with each `leased` key, ascending."""
     snapshots: dict[int, str]
-    backups: dict[int, str]
+    backups: dict[int, tuple[str, bool]]
+    """The name of each backup, and whether it has ended."""
 
 
 def _holders(source: Shard) -> _Holders:
@@ -114,7 +115,7 @@ def _holders(source: Shard) -> _Holders:
         tuple(sorted((s.floor, number) for number, s in live)),
         leases,
         {one.snapshot: name for name, one in snapshots_of(source)},
-        {number: given_name(number, one) for number, one in backups_of(source)},
+        {n: (given_name(n, one), bool(one.ended_cluster_ns)) for n, one in backups_of(source)},
     )
 
 
@@ -233,7 +234,8 @@ def _pin_reason(version: int, pin_id: int, pin: Pin, holders: _Holders) -> Reaso
         return Reason(Why.CLONE, by=pin.clone, at=version)
     if pin.session:
         return Reason(Why.SESSION_PIN, by=pin.session, at=version)
-    return Reason(Why.BACKUP, by=pin_id, at=version, name=holders.backups.get(pin_id, ""))
+    name, is_ended = holders.backups.get(pin_id, ("", True))
+    return Reason(Why.BACKUP, by=pin_id, at=version, name=name, is_ended=is_ended)
 
 
 # ---------------------------------------------------------------- jobs and sessions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from itertools import islice
 from typing import Any
@@ -150,6 +150,7 @@ class _Page:
         if not held or not (place := self._places.of_body(*key[:3])):
             return
         use = self._use_at(place, key[0], holds)
+        self._add_origin(held, key[0], min(born for _, born in holds), PRESENT)
         is_inherited = self._add_heirs(use, key, holds)
         for obj, ranges in held.items():
             if is_inherited or not obj.sums or is_held(self._source, obj, copies=True):
@@ -165,9 +166,19 @@ class _Page:
         if held := self._held(chunk, holds):
             use = self._use_between(drop.view, drop.born, drop.death)
             use = replace(use, is_leased=is_leased(drop, self._guards))
+            self._add_origin(held, drop.view, drop.born, drop.death)
             self._add_heirs(use, key, holds)
             for obj, ranges in held.items():
                 self._ranges[obj, use] += ranges
+
+    def _add_origin(self, held: Iterable[StoredObject], view: int, born: int, death: int) -> None:
+        """Add the clones that were made during a hold to its packs."""
+        for pack in (obj for obj in held if not obj.sums and self._source.pins(view)):
+            heirs = self._heirs[view]
+            first, behind = bisect_left(heirs, (born, 0)), bisect_left(heirs, (death, 0))
+            if first < behind:
+                use = Use(pins=(view, heirs[first][0], heirs[behind - 1][0]), is_origin=True)
+                self._ranges[pack, use] = []
 
     def _add_heirs(self, use: Use, key: ChunkKey, holds: list[Hold]) -> bool:
         """Add the bytes that are live in a clone of the view, and return whether there are any."""
@@ -202,16 +213,31 @@ class _Page:
 
     @cached_property
     def _heirs(self) -> dict[int, list[tuple[int, int]]]:
-        """View -> (version, view) of the views that inherit from it, also through others."""
-        found: dict[int, list[tuple[int, int]]] = defaultdict(list)
-        for number in self._txn.views():
-            record = view_of(self._source, number)
-            while record.origin is not None and not record.flat and is_kept(self._source, number):
-                found[record.origin].append((record.origin_version, number))
-                record = view_of(self._source, record.origin)
-        for heirs in found.values():
-            heirs.sort()
-        return found
+        return _heirs_of(self._txn)
+
+
+def _heirs_of(txn: Txn) -> dict[int, list[tuple[int, int]]]:
+    """Return view -> (version, view) of the views that inherit from it, also through others."""
+    found: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    for number in txn.views():
+        record = view_of(txn.present, number)
+        while record.origin is not None and not record.flat and is_kept(txn.present, number):
+            found[record.origin].append((record.origin_version, number))
+            record = view_of(txn.present, record.origin)
+    for heirs in found.values():
+        heirs.sort()
+    return found
+
+
+def _clone_rows(txn: Txn, pin: PinRow, views: list[int]) -> list[PinRow]:
+    """Return a row for each of these views that has a path, or else the row without one."""
+    rows = []
+    for number in (one for one in views if is_alive(txn, one)):
+        record = view_of(txn, number)
+        if (path := path_of(txn.present, number, record.root)).startswith(b"/"):
+            is_clone = record.identity == (number, record.root) and record.restorer is None
+            rows.append(replace(pin, path=path, is_original=record.moved or not is_clone))
+    return rows or [pin]
 
 
 def list_pins(txn: Txn, _caller: Caller, request: ListPins) -> PinsReply:
@@ -221,7 +247,7 @@ def list_pins(txn: Txn, _caller: Caller, request: ListPins) -> PinsReply:
     found = list(islice(txn.scan(Family.PIN, request.after, _END), PAGE_MAX + 1))
     backups = {n: given_name(n, one) for n, one in backups_of(txn) if not one.ended_cluster_ns}
     snapshots = {one.snapshot: (name, one) for name, one in snapshots_of(txn)}
-    rows = []
+    rows, heirs = [], _heirs_of(txn)
     for key, value in found[:PAGE_MAX]:
         (view, version, number), pin = keys.pin_parts(key), decode_pin(value)
         if pin.snapshot:
@@ -229,9 +255,8 @@ def list_pins(txn: Txn, _caller: Caller, request: ListPins) -> PinsReply:
             is_part = snapshot.inode != view_of(txn, snapshot.view).root
             rows.append(PinRow(view, version, Why.SNAPSHOT, name, snapshot.path * is_part))
         elif pin.clone:
-            root = view_of(txn, pin.clone).root
-            path = path_of(txn.present, pin.clone, root) if is_alive(txn, pin.clone) else b""
-            rows.append(PinRow(view, version, Why.CLONE, path=path * path.startswith(b"/")))
+            views = [pin.clone, *(heir for _, heir in heirs[pin.clone][:HEIRS_MAX])]
+            rows += _clone_rows(txn, PinRow(view, version, Why.CLONE), views)
         elif pin.session:
             rows.append(PinRow(view, version, Why.SESSION_PIN))
         else:

@@ -84,4 +84,4 @@ def test_the_worker_is_told_when_it_is_not_alone(clock: Clock) -> None:
 def test_every_reason_has_words(why: int) -> None:
     text = reason_text(Reason(why, 3, 5, "name"), 1)
     assert text
-    assert ("name" in text) == (why in (Why.SNAPSHOT, Why.BACKUP))
+    assert ("name" in text) == (why in (Why.SNAPSHOT, Why.BACKUP, Why.DRILL))

@@ -102,6 +102,7 @@ def on_volume(test):
     async def main():
         async with cluster(1) as running:
             async with running.connect() as fs:
+                await fs.mkdir("/.nokv", mode=0o1777)
                 await fs.publish("/set", FILES)
             await test(Volume(running))
 
