@@ -107,8 +107,6 @@ class Schedule:
     """The path for its snapshots, and that in the shard."""
     taken: tuple[tuple[str, int], ...] = ()
     """Name and cluster time of each snapshot that it ever took."""
-    repacked: str = ""
-    """The snapshot to take again if the directory stays unchanged."""
 
 
 @dataclass(frozen=True)

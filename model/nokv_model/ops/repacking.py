@@ -8,7 +8,6 @@ from nokv.types.results import Done
 from nokv.types.space import Repack
 from nokv_model.core.body import ObjectName
 from nokv_model.core.step import Step
-from nokv_model.ops.schedules import note_repack
 
 
 def repack(step: Step, op: Repack) -> Done:
@@ -16,7 +15,7 @@ def repack(step: Step, op: Repack) -> Done:
     assert step.session is not None
     step.session.check_upload(op.upload)
     old, new = ObjectName(*op.old, 0, 0, 0), ObjectName(step.session_number, op.upload, 0, 0, 0)
-    length, moved = 0, set[tuple[int, int]]()
+    length = 0
     for start, end in op.ranges:
         for inode in step.forest.inodes.values():
             content = tuple(
@@ -28,7 +27,6 @@ def repack(step: Step, op: Repack) -> Done:
                 for run in inode.content
             )
             if content != inode.content:
-                moved |= {(inode.view, run.born) for run in inode.content if run not in content}
                 step.set_content(inode, content, body=inode.body)
                 step.session.consumed.add(op.upload)
         length += end - start
@@ -36,5 +34,4 @@ def repack(step: Step, op: Repack) -> Done:
         message = "a pack that would hold nothing"
         raise GenerationMismatch(message)
     step.state.objects[new] = (length, op.sums)
-    note_repack(step.state, moved)
     return Done()

@@ -66,19 +66,6 @@ def run(step: Step, op: s.RunSchedule) -> Done:
     return Done()
 
 
-def note_repack(state: State, moved: set[tuple[int, int]]) -> None:
-    """Mark each newest snapshot that is its schedule's only one with a moved (view, birth)."""
-    for one in state.schedules.values():
-        own, retaining = [*_own(state, one)], []
-        for name in own:
-            snapshot = state.snapshots[name]
-            views = {view for view, _ in versions(snapshot.shown, snapshot.root)}
-            if any(view in views and born <= snapshot.version for view, born in moved):
-                retaining.append(name)
-        if own and retaining == own[-1:]:
-            state.schedules[one.number] = replace(one, repacked=own[-1])
-
-
 def listing(
     state: State, cluster_ns: int, caller: Caller, read: s.ListSchedules
 ) -> s.SchedulesReply:
@@ -136,11 +123,6 @@ def _snapshot(step: Step, one: Schedule, directory: Inode) -> None:
     last = state.snapshots[[*own][-1]] if own else None
     now = versions(step.forest, directory.key)
     if not directory.entries or (last and versions(last.shown, last.root) == now):
-        if last and directory.entries and [*own][-1] == one.repacked:
-            del state.snapshots[one.repacked]
-            again = replace(step, caller=Caller(last.maker))
-            take(again, directory, one.repacked, last.path, 0, automatic=True)
-            state.schedules[one.number] = replace(one, repacked="")
         return
     name = s.scheduled_name(step.wall_ns, step.version)
     times = [*own.values(), step.cluster_ns]

@@ -23,6 +23,7 @@ from nokv.state.context import (
     names_inside,
 )
 from nokv.state.ops.gc.collect_objects import counters_of, sessions_of
+from nokv.state.ops.views.schedules import schedules_of
 from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED, inherited
 from nokv.state.store.families import Family
@@ -43,7 +44,6 @@ from nokv.state.store.records import (
 from nokv.state.store.txn import Present
 from nokv.state.tree.trash import entries_of
 from nokv.state.views.lifecycle import CLONE_PIN
-from nokv.state.views.schedule_records import schedules_of
 from nokv.state.views.snapshots import snapshots_of
 from nokv.types.values import ROOT_INODE, ROOT_VIEW
 

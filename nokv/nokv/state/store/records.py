@@ -385,8 +385,6 @@ class Schedule(Strict, frozen=True):
     """Entries and bytes in the newest one."""
     spare: str = ""
     """The name of the newest one if it may show no change, and so does not count."""
-    repacked: Annotated[str, since(22)] = ""
-    """The name of the newest one if none of the others retains a rewritten pack that it retains."""
 
 
 class Cloned(Strict, frozen=True):

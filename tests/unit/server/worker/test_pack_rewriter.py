@@ -14,7 +14,6 @@ from nokv.errors import NokvError, NoSpace
 from nokv.server.worker import pack_rewriter
 from nokv.state.store.families import Family
 from nokv.types.commands import SetEtag
-from nokv.types.schedules import PERIODS_NS, RunSchedule
 from nokv.types.space import Repack
 from nokv.types.values import At
 
@@ -116,37 +115,6 @@ def test_space_returns_while_backups_overlap_and_files_keep_being_removed():
             volume.end_backup(older)
         assert stored == [20, 25, 5]
         await volume.check(list(FILES)[:4])
-
-    on_volume(test)
-
-
-@pytest.mark.parametrize(("older", "stored"), [("none", 2), ("without", 2), ("with", 22)])
-def test_a_schedule_of_a_quiet_directory_releases_the_old_pack_and_no_state(older, stored):
-    async def test(volume):
-        async def next_hour():
-            volume.running.cluster_ns += PERIODS_NS["hourly"]
-            volume.running.internal(RunSchedule(schedule.number))
-            async with volume.connect() as fs:
-                return {one.name: one.version for one in await fs.snapshots.list()}
-
-        await volume.thin(())
-        async with volume.connect() as fs:
-            await fs.write_bytes("/note", b"first")
-            schedule = await fs.schedules.set("/", hourly=1 if older == "none" else 2)
-            await fs.rmdir("/set")
-            await fs.publish("/set", FILES)
-        await volume.thin()
-        if older == "with":
-            await next_hour()
-            async with volume.connect() as fs:
-                await fs.unlink("/note")
-        before = await next_hour()
-        await volume.rewriter.run_now()
-        after = await next_hour()
-        assert (after.keys(), after == before) == (before.keys(), older == "with")
-        assert (await volume.collect(), await next_hour()) == (stored, after)
-        async with volume.connect() as fs:
-            assert await fs.at(max(after, key=after.get)).read_bytes("/set/03") == FILES["03"]
 
     on_volume(test)
 

@@ -24,7 +24,6 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.records import PackRecord
 from nokv.state.tree.body_places import Place, Places
-from nokv.state.views.schedule_records import note_repack
 from nokv.types.limits import BLOCK_BYTES, UINT63_MAX
 from nokv.types.results import Done
 from nokv.types.space import REPACK_MAX, Repack, length_of
@@ -49,7 +48,7 @@ def repack(ctx: Context, op: Repack) -> Done:
     """Redirect the chunks. Their old holds end as by a patch, and no inode changes."""
     need_session(ctx)
     check_upload(ctx, op.upload)
-    txn, places, births = ctx.txn, Places(ctx.txn), dict[int, int]()
+    txn, places, is_used = ctx.txn, Places(ctx.txn), False
     offsets = [0, *accumulate(end - start for start, end in op.ranges)]
     pack = StoredObject(ctx.session_id, op.upload, 0, 0, 0, offsets[-1], b"")
     for view, ino, body, index in op.chunks:
@@ -63,13 +62,11 @@ def repack(ctx: Context, op: Repack) -> Done:
             write_chunk(ctx, key, compact(StoredChunk((*old.objects, pack), extents)))
             txn.set_row(Family.REF, keys.ref(pack, view, ino, body, index, ctx.version), b"")
             own_inode(ctx, view, ino)
-            born = min(a.born for a, b in zip(old.extents, extents, strict=True) if a != b)
-            births[view] = min(born, births.get(view, born))
-    if not births:  # the upload remains unpublished, so the sweep deletes it
+            is_used = True
+    if not is_used:  # the upload remains unpublished, so the sweep deletes it
         raise GenerationMismatch("none of the files has these bytes any more")
     consume_upload(ctx, op.upload)
     txn.set_row(Family.META, keys.pack_of(pack), txn.encode(PackRecord(ctx.version, b"", op.sums)))
-    note_repack(ctx, births)
     return Done()
 
 

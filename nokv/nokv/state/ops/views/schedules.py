@@ -6,7 +6,7 @@ See docs/reference/rules.md: Schedules.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -28,7 +28,6 @@ from nokv.state.tree.resolve import Found, resolve_parent
 from nokv.state.views import snapshots
 from nokv.state.views.lifecycle import first_number, subject_of
 from nokv.state.views.pins import too_many_pins
-from nokv.state.views.schedule_records import Taken, schedules_of, store_schedule, taken_by
 from nokv.state.views.snapshot_roots import join_track, leave_track, tracked_place
 from nokv.state.views.touched import has_changed, tops_of
 from nokv.types.limits import PATH_BYTES_MAX, PINS_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_MAKER_MAX
@@ -50,7 +49,16 @@ from nokv.types.views import HELD
 ROWS_MAX = 256
 """Schedules in a page."""
 
+Taken = list[tuple[str, int]]
+
+
 # ---------------------------------------------------------------- records
+
+
+def schedules_of(source: Source) -> Iterator[Schedule]:
+    """Yield all schedules by their numbers. SNAPSHOTS_MAX limits how many there are."""
+    end = keys.after_prefix(keys.SCHEDULE_PREFIX)
+    return (decode_schedule(row) for _, row in source.scan(Family.META, keys.SCHEDULE_PREFIX, end))
 
 
 def due_ns(schedule: Schedule) -> int:
@@ -62,6 +70,16 @@ def due_ns(schedule: Schedule) -> int:
 def _load(source: Source, number: int) -> Schedule | None:
     row = source.get(Family.META, keys.schedule(number)) if number > 0 else None
     return None if row is None else decode_schedule(row)
+
+
+def _store(ctx: Context, schedule: Schedule) -> None:
+    ctx.txn.set_row(Family.META, keys.schedule(schedule.number), ctx.txn.encode(schedule))
+
+
+def _taken(source: Source, schedule: Schedule) -> Taken:
+    """Return its snapshots, without those that users have deleted or renewed."""
+    found = ((one, snapshots.stored(source, one[0])) for one in schedule.taken)
+    return [one for one, snapshot in found if snapshot is not None and snapshot.automatic]
 
 
 def _directory(txn: Txn, schedule: Schedule) -> Found | None:
@@ -130,7 +148,7 @@ def set_schedule(ctx: Context, op: SetSchedule) -> Done:
     if old is None:
         ctx.needs_complete = found.view
         new = _take(ctx, new, found)
-    store_schedule(ctx, new)
+    _store(ctx, new)
     return Done()
 
 
@@ -143,7 +161,7 @@ def _need_maker(ctx: Context, schedule: Schedule) -> None:
 def _need_room(ctx: Context, schedules: list[Schedule], found: Found) -> None:
     """Raise ResultTooLarge unless all schedules can reach their counts. The first one is new."""
     txn, uid = ctx.txn, ctx.caller.uid
-    more = [(one.maker, max(0, sum(one.counts) + 1 - len(taken_by(txn, one)))) for one in schedules]
+    more = [(one.maker, max(0, sum(one.counts) + 1 - len(_taken(txn, one)))) for one in schedules]
     total = ctx.counters.snapshots + sum(n for _, n in more)
     own = snapshots.made_by(txn, uid) + sum(n for maker, n in more if maker == uid) if uid else 0
     limits = ("the shard", total, SNAPSHOTS_MAX), (f"uid {uid}", own, SNAPSHOTS_PER_MAKER_MAX)
@@ -180,23 +198,18 @@ def run_schedule(ctx: Context, op: RunSchedule) -> Done:
         found = _directory(ctx.txn, schedule)
         if found is not None and schedule.maker in (0, found.inode.uid):
             schedule = _take(ctx, _follow(ctx, schedule, found), found)
-        store_schedule(ctx, replace(schedule, run_ns=ctx.cluster_ns))
+        _store(ctx, replace(schedule, run_ns=ctx.cluster_ns))
     return Done()
 
 
 def _take(ctx: Context, schedule: Schedule, found: Found) -> Schedule:
     """Take a snapshot unless the directory is empty or unchanged, and delete the surplus."""
     txn, usage = ctx.txn, ctx.usage(found.view, found.ino)
-    taken, size = taken_by(txn, schedule), (usage.entries, usage.size_bytes)
+    taken, size = _taken(txn, schedule), (usage.entries, usage.size_bytes)
     last = snapshots.stored(txn, taken[-1][0]) if taken else None
     changed: bool | None = True
     if last is not None and (last.view, last.inode) == (found.view, found.ino):
         changed = has_changed(ctx, last.version, tops_of(ctx, last))
-        if changed is False and (name := taken[-1][0]) == schedule.repacked:
-            snapshots.let_go(ctx, name, last)
-            subject = subject_of(ctx, found.view, found.ino, found.inode)
-            snapshots.hold(ctx, name, last.path, subject, HELD, automatic=True, maker=last.maker)
-            return replace(schedule, repacked="")
     if changed is False or not usage.entries:
         return schedule
     new = scheduled_name(ctx.wall_ns, ctx.version), ctx.cluster_ns
@@ -245,7 +258,7 @@ def _info(txn: Txn, caller: Caller, one: Schedule) -> ScheduleInfo | None:
     else:
         state = "late" if due_ns(one) + LATE_NS < txn.counters.cluster_ns else "active"
     path = path_of(txn, *place)[:PATH_BYTES_MAX] if is_open else one.path
-    names = tuple(name for name, _ in taken_by(txn, one))
+    names = tuple(name for name, _ in _taken(txn, one))
     return ScheduleInfo(
         one.number, path, *(place if is_open else (0, 0)), one.maker, *one.counts, state, names
     )
