@@ -312,7 +312,7 @@ def test_a_ticket_counts_for_one_token_object_and_range(volume: Volume) -> None:
             with pytest.raises(BadRequest):
                 await one.fs.core.router.call_leader(good, 5.0)
             for secret in (b"", volume.cluster.folder.token.encode()):
-                hello, tls = hello_with(secret, "", ""), one.fs.core.router._tls
+                hello, tls = hello_with(secret, "", ""), one.fs.core.router.tls
                 with pytest.raises(Forbidden):
                     await RpcConnection.connect(one.signer.address, hello, shard=SIGNER, tls=tls)
 

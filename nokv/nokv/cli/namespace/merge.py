@@ -197,7 +197,8 @@ async def perform(
 
 
 def _expect(value: str, options: argparse.Namespace) -> dict[str, str]:
-    return {"expect": value} if value and (options.dry_run or options.expect) else {}
+    is_wanted = "expect" in options and (options.dry_run or options.expect)  # not for an import
+    return {"expect": value} if value and is_wanted else {}
 
 
 def _takes_a_name(change: Difference) -> bool:
