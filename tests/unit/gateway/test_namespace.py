@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import random
+import struct
 from contextlib import nullcontext
 
 import pytest
@@ -112,6 +114,43 @@ async def test_only_implied_directories_end_with_their_last_key(s3, fs):
     for key in keys:
         await s3("DELETE", key)
     assert await s3.keys_of() == ["made/", "put/", "workspace/"]
+
+
+@pytest.mark.parametrize("top", ["plain", "setgid", "acl"])
+@in_world
+async def test_a_directory_with_its_own_rights_or_quota_remains(s3, fs, top):
+    def acl(uid):
+        entries = ((1, 7, -1), (2, 5, uid), (4, 7, -1), (16, 7, -1), (32, 7, -1))
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in entries)
+
+    await fs.chown("/b", 0, 50)
+    await fs.chmod("/b", 0o2777 if top == "setgid" else 0o777)
+    for kind in ("access", "default") * (top == "acl"):
+        await fs.setxattr("/b", f"system.posix_acl_{kind}", acl(7))
+    names = ["acl/", "group/", "mode/", "quota/", "unchanged/"]
+    for name in names:
+        await s3("PUT", f"/b/{name}d/f")
+    await fs.setxattr("/b/acl", "system.posix_acl_default", acl(8))
+    await fs.chown("/b/group", 1000, 51)
+    await fs.chmod("/b/mode", 0o700)
+    await fs.set_quota("/b/quota", size_bytes=10)
+    for name in names:
+        await s3("DELETE", f"/b/{name}d/f")
+    assert [f"{one}/" for one in await fs.listdir("/b")] == names[:-1]
+
+
+@in_world
+async def test_a_move_between_two_keys_of_one_file_does_not_delete_it(s3, fs):
+    await fs.symlink("inner", "/b/latest")
+    for name in ("f", "d/e/f"):
+        await s3("PUT", f"/b/inner/{name}", b"only")
+        for source, target in itertools.permutations(("/b/inner", "/b/latest", "/alias"), 2):
+            copied = await s3(
+                "PUT", f"{target}/{name}", b"", {"x-amz-copy-source": f"{source}/{name}"}
+            )
+            if copied.code == 200:
+                await s3("DELETE", f"{source}/{name}")
+            assert (await s3("GET", f"{source}/{name}")).body == b"only"
 
 
 @in_world

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -46,16 +46,19 @@ from nokv.types.commands import (
     Unlink,
     VersionIs,
 )
+from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.formats import ETAG_FORMAT
 from nokv.types.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
-from nokv.types.reads import Access, AttrReply, ListXattr, NamesReply
+from nokv.types.reads import Access, AttrReply, BytesReply, GetXattr, ListXattr, NamesReply
 from nokv.types.results import AtomicDone, Published
 from nokv.types.shards import shard_of
-from nokv.types.values import At, Attr
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr
 
 _RACES: Final = (*MISSING, AlreadyExists, IsADirectory, NoAttribute, NotEmpty, PredicateFailed)
 """The errors of a command if its key has changed since it was planned. It then had no effect."""
 _DEFAULT_ACL: Final = 2
+_ACLS: Final = {1: ACCESS_LIST, _DEFAULT_ACL: DEFAULT_LIST}
+"""By their bits in `Attr.acls`."""
 
 Make = Callable[[At, bytes, int], InnerOp]
 """Returns the operation that creates a file, given its directory, name and mode."""
@@ -115,27 +118,25 @@ class Target:
         """Read the present state of the key, and check the conditions."""
         bucket, names = self.bucket, self._names
         self._depth = len(names) - (not self.is_marker)
-        while self._depth and not (found := await bucket.stat(names[: self._depth])):
+        while self._depth and not (found := await bucket.stat(names[: self._depth], follow=False)):
             self._depth -= 1
         self.directory = found if self._depth and found else await self._top()
         if not stat.S_ISDIR(self.directory.mode):
-            raise self._conflict(self._depth, "a file")
+            is_link = stat.S_ISLNK(self.directory.mode)
+            raise self._conflict(self._depth, "a symbolic link" if is_link else "a file")
+        await _refuse_links_above(bucket, names[: self._depth])
         self.core = await bucket.core.shards.core(shard_of(self.directory.view))
         if not await self.core.speaks(ETAG_FORMAT):
             raise NotSupported("this cluster is too old to store ETags: upgrade all nodes")
         self.replaced, self._predicates, etag = None, (), None
-        if self._depth < len(names):
-            entry = await bucket.stat(names[: self._depth + 1], follow=False)
-            if self._depth == len(names) - 1 and not self.is_marker:
-                self.replaced = entry
-            elif entry and stat.S_ISLNK(entry.mode):
-                raise self._conflict(self._depth + 1, "a broken symbolic link")
+        if self._depth == len(names) - 1 and not self.is_marker:
+            self.replaced = await bucket.stat(names, follow=False)
         if self.replaced and stat.S_ISDIR(self.replaced.mode):
             raise self._conflict(len(names), "a directory")
         if self._conditions != ALWAYS:
             entry = self.directory if self._depth == len(names) else self.replaced
             etag, self._predicates = await _observe(bucket, self.key, entry)
-            if etag and self.is_marker and await _is_implied(bucket, bucket.at(names)):
+            if etag and self.is_marker and await _is_implied(bucket, names, self.directory):
                 etag = None  # it is about to be pruned
             self._conditions.check(etag)
         return self
@@ -203,9 +204,13 @@ class Target:
 
     def _ops(self, make: Make | None, properties: Properties) -> list[InnerOp]:
         at, names, ops = self.bucket.at, self._names, list[InnerOp]()
+        above, caller = self.directory, self.core.caller
+        setgid = above.mode & stat.S_ISGID
+        mode = above.mode if above.acls & _DEFAULT_ACL else 0o777 & ~self.bucket.umask | setgid
+        rights = _rights(caller.uid, above.gid if setgid else caller.gid, mode)
         for depth in range(self._depth, len(names) - (not self.is_marker)):
             ops.append(Mkdir(at(names[:depth]), names[depth], 0o777, self.bucket.umask))
-            ops.append(SetXattr(at(names[: depth + 1]), IMPLICIT, b""))
+            ops.append(SetXattr(at(names[: depth + 1]), IMPLICIT, rights))
         if make is not None:
             if self.replaced:  # a new inode, so that hard links and link targets keep their bytes
                 ops.append(Unlink(at(names[:-1]), names[-1]))
@@ -217,6 +222,15 @@ class Target:
         if make is None or not (self._is_part or properties == Properties(properties.etag)):
             ops.append(SetXattr(at(names), PROPERTIES, msgspec.json.encode(properties)))
         return ops
+
+
+async def _refuse_links_above(bucket: Bucket, names: Components) -> None:
+    """Give each file one key for changes. A move between two would delete its only copy."""
+    for depth in range(1, len(names)):
+        attr = await bucket.stat(names[:depth], follow=False)
+        if attr and stat.S_ISLNK(attr.mode):
+            path = b"/".join(names[:depth]).decode()
+            raise S3Error("InvalidRequest", f"keys below the symbolic link {path!r} are read-only")
 
 
 async def _observe(
@@ -248,6 +262,7 @@ async def delete(bucket: Bucket, key: str, conditions: Conditions = ALWAYS) -> N
         if entry is None or stat.S_ISDIR(entry.mode) != is_marker:
             await bucket.need()
             return
+        await _refuse_links_above(bucket, names)
         when: tuple[Predicate, ...] = ()
         if is_marker or conditions != ALWAYS:
             etag, when = await _observe(bucket, key, entry)
@@ -269,7 +284,7 @@ async def prune(bucket: Bucket, names: Components) -> None:
         at = bucket.at(names[:depth], follow=False)
         try:
             attr = (await bucket.ask(Access(at, os.R_OK), AttrReply)).attr
-            if attr.children or not await _is_implied(bucket, at):
+            if attr.children or not await _is_implied(bucket, names[:depth], attr):
                 return
             parent = await bucket.stat(names[: depth - 1])
             if parent and parent.view != attr.view:  # it has become a workspace
@@ -283,10 +298,29 @@ async def prune(bucket: Bucket, names: Components) -> None:
             return
 
 
-async def _is_implied(bucket: Bucket, directory: At) -> bool:
-    """Return whether a PUT has created a directory, and nobody has added an attribute to it."""
+def _rights(uid: int, gid: int, mode: int) -> bytes:
+    """Return the value of IMPLICIT."""
+    return b"%d:%d:%o" % (uid, gid, stat.S_IMODE(mode))
+
+
+async def _is_implied(bucket: Bucket, names: Components, attr: Attr) -> bool:
+    """Return whether a PUT has created a directory, and nobody has set anything on it."""
+
+    def get(path: Components, name: bytes) -> Awaitable[BytesReply]:
+        return bucket.ask(GetXattr(bucket.at(path), name), BytesReply)
+
+    at = bucket.at(names, follow=False)
     try:
-        names = (await bucket.ask(ListXattr(directory), NamesReply)).names
+        found = (await bucket.ask(ListXattr(at), NamesReply)).names
+        if [name for name in found if name.startswith(b"user.")] != [IMPLICIT]:
+            return False
+        for bit, name in _ACLS.items():
+            if attr.acls & bit and await get(names, name) != await get(names[:-1], name):
+                return False
+        quota = await bucket.ask(GetQuota(at), QuotaReply)
+        is_same = await get(names, IMPLICIT) == BytesReply(_rights(attr.uid, attr.gid, attr.mode))
+    except NoAttribute:
+        return False
     except MISSING:
         return True
-    return [name for name in names if name.startswith(b"user.")] == [IMPLICIT]
+    return is_same and not (quota.entries_max or quota.size_bytes_max)

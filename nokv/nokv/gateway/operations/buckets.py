@@ -74,8 +74,11 @@ async def create_bucket(call: Call) -> Response:
         if not await bucket.directory():
             raise S3Error("BucketAlreadyExists", f"a file has the name {bucket.name!r}") from None
     except (NotFound, PermissionDenied):
-        above = join(bucket.root.path[:-1]).decode(errors="replace")
-        message = f"to create a bucket, the token must be allowed to write to {above}"
+        path = join(bucket.root.path).decode(errors="replace")
+        message = (
+            f"the token may not create {path}: run nokv workspace create {path}, or give the"
+            " gateway a --root in the token's write scope"
+        )
         raise S3Error("AccessDenied", message) from None
     raise S3Error("BucketAlreadyOwnedByYou", f"the bucket {bucket.name!r} exists")
 

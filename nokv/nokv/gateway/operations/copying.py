@@ -69,7 +69,13 @@ async def _source(call: Call) -> tuple[Bucket, str]:
     if not key:
         raise S3Error("InvalidArgument", f"{SOURCE} must be BUCKET/KEY")
     await call.document()
-    return await call.buckets.find(call.fs, name), key
+    source, target = await call.buckets.find(call.fs, name), await call.bucket()
+    if source.name != target.name and not source.version:  # a move would delete the only copy
+        here = await target.stat(names_of(call.request.key), follow=False)
+        there = here and await source.stat(names_of(key), follow=False)
+        if here and there and (here.view, here.inode) == (there.view, there.inode):
+            raise S3Error("InvalidRequest", "the source and the target are the same file")
+    return source, key
 
 
 def _span(call: Call, found: Object) -> tuple[int, int]:
