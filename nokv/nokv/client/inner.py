@@ -41,6 +41,7 @@ from nokv.client.paths import plain_path, shown_path
 from nokv.client.incomplete_mark import write_back_of
 
 # Reading contents.
+from nokv.client.files.umask import HAS_DEFAULT_ACL
 from nokv.client.files.read import EAGER_CHUNKS, OpenBody, look_up, open_body, read_at
 from nokv.client.files.prefetch import Named
 from nokv.client.files.read import read_inline, read_mapped

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.client.inner import (
+    HAS_DEFAULT_ACL,
     Carried,
     Components,
     Core,
@@ -56,8 +57,7 @@ from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr
 
 _RACES: Final = (*MISSING, AlreadyExists, IsADirectory, NoAttribute, NotEmpty, PredicateFailed)
 """The errors of a command if its key has changed since it was planned. It then had no effect."""
-_DEFAULT_ACL: Final = 2
-_ACLS: Final = {1: ACCESS_LIST, _DEFAULT_ACL: DEFAULT_LIST}
+_ACLS: Final = {1: ACCESS_LIST, HAS_DEFAULT_ACL: DEFAULT_LIST}
 """By their bits in `Attr.acls`."""
 
 Make = Callable[[At, bytes, int], InnerOp]
@@ -161,7 +161,7 @@ class Target:
         """The permission bits of the new file."""
         if self.replaced and stat.S_ISREG(self.replaced.mode):
             return self.replaced.mode & 0o777 | 0o600
-        return 0o666 if self.directory.acls & _DEFAULT_ACL else 0o666 & ~self.bucket.umask
+        return 0o666 if self.directory.acls & HAS_DEFAULT_ACL else 0o666 & ~self.bucket.umask
 
     async def commit(
         self,
@@ -206,7 +206,7 @@ class Target:
         at, names, ops = self.bucket.at, self._names, list[InnerOp]()
         above, caller = self.directory, self.core.caller
         setgid = above.mode & stat.S_ISGID
-        mode = above.mode if above.acls & _DEFAULT_ACL else 0o777 & ~self.bucket.umask | setgid
+        mode = above.mode if above.acls & HAS_DEFAULT_ACL else 0o777 & ~self.bucket.umask | setgid
         rights = _rights(caller.uid, above.gid if setgid else caller.gid, mode)
         for depth in range(self._depth, len(names) - (not self.is_marker)):
             ops.append(Mkdir(at(names[:depth]), names[depth], 0o777, self.bucket.umask))
