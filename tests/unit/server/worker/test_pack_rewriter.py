@@ -80,15 +80,15 @@ def test_copies_patched_files_and_the_trash_move_and_still_share():
     async def test(volume):
         await volume.thin()
         async with volume.connect() as fs:
-            await fs.workspaces.create("/work")
-            await fs.copy("/set/03", "/work/copy")
-            await fs.patch("/work/copy", 10, b"x")
+            await fs.workspaces.create("/team")
+            await fs.copy("/set/03", "/team/copy")
+            await fs.patch("/team/copy", 10, b"x")
             entry = await fs.trash.put("/set/11")
         await volume.rewriter.run_now()
         assert await volume.collect() == 2
         async with volume.connect() as fs:
             await fs.trash.restore(entry)
-            assert await fs.read_bytes("/work/copy") == FILES["03"][:10] + b"x" + FILES["03"][11:]
+            assert await fs.read_bytes("/team/copy") == FILES["03"][:10] + b"x" + FILES["03"][11:]
         await volume.check()
 
     on_volume(test)
