@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nokv.state.check.hold_invariants import check_holds
 from nokv.state.check.lock_invariants import check_locks
 from nokv.state.check.merge_invariants import check_clones, check_logs
-from nokv.state.check.streaming import Cursor, Records, Sort, own_rows
+from nokv.state.check.streaming import Cursor, Records, Sort, jobs_of, own_rows
 from nokv.state.check.token_invariants import check_tokens
 from nokv.state.check.view_invariants import check_views
 from nokv.state.context import (
@@ -42,7 +42,6 @@ from nokv.state.store.pinned import Source
 from nokv.state.store.records import (
     Counters,
     Inode,
-    Job,
     Session,
     View,
     body_of,
@@ -53,7 +52,6 @@ from nokv.state.store.records import (
     decode_drop,
     decode_events,
     decode_inode,
-    decode_job,
     decode_pin,
     decode_usage,
     decode_view,
@@ -93,7 +91,7 @@ def checks(source: KV | Source, sort: Sort = sorted) -> Iterator[tuple[str, Call
     yield "counters", partial(_check_counters, state)
     yield "events", partial(_check_events, state)
     yield "the records of clones", partial(check_clones, present)
-    yield "logs", partial(check_logs, present)
+    yield "logs", partial(check_logs, present, sort)
     yield "tokens and scopes", partial(check_tokens, present, state.views, state.sessions)
     yield "locks", partial(check_locks, state.source, state.counters, state.sessions)
 
@@ -113,15 +111,7 @@ class _State:
         self._roots = {keys.inode(n, view.root) for n, view in self.views.items() if n}
         self.inodes = Records(source, Family.INODE, self._decode_inode)
         self.dentries = Records(source, Family.DENTRY, lambda _, row: decode_dentry(body_of(row)))
-        end = keys.after_prefix(keys.JOB_PREFIX)
-        self.jobs: list[Job] = [
-            decode_job(value) for _, value in source.scan(Family.META, keys.JOB_PREFIX, end)
-        ]
-        self.orphans = {
-            (job.view, job.a)
-            for job in self.jobs
-            if job.kind == JOB_ORPHAN and job.view in self.plain
-        }
+        self.jobs = partial(jobs_of, source)
         self.sessions: dict[int, Session] = dict(sessions_of(source, 0))
         self.pins: dict[int, set[int]] = defaultdict(set)
         for key, _ in self.rows(Family.PIN):
@@ -133,6 +123,12 @@ class _State:
         if key in self._roots:  # a copied root has the parent from its origin
             return replace(inode, parent=0, name=b"")
         return inode
+
+    def orphans(self) -> Iterator[bytes]:
+        """Yield the keys of the detached roots in plain views."""
+        for job in self.jobs():
+            if job.kind == JOB_ORPHAN and job.view in self.plain:
+                yield keys.inode(job.view, job.a)
 
     def rows(self, family: Family) -> Iterator[tuple[bytes, bytes]]:
         """Yield all rows of a family, without whiteouts."""
@@ -179,6 +175,7 @@ def _check_tree(state: _State) -> None:
             assert dentry.file_type == inode.mode >> 12, f"{name!r} of {directory}: another type"
             assert inode.parent, f"inode {(view, dentry.inode)} has a name and no parent"
     rooted: set[Node] = set()
+    orphans = Cursor(state.sort(state.orphans()))
     staged = {
         stage: sid
         for sid, s in state.sessions.items()
@@ -197,11 +194,12 @@ def _check_tree(state: _State) -> None:
             is_listed = staged.get(node) == inode.stage or ended_at(state.source, node[0])
             assert is_listed, f"staged root {node} is on no session's list"
         else:
-            assert node in state.orphans, f"inode {node} is reachable by nothing, and has no job"
+            has_job = orphans.take(keys.inode(*node))
+            assert has_job, f"inode {node} is reachable by nothing, and has no job"
     for node, session_id in staged.items():
         stage = state.need(node, f"a stage of session {session_id:x}").stage
         assert stage == session_id, f"stage {node} is not {session_id:x}'s"
-    for node in state.orphans:
+    for node in map(keys.U64X2.unpack, state.orphans()):
         assert not state.need(node, "a job").parent, f"detached root {node} has a parent"
 
 
@@ -229,7 +227,7 @@ def _check_links(state: _State) -> None:
         for key, dentry in state.dentries.items()
         if dentry.view is None
     )
-    directories = Cursor(state.sort(by_inode))
+    directories, orphans = Cursor(state.sort(by_inode)), Cursor(state.sort(state.orphans()))
     for node, inode in state.plain_inodes():
         names = [int.from_bytes(one) for one in directories.take(keys.inode(*node))]
         assert inode.parent == min(names, default=0), f"parent of {node} is {inode.parent}: {names}"
@@ -243,7 +241,7 @@ def _check_links(state: _State) -> None:
                 decode_dentry(row).file_type for _, row in state.below(Family.DENTRY, node)
             )
             entries, below = types.total(), types[DIRECTORY >> 12]
-            if node in state.orphans:
+            if orphans.take(keys.inode(*node)):
                 assert inode.children >= entries, f"children of the detached {node}"
             else:
                 assert inode.children == entries, f"{inode.children} children of {node}"
@@ -272,7 +270,7 @@ def _check_usage(state: _State) -> None:
 
 def _check_history(state: _State) -> None:
     """Check that each row of history has one owner, and that a pin or a waiting job needs it."""
-    waiting = {job.view for job in state.jobs if job.kind == JOB_UNPIN}
+    waiting = {job.view for job in state.jobs() if job.kind == JOB_UNPIN}
     for row, _ in state.rows(Family.RECLAIM):
         newest, born, family, record, death = keys.reclaim_parts(row)
         key = keys.history(family, record, death)
@@ -307,7 +305,7 @@ def _check_history(state: _State) -> None:
 def _check_flag_index(state: _State) -> None:
     """Every record with flags has its row, unless a job still indexes the older ones."""
     is_scanning = state.source.get(Family.META, keys.FLAG_SCAN) is not None
-    assert is_scanning == any(job.kind == JOB_FLAGS for job in state.jobs), "a scan without a job"
+    assert is_scanning == any(job.kind == JOB_FLAGS for job in state.jobs()), "a scan without a job"
     if is_scanning or state.counters.format < FLAGS_BELOW_FORMAT:
         return
     older = (
@@ -326,7 +324,7 @@ def _check_flag_index(state: _State) -> None:
 
 
 def _check_sessions(state: _State) -> None:
-    trimmed = {job.a for job in state.jobs if job.kind == JOB_TRIM}
+    trimmed = {job.a for job in state.jobs() if job.kind == JOB_TRIM}
     nonces: dict[bytes, int] = {}
     results: dict[int, list[int]] = defaultdict(list)
     consumed: dict[int, list[tuple[int, int]]] = defaultdict(list)
@@ -396,7 +394,8 @@ def _check_counters(state: _State) -> None:
     drops, history = (sum(1 for _ in state.rows(one)) for one in (Family.DROP, Family.HISTORY))
     assert counters.files == files, f"{counters.files} inodes of {files}"
     assert counters.size_bytes == total, f"{counters.size_bytes} bytes of {total}"
-    assert counters.jobs == len(state.jobs), f"{counters.jobs} jobs of {len(state.jobs)}"
+    jobs = sum(1 for _ in state.jobs())
+    assert counters.jobs == jobs, f"{counters.jobs} jobs of {jobs}"
     assert counters.drops == drops, f"{counters.drops} drops of {drops}"
     assert counters.history == history, f"{counters.history} rows of history"
     assert counters.sessions == len(state.sessions), f"{counters.sessions} sessions"

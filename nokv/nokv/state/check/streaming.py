@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
+from nokv.state.store import keys
 from nokv.state.store.branches import VERSIONED
 from nokv.state.store.families import Family
-from nokv.state.store.records import is_whiteout
+from nokv.state.store.records import Job, decode_job, is_whiteout
 from nokv.state.store.txn import Present
 
 T = TypeVar("T")
@@ -24,6 +25,12 @@ def own_rows(present: Present, family: Family) -> Iterator[tuple[bytes, bytes]]:
     """Yield all rows of a family in order, without whiteouts."""
     rows = present.own_scan(family, b"\x00", b"\xff" * 9)
     return (row for row in rows if not is_whiteout(row[1])) if family in VERSIONED else rows
+
+
+def jobs_of(present: Present) -> Iterator[Job]:
+    """Yield the background jobs. The removal of a tree can queue one for each directory."""
+    rows = present.own_scan(Family.META, keys.JOB_PREFIX, keys.after_prefix(keys.JOB_PREFIX))
+    return (decode_job(value) for _, value in rows)
 
 
 class Records(Generic[T]):

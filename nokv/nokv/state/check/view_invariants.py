@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import groupby
 
-from nokv.state.check.streaming import Cursor, Sort
+from nokv.state.check.streaming import Cursor, Sort, jobs_of
 from nokv.state.context import (
     JOB_ORPHAN,
     JOB_UNPIN,
@@ -35,7 +35,6 @@ from nokv.state.store.records import (
     decode_count,
     decode_dentry,
     decode_inode,
-    decode_job,
     decode_pin,
     decode_track,
     decode_view,
@@ -81,9 +80,12 @@ class _Shard:
             int.from_bytes(key, "big"): decode_view(value)
             for key, value in present.own_scan(Family.VIEW, b"", _LAST)
         }
-        end = keys.after_prefix(keys.JOB_PREFIX)
-        rows = present.own_scan(Family.META, keys.JOB_PREFIX, end)
-        self.jobs = [decode_job(value) for _, value in rows]
+        self.orphans: dict[int, set[int]] = defaultdict(set)
+        """The detached trees of each clone."""
+        for job in jobs_of(present):
+            view = self.views.get(job.view)
+            if job.kind == JOB_ORPHAN and view is not None and view.origin is not None:
+                self.orphans[job.view].add(job.a)
         self.stages = {
             stage for _, one in sessions_of(present, 0) if not one.died for stage in one.stages
         }
@@ -245,9 +247,8 @@ def _check_whiteouts(shard: _Shard) -> None:
 
 def _check_own_found(shard: _Shard, number: int, view: View) -> None:
     """Check that names and `changed` rows lead to all own records of a clone, for the reaper."""
-    roots = {job.a for job in shard.jobs if job.kind == JOB_ORPHAN and job.view == number}
     staged = {ino for stage_view, ino in shard.stages if stage_view == number}
-    tops = {view.root, *roots, *staged, *([view.trash] if view.trash else [])}
+    tops = {view.root, *shard.orphans[number], *staged, *([view.trash] if view.trash else [])}
     owned = (
         key[8:16] + bytes([family])
         for family in _OF_INODES
@@ -361,7 +362,7 @@ def _check_tracks(shard: _Shard) -> None:
 
 def _check_dead(shard: _Shard) -> None:
     """Check that a dead view remains only while something that re-queues its cleanup needs it."""
-    queued = {job.view for job in shard.jobs if job.kind in (JOB_UNPIN, JOB_VIEW)}
+    queued = {job.view for job in jobs_of(shard.present) if job.kind in (JOB_UNPIN, JOB_VIEW)}
     pinned = {keys.pin_parts(key)[0] for key, _ in shard.present.own_scan(Family.PIN, b"", _LAST)}
     for number, view in shard.views.items():
         if not view.dead:
