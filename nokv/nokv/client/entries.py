@@ -14,6 +14,9 @@ from nokv.types.values import Attr, FileType
 SKIPPED: Final = (PermissionDenied, CrossesShard, NameTooLong)
 """Errors of a directory after which a walk can continue."""
 
+_TYPES: Final = {int(one): one for one in FileType}
+"""Much faster than calling the enum, for listings of millions of names."""
+
 _SET: Final = re.compile(r"\[([!^]?+)(\]?+(?:\[:[a-z]+:\]|[^\]])*+)\]")
 """A set of characters in a pattern: its negation, and its members."""
 
@@ -52,12 +55,12 @@ def entry_of(directory: str, found: DirEntry) -> Entry:
     """Return the entry for one row of a listing of `directory`."""
     name = decode_name(found.name)
     path = f"/{name}" if directory == "/" else f"{directory}/{name}"
-    return Entry(name, path, FileType(found.file_type), found.inode, found.attr)
+    return Entry(name, path, _TYPES[found.file_type], found.inode, found.attr)
 
 
 def file_type(attr: Attr) -> FileType:
     """Return the file type from an inode's mode."""
-    return FileType(attr.mode >> 12)
+    return _TYPES[attr.mode >> 12]
 
 
 def is_same(one: Attr, other: Attr) -> bool:

@@ -45,6 +45,7 @@ from nokv.types.commands import (
     Symlink,
     Unlink,
 )
+from nokv.types.copies import Copy
 from nokv.types.delegations import Delegate
 from nokv.types.encryption import SetKmsKey
 from nokv.types.results import ResultValue
@@ -72,7 +73,7 @@ SESSIONLESS: tuple[type, ...] = (
 """Operations that may run without a session."""
 
 _KEEPING_WALKS = frozenset(
-    {Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, SetEtag, Symlink, Unlink}
+    {Copy, Create, Link, Mkdir, Pack, Publish, PublishPacked, SetAttr, SetEtag, Symlink, Unlink}
 )
 """Operations after which `Txn.walks` is still right. Only these and the steps of a merge
 may use it.

@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.client.cluster.calls import ask, change
 from nokv.client.entries import copied_mode, is_same
 from nokv.client.files.publish_plan import BATCH_LEVELS
@@ -45,6 +43,8 @@ class CopyTree(IntoNamespace):
         self._shown, self._snapshot = shown, snapshot
         self._made = item_list()
         """Directories and links that are copied already, each after its directory."""
+        self._umask = "", 0
+        """The last target directory, and the umask in it."""
 
     async def run(
         self, sources: list[str], target: str, on_start: OnStart | None, *, preserve: bool
@@ -81,7 +81,7 @@ class CopyTree(IntoNamespace):
         try:
             copies = await self._copies(batch)
             ops: list[InnerOp] = [*copies, *(await self._attributes(batch) if preserve else ())]
-            # The modes are those of the listing. A file may have become private since.
+            # Inodes and modes are those of the listing. A file may have moved or become private.
             unchanged = tuple(
                 VersionIs(op.source, item.attr.version)
                 for op, item in zip(copies, batch, strict=True)
@@ -100,14 +100,16 @@ class CopyTree(IntoNamespace):
         core, copies = self.fs.core, list[Copy]()
         how = int(CopyMode.REPLACE if self.rules.replace else CopyMode.CREATE)
         caller = core.caller.uid, core.caller.gid
-        for (source, target), items in groupby(batch, _directories):
-            (above, version), parent = await self._shown.locate(source), address(target)
-            umask = await umask_in(core, core.options, parent.path)
+        _, version = await self._shown.locate(batch[0].source)
+        for target, items in groupby(batch, _target_directory):
+            parent = address(target)
+            if self._umask[0] != target:
+                self._umask = target, await umask_in(core, core.options, parent.path)
+            umask = self._umask[1]
             for item in items:
                 name, attr = encode_name(item.source.rpartition("/")[2]), item.attr
                 mode = copied_mode(attr.mode, (attr.uid, attr.gid), caller) & ~umask
-                where = replace(above, path=(*above.path, name))
-                copies.append(Copy(where, parent, name, how, mode, version))
+                copies.append(Copy(At(attr.view, attr.inode), parent, name, how, mode, version))
         return copies
 
     async def _attributes(self, batch: Sequence[Item]) -> list[InnerOp]:
@@ -182,8 +184,8 @@ def _batches(files: Iterable[Item]) -> Iterator[list[Item]]:
         yield batch
 
 
-def _directories(item: Item) -> tuple[str, str]:
-    return item.source.rpartition("/")[0] or "/", item.target.rpartition("/")[0] or "/"
+def _target_directory(item: Item) -> str:
+    return item.target.rpartition("/")[0] or "/"
 
 
 def _both(item: Item) -> str:

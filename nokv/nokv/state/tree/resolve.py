@@ -46,6 +46,7 @@ from nokv.state.store.paths import path_of
 from nokv.state.store.pinned import PinnedSource, Source, Top, shard_of
 from nokv.state.store.printable import printable, printable_at
 from nokv.state.store.records import (
+    BORN_BYTES,
     Inode,
     body_of,
     born_of,
@@ -99,13 +100,15 @@ def resolve(source: Source, caller: Caller, session_id: int, at: At) -> Found:
         raise Stale(_NO_INODE, view, ino)
     if view and view_of(source, view).shard:
         return resolve(source, caller, session_id, _beside(source, at))
+    inode = decode_inode(value[BORN_BYTES:])
     if ino != root and not in_trash:
-        _check_tree(source, caller, session_id, at, decode_inode(body_of(value)), root)
+        _check_tree(source, caller, session_id, at, inode, root)
     if cover is not None and not in_trash and source.at_version == PRESENT:
-        _check_way(source, caller, cover, (view, ino), decode_inode(body_of(value)))
+        _check_way(source, caller, cover, (view, ino), inode)
     if at.path:
         view, ino, value = _walk(source, caller, at, root, value, cover)
-    return Found(view, ino, local(source, view, ino, decode_inode(body_of(value))), born_of(value))
+        inode = decode_inode(value[BORN_BYTES:])
+    return Found(view, ino, local(source, view, ino, inode), born_of(value))
 
 
 def _beside(source: Source, at: At) -> At:

@@ -196,3 +196,38 @@ def test_a_file_that_has_become_private_gets_a_private_copy(monkeypatch):
             assert [(await fs.stat(f"/b/{one}")).mode & 0o777 for one in "xy"] == [0o600, 0o644]
 
     asyncio.run(main())
+
+
+def test_a_copy_takes_the_file_that_has_a_listed_name_now(monkeypatch):
+    async def main():
+        async with client(1) as (_, fs):
+
+            async def plan_then_change(*arguments, **options):
+                await plan(*arguments, **options)
+                await fs.rename("/a/x", "/moved")
+                await fs.write_bytes("/a/x", b"new")
+
+            plan = CopyTree.plan
+            monkeypatch.setattr(CopyTree, "plan", plan_then_change)
+            await fs.publish("/a", {"x": b"old", "y": b"same"})
+            await fs.copy_tree("/a", "/b")
+            assert [await fs.read_bytes(f"/b/{one}") for one in "xy"] == [b"new", b"same"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("at", [None, "before"])
+def test_files_of_clones_and_hard_links_are_copied_in_batches_too(at):
+    async def main():
+        async with client(1) as (cluster, fs):
+            await fs.publish("/origin", {"x": b"x", "y": b"y"})
+            await fs.publish("/a", {"z": b"z"})
+            await fs.link("/origin/x", "/a/link")
+            await fs.clone("/origin", "/a/clone")
+            await fs.snapshots.create("/a", "before")
+            await fs.copy_tree("/a", "/b", at=at, on_start=lambda *_: cluster.commands.clear())
+            assert [len(c.op.ops) for c in cluster.commands if isinstance(c.op, Atomic)] == [4]
+            names = ("z", "link", "clone/x", "clone/y")
+            assert [await fs.read_bytes(f"/b/{one}") for one in names] == [b"z", b"x", b"x", b"y"]
+
+    asyncio.run(main())

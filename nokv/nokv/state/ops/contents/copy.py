@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any
 
@@ -18,7 +18,7 @@ from nokv.errors import (
     NotSupported,
     ResultTooLarge,
 )
-from nokv.state.arguments import check_at, check_name
+from nokv.state.arguments import check_at, check_name, check_parent
 from nokv.state.bodies.deletion_queue import drop_body, load_chunk, write_chunk
 from nokv.state.bodies.extents import EMPTY, clipped, overlay, raised, replaced
 from nokv.state.bodies.sharing import share
@@ -30,18 +30,23 @@ from nokv.state.context import (
     is_regular,
     load_attr,
     load_dentry,
+    local,
+    make_attr,
     need_inode,
 )
 from nokv.state.ops.contents.publish import mint_body, need_writable, place_of
+from nokv.state.ops.names.create import count_entries
 from nokv.state.store import keys
+from nokv.state.store.branches import Row
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import PinnedSource, Source
 from nokv.state.store.printable import printable_at, special_kind
 from nokv.state.store.records import Dentry, Inode, body_of, decode_chunk
 from nokv.state.tree import permissions
 from nokv.state.tree.acl import inherited
-from nokv.state.tree.inodes import add_size, touch_directory
-from nokv.state.tree.resolve import Found, resolve, resolve_parent
+from nokv.state.tree.directories import Directory, searchable
+from nokv.state.tree.inodes import add_size
+from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
@@ -58,7 +63,9 @@ from nokv.types.limits import (
 from nokv.types.results import Published
 from nokv.types.values import At, FileType, InodeFlag, StoredChunk
 
-_CHUNK = Family.CHUNK
+# On CPython 3.11, looking up an enum member costs as much as reading a record from the store.
+_CHUNK, _PUBLISH, _REGULAR_FILE = Family.CHUNK, EventKind.PUBLISH, int(FileType.REGULAR)
+_MODES = (CopyMode.CREATE, CopyMode.REPLACE)
 
 
 # ---------------------------------------------------------------- arguments
@@ -67,9 +74,9 @@ _CHUNK = Family.CHUNK
 def check_copy(op: Copy) -> None:
     """Raise the typed error of an invalid address, name, mode or version."""
     check_at(op.source)
-    check_at(op.parent)
+    check_parent(op.parent)
     check_name(op.name)
-    if op.copy_mode not in (CopyMode.CREATE, CopyMode.REPLACE):
+    if op.copy_mode not in _MODES:
         message = f"copy mode {op.copy_mode}"
         raise InvalidArgument(message)
     if op.mode & ~0o7777:
@@ -113,6 +120,14 @@ class _Body(msgspec.Struct, frozen=True):
     def key(self, index: int) -> bytes:
         return keys.chunk(self.found.view, self.found.ino, self.found.inode.body, index)
 
+    def records(self) -> Iterable[Row]:
+        """Return the chunk records, up to one more than a command may copy."""
+        start, end = keys.body_range(self.found.view, self.found.ino, self.found.inode.body)
+        if self.size > CHUNK_BYTES:
+            return islice(self.source.scan(_CHUNK, start, end), COPY_CHUNKS_MAX + 1)
+        value = self.source.get(_CHUNK, start)  # much cheaper than a scan
+        return () if value is None else ((start, value),)
+
     def chunk(self, index: int) -> StoredChunk:
         value = self.source.get(_CHUNK, self.key(index)) if self.found.inode.body else None
         return EMPTY if value is None else decode_chunk(body_of(value))
@@ -153,8 +168,7 @@ def may_write(ctx: Context, inode: Inode, at: At, name: bytes = b"") -> None:
 def copy(ctx: Context, op: Copy) -> Published:
     """Create or replace a file with the contents of the source."""
     body = _open(ctx, op.source, op.at_version)
-    parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
-    permissions.need(parent.inode, ctx.caller, permissions.X)
+    parent = searchable(ctx, op.parent)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
     if dentry is None:
         return _make(ctx, op, body, parent)
@@ -173,9 +187,10 @@ def copy(ctx: Context, op: Copy) -> Published:
     return _published(ctx, view, parent.ino, op.name, ino, after)
 
 
-def _make(ctx: Context, op: Copy, body: _Body, parent: Found) -> Published:
+def _make(ctx: Context, op: Copy, body: _Body, parent: Directory) -> Published:
     view, directory = parent.view, parent.ino
-    permissions.may_create(parent.inode, ctx.caller, ctx.counters.format)
+    if not parent.is_writable:
+        permissions.may_create(parent.inode, ctx.caller, ctx.counters.format)
     mode, gid = permissions.inherit(parent.inode, ctx.caller, REGULAR | op.mode)
     mode, acls = inherited(parent.inode, mode, 0)
     uid, now = ctx.caller.uid, ctx.wall_ns
@@ -183,11 +198,8 @@ def _make(ctx: Context, op: Copy, body: _Body, parent: Found) -> Published:
     empty = Inode(mode, uid, gid, 1, 0, now, now, now, directory, name=op.name, acls=acls)
     after = write_whole(ctx, body.found.inode, _read_whole(body), view, ino, empty)
     ctx.store_inode(view, ino, after)
-    ctx.put_dentry(view, directory, op.name, Dentry(FileType.REGULAR, ino))
-    touch_directory(ctx, view, directory, parent.inode, children=1)
-    ctx.counters.files += 1
-    ctx.counters.size_bytes += after.size
-    ctx.add_usage(view, directory, 1, after.size)
+    ctx.put_dentry(view, directory, op.name, Dentry(_REGULAR_FILE, ino))
+    count_entries(ctx, view, directory, 1, after.size)
     return _published(ctx, view, directory, op.name, ino, after)
 
 
@@ -196,10 +208,9 @@ def _read_whole(body: _Body) -> list[tuple[bytes, StoredChunk]]:
     found = body.found
     if not found.inode.body:
         return []
-    start, end = keys.body_range(found.view, found.ino, found.inode.body)
     rows = []
     holds = inline = 0
-    for key, value in islice(body.source.scan(_CHUNK, start, end), COPY_CHUNKS_MAX + 1):
+    for key, value in body.records():
         chunk = decode_chunk(body_of(value))
         rows.append((key, chunk))
         holds += len(chunk.objects)
@@ -214,7 +225,7 @@ def _read_whole(body: _Body) -> list[tuple[bytes, StoredChunk]]:
 
 
 def _inline_bytes(chunk: StoredChunk) -> int:
-    return sum(len(e.data) for e in chunk.extents)
+    return sum([len(e.data) for e in chunk.extents])
 
 
 def write_whole(
@@ -256,14 +267,14 @@ def _published(
     ctx: Context, view: int, directory: int, name: bytes, ino: int, after: Inode
 ) -> Published:
     announce(ctx, view, directory, name, ino, after)
-    attr = load_attr(ctx.txn, view, ino)
+    attr = make_attr(view, ino, local(ctx.txn, view, ino, after), ctx.version)
     return Published(ino, after.generation, after.size, 0, attr)
 
 
 def announce(ctx: Context, view: int, directory: int, name: bytes, ino: int, after: Inode) -> None:
     """Record the event of a new generation."""
     ctx.emit(
-        EventKind.PUBLISH,
+        _PUBLISH,
         view,
         directory,
         name,

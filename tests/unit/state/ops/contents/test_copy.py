@@ -26,6 +26,7 @@ from nokv.types.commands import (
     Atomic,
     GenerationIs,
     PublishMode,
+    Rename,
     SetAttr,
     StageBegin,
     StageSwap,
@@ -321,3 +322,20 @@ def test_random_ranges_against_arrays(files: Files, seed: int) -> None:
         files.do(Unlink(at(), name.encode()))
     files.quiesce()
     assert not files.named()
+
+
+def test_copies_in_one_command_follow_changes_of_their_directory(files: Files) -> None:
+    def into(name: bytes) -> Copy:
+        return Copy(at("f"), at("home/d"), name, CopyMode.CREATE, 0o644)
+
+    files.publish("f", stored(10))
+    files.mkdir("home", 0o777)
+    files.mkdir("home/d", caller=ALICE)
+    files.mkdir("home/other", caller=ALICE)
+    close = SetAttr(at("home/d"), mode=0o555)
+    assert files.fails(Atomic((into(b"a"), close, into(b"b"))), ALICE) is PermissionDenied
+    away = Rename(at("home"), b"d", at("home"), b"old")
+    here = Rename(at("home"), b"other", at("home"), b"d")
+    files.do(Atomic((into(b"a"), into(b"b"), away, here, into(b"c"))), ALICE)
+    assert [files.stat(f"home/{one}").children for one in ("old", "d")] == [2, 1]
+    files.check()
