@@ -56,6 +56,11 @@ def with_needed(rows: Sequence[str]) -> list[str]:
     return [*dict.fromkeys(one for row in rows for one in (NEEDS.get(row, row), row))]
 
 
+def state_mib(cluster: LocalCluster) -> float:
+    """Return the size of the largest database file of the nodes."""
+    return max(one.stat().st_size for one in cluster.folder.path.rglob("data.mdb")) / 2**20
+
+
 def measure(row: str, cluster: LocalCluster, folder: Path) -> Figures:
     """Run the command of a row, and remove its local output."""
     (output := folder / "output").mkdir()
@@ -114,8 +119,12 @@ async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
             if not number % PER_DIRECTORY:
                 directory.mkdir(parents=True)
             (directory / f"{number}.jpg").write_bytes(os.urandom(SAMPLE_BYTES))
-        first = ["publish", *["republish"] * ("republish" in rows)]
-        figures = await _measure_all(first, cluster, folder)
+        figures = await _measure_all(["publish"], cluster, folder)
+        figures["publish-state", "MiB"] = state_mib(cluster)
+        figures |= await _measure_all(["republish"] * ("republish" in rows), cluster, folder)
         shutil.rmtree(folder / "tree")
-        figures |= await _measure_all([one for one in rows if one not in first], cluster, folder)
-    return {key: value for key, value in figures.items() if key[0].removesuffix("-memory") in rows}
+        others = [one for one in rows if (one, "s") not in figures]
+        figures |= await _measure_all(others, cluster, folder)
+    if "cp" in rows:
+        figures["cp-share", "times the publish"] = figures["cp", "s"] / figures["publish", "s"]
+    return {key: value for key, value in figures.items() if key[0].startswith(tuple(rows))}

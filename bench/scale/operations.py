@@ -13,7 +13,7 @@ import nokv
 from bench.harness import workloads
 from bench.harness.processes import memory_mib, metric, node_pids
 from bench.harness.run import Bench
-from bench.scale.commands import Figures, measure
+from bench.scale.commands import Figures, measure, state_mib
 from nokv.client import AsyncClient
 from nokv.local.cluster import LocalCluster
 
@@ -76,8 +76,7 @@ async def run(bench: Bench, _: Sequence[str], count: int) -> Figures:
         async with nokv.connect(cluster.addresses) as fs:
             await fs.mkdir("/tree")
             await asyncio.gather(*(workloads.fill(fs, f"/tree/{one}", count // 2) for one in "ab"))
-            size = max(one.stat().st_size for one in cluster.folder.path.rglob("data.mdb"))
-            figures = {("operate-state", "MiB"): size / 2**20}
+            figures = {("operate-state", "MiB"): state_mib(cluster)}
             for name, work in steps.items():
                 figures |= await _under_writes(fs, name, work)
         most_mib = max(memory_mib(pids, "Anonymous") for pids in node_pids(cluster))
