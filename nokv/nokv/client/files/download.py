@@ -13,7 +13,7 @@ import hashlib
 import os
 import stat
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -27,6 +27,9 @@ from nokv.types.values import At, Attr
 
 Progress = Callable[[int], None]
 """Called with the size of each piece that was written."""
+
+Fetched = tuple[str | os.PathLike[str], Attr, bytes]
+"""The local path of a small file, its attributes and its contents."""
 
 PAGE: Final = bytes(4096)
 """The unit that a file system can leave out as a hole."""
@@ -52,14 +55,33 @@ async def get_file(
     return body.attr
 
 
-async def save(local: str | os.PathLike[str], attr: Attr, data: bytes) -> None:
-    """Write a file whose contents are known."""
+def save_all(files: Mapping[int, Fetched]) -> dict[int, OSError | None]:
+    """Write small files, sync each directory once, and return the error of each file. Blocking.
 
-    async def whole() -> AsyncGenerator[bytes, None]:
-        if data:
-            yield data
-
-    await _write(local, attr, whole(), None)
+    The result leaves out targets that need `get_file`, such as a FIFO.
+    """
+    errors: dict[int, OSError | None] = {}
+    renamed: dict[Path, list[int]] = {}
+    for number, (local, attr, data) in files.items():
+        if _names_directory(local) or _is_stream(local):
+            continue
+        download = _Download(Path(local), attr)
+        try:
+            try:
+                download.write(data, sync_name=False)
+            finally:
+                download.discard()
+            renamed.setdefault(download.directory, []).append(number)
+        except OSError as error:
+            errors[number] = error
+    for directory, numbers in renamed.items():
+        try:
+            with _naming(directory):
+                _sync_directory(directory)
+            errors |= dict.fromkeys(numbers)
+        except OSError as error:
+            errors |= dict.fromkeys(numbers, error)
+    return errors
 
 
 async def _write(
@@ -68,7 +90,7 @@ async def _write(
     pieces: AsyncGenerator[bytes, None],
     progress: Progress | None,
 ) -> None:
-    if os.fspath(local).endswith(("/", "/.")):  # a Path would drop that
+    if _names_directory(local):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(local))
     if _is_stream(local):
         await _write_stream(local, pieces, progress)
@@ -84,6 +106,10 @@ async def _write(
     except BaseException:
         await in_thread(None, download.discard)
         raise
+
+
+def _names_directory(local: str | os.PathLike[str]) -> bool:
+    return os.fspath(local).endswith(("/", "/."))  # a Path would drop that
 
 
 @contextmanager
@@ -117,7 +143,12 @@ class _Download:
         self._file = -1
         self._temporary = ""
 
-    def write(self, data: bytes) -> None:
+    @property
+    def directory(self) -> Path:
+        """The directory that gets the file, after the first piece."""
+        return self._target.parent
+
+    def write(self, data: bytes, *, sync_name: bool = True) -> None:
         """Write the next piece, and give the file its name after the last one.
 
         Raises:
@@ -133,6 +164,8 @@ class _Download:
                 self._digest.update(data)
             if self._done == self._attr.size:
                 self._complete()
+                if sync_name:
+                    _sync_directory(self.directory)
 
     def _create(self) -> None:
         """Create the temporary file with its final mode and owner.
@@ -164,11 +197,6 @@ class _Download:
         os.rename(self._temporary, self._target)  # noqa: PTH104  it may be any path
         self._temporary = ""
         self._close()
-        directory = os.open(self._target.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
 
     def _close(self) -> None:
         file, self._file = self._file, -1
@@ -180,6 +208,14 @@ class _Download:
         self._close()
         if self._temporary:
             Path(self._temporary).unlink(missing_ok=True)
+
+
+def _sync_directory(path: Path) -> None:
+    directory = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
 
 
 def _copy_access(file: int, target: Path, there: os.stat_result) -> None:

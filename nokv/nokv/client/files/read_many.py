@@ -22,6 +22,7 @@ from nokv.client.files.read import read_mapped
 from nokv.client.paths import AnyPath
 from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ObjectUnreadable, ResultTooLarge
 from nokv.objects.transfer.read import READ_BYTES_MAX, PackedBody, find_packed
+from nokv.objects.transfer.upload_sources import in_thread
 from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, SUM_BYTES
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
 from nokv.types.shards import shard_of
@@ -33,6 +34,9 @@ AHEAD: Final = 2
 
 GAP_BYTES: Final = SUM_BYTES // 2
 """Unwanted bytes between two files of a pack that cost less than another request."""
+
+SAVED_TOGETHER: Final = 16
+"""Files that one thread writes in turn. They share the sync of their directory."""
 
 Locate = Callable[[AnyPath], Awaitable[tuple[At, Options]]]
 """Returns the address of a path, and how to read it."""
@@ -204,18 +208,28 @@ async def get_files(
 ) -> AsyncGenerator[Outcome, None]:
     """Download files, and yield the outcome of each; see `ReadHandle.get_files`."""
 
-    async def save(file: File, data: bytes | None) -> Outcome:
-        local = files[file.position][1]
+    async def save(some: list[tuple[File, bytes | None]]) -> list[Outcome]:
+        fetched = {
+            file.position: (files[file.position][1], file.found.attr, data)
+            for file, data in some
+            if file.found is not None and data is not None
+        }
+        errors = await in_thread(None, partial(download.save_all, fetched)) if fetched else {}
+        outcomes = await asyncio.gather(
+            *(get_alone(file) for file, _ in some if file.position not in errors)
+        )
+        for position, error in errors.items():
+            _, attr, data = fetched[position]
+            if progress is not None and error is None:
+                progress(len(data))
+            outcomes.append((files[position][0], error or attr))
+        return outcomes
+
+    async def get_alone(file: File) -> Outcome:
         try:
-            if data is None:
-                return file.path, await get_one(file.path, local)
-            assert file.found is not None
-            await download.save(local, file.found.attr, data)
+            return file.path, await get_one(*files[file.position])
         except OSError as error:
             return file.path, error
-        if progress is not None:
-            progress(len(data))
-        return file.path, file.found.attr
 
     async def get(group: Group) -> list[Outcome]:
         contents: list[bytes | None] = [None]
@@ -224,7 +238,9 @@ async def get_files(
                 contents = await read_group(core, group)
         except OSError as error:
             return [(file.path, error) for file in group.files]
-        return await asyncio.gather(*map(save, group.files, contents))
+        pairs = list(zip(group.files, contents, strict=True))
+        parts = (pairs[at : at + SAVED_TOGETHER] for at in range(0, len(pairs), SAVED_TOGETHER))
+        return [one for part in await asyncio.gather(*map(save, parts)) for one in part]
 
     async def gets() -> AsyncIterator[tuple[int, Callable[[], Awaitable[list[Outcome]]]]]:
         async for one in plan(core, [path for path, _ in files], locate):

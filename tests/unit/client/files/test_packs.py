@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import random
 from pathlib import Path
 
@@ -240,6 +242,39 @@ def test_a_download_reports_the_files_that_failed(tmp_path: Path) -> None:
         }
 
     run(test)
+
+
+def test_downloads_are_durable_when_they_are_reported(tmp_path: Path, monkeypatch) -> None:
+    durable: set[Path] = set()
+    synced: set[int] = set()
+
+    def fsync(file: int) -> None:
+        path = Path(f"/proc/self/fd/{file}").resolve()
+        if not path.is_dir():
+            synced.add(os.fstat(file).st_ino)
+        elif path.name == "failing":
+            raise OSError(errno.EIO, "Input/output error")
+        else:
+            durable.update(path / one.name for one in os.scandir(path) if one.inode() in synced)
+
+    async def test(_: Cluster, fs: AsyncClient) -> None:
+        await fs.publish("/set", {f"{n}": noise(5000, n) for n in range(40)})
+        targets = {f"/set/{n}": tmp_path / "ab"[n % 2] / f"{n}" for n in range(40)}
+        targets |= {"/set/3": tmp_path / "a", "/set/4": tmp_path / "failing/4"}
+        targets |= {"/set/5": f"{tmp_path}/new/", "/set/6": os.devnull}
+        monkeypatch.setattr(os, "fsync", fsync)
+        errors = {}
+        async for path, one in fs.get_files([*targets.items()]):
+            if isinstance(one, OSError):
+                errors[path] = one.errno
+            else:
+                assert targets[path] in {*durable, os.devnull}
+        assert errors == {"/set/3": errno.EISDIR, "/set/4": errno.EIO, "/set/5": errno.EISDIR}
+
+    for name in ("a", "b", "failing"):
+        (tmp_path / name).mkdir()
+    run(test)
+    assert not [*tmp_path.rglob(".nokv-*")]
 
 
 def test_local_files_are_written_together_or_not_at_all(tmp_path: Path) -> None:
