@@ -47,6 +47,7 @@ from bench.harness.report import machine
 from bench.harness.run import Bench
 from bench.mounts import cached_reads, delegations, distance, dlio, mount, programs, write_back
 from bench.scale import group as scale
+from bench.scale.commands import DROP_CACHES
 from bench.training import checkpoints
 
 
@@ -123,6 +124,8 @@ def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
         parser.error(f"--directory {given.directory} is not a directory")
     if given.charts and given.charts.exists() and not given.charts.is_dir():
         parser.error(f"--charts {given.charts} is not a directory")
+    if given.cold and not os.access(DROP_CACHES, os.W_OK):
+        parser.error(f"--cold cannot write {DROP_CACHES}: run it as root")
     if (program := os.environ.get("JUICEFS")) and not shutil.which(program):
         parser.error(f"JUICEFS={program} is not a program")
 
@@ -161,6 +164,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         help="a column in distance, commands, programs and dlio",
     )
     add("--charts", type=Path, metavar="DIRECTORY", help="for SVG of the main tables")
+    add("--cold", action="store_true", help="drop the page cache before each command of scale")
     given = parser.parse_intermixed_args(arguments)
     if unknown := [name for name in given.groups if name not in names]:
         parser.error(f"there is no group {unknown[0]}; choose from {', '.join(names)}")
@@ -187,7 +191,9 @@ async def run(given: argparse.Namespace) -> None:
         seconds, repeats = given.seconds or group.seconds, given.repeats or group.repeats
         facts = machine(directory)
         works, places = given.work or (), given.place or ()
-        bench = Bench(directory, seconds, repeats, facts, builds, works, places, given.charts)
+        bench = Bench(
+            directory, seconds, repeats, facts, builds, works, places, given.charts, given.cold
+        )
         if lines := await group.run(bench):
             measured[name] = lines
     goals.show(measured, builds)

@@ -43,6 +43,8 @@ class Bench:
     """The chosen columns of a group on mounts; empty: all."""
     charts: Path | None
     """The directory for charts; None: draw none."""
+    cold: bool = False
+    """Whether the group `scale` drops the page cache before each command."""
 
     def wants(self, place: str) -> bool:
         """Return whether a column is chosen."""

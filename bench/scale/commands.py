@@ -30,6 +30,7 @@ Figures = dict[tuple[str, str], float]
 
 SAMPLE_BYTES: Final = 5000
 PER_DIRECTORY: Final = 1000
+DROP_CACHES: Final = Path("/proc/sys/vm/drop_caches")
 
 COMMANDS: Final = {
     "fsck": "fsck --config={config}",
@@ -61,7 +62,7 @@ def state_mib(cluster: LocalCluster) -> float:
     return max(one.stat().st_size for one in cluster.folder.path.rglob("data.mdb")) / 2**20
 
 
-def measure(row: str, cluster: LocalCluster, folder: Path) -> Figures:
+def measure(bench: Bench, row: str, cluster: LocalCluster, folder: Path) -> Figures:
     """Run the command of a row, and remove its local output."""
     (output := folder / "output").mkdir()
     (output / "node.toml").write_text(node_toml(NodePorts(1, *free_ports(3)), {}))
@@ -70,6 +71,9 @@ def measure(row: str, cluster: LocalCluster, folder: Path) -> Figures:
         one.format(folder=folder, output=output, config=config) for one in COMMANDS[row].split()
     ]
     variables = {"NOKV_CLUSTER": cluster.addresses, "XDG_CACHE_HOME": str(output)}
+    if bench.cold:
+        os.sync()
+        DROP_CACHES.write_text("3")
     begun_s, peak_mib = time.perf_counter(), 0.0
     with subprocess.Popen(
         [sys.executable, "-m", "nokv", *words],
@@ -86,13 +90,15 @@ def measure(row: str, cluster: LocalCluster, folder: Path) -> Figures:
     return {(row, "s"): took_s, (f"{row}-memory", "MiB"): peak_mib}
 
 
-async def _measure_all(rows: Sequence[str], cluster: LocalCluster, folder: Path) -> Figures:
+async def _measure_all(
+    bench: Bench, rows: Sequence[str], cluster: LocalCluster, folder: Path
+) -> Figures:
     figures: Figures = {}
     for row in with_needed(rows):
         async with nokv.connect(cluster.addresses) as fs:
             await flush(fs.core)
         os.sync()
-        figures |= measure(row, cluster, folder)
+        figures |= measure(bench, row, cluster, folder)
     return figures
 
 
@@ -102,7 +108,7 @@ async def on_empty_files(bench: Bench, rows: Sequence[str], count: int) -> Figur
         cluster = bench.cluster(stack, 1)
         async with nokv.connect(cluster.addresses) as fs:
             await workloads.fill(fs, "/tree", count)
-        return await _measure_all(rows, cluster, bench.scratch(stack))
+        return await _measure_all(bench, rows, cluster, bench.scratch(stack))
 
 
 async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
@@ -119,12 +125,13 @@ async def on_samples(bench: Bench, rows: Sequence[str], count: int) -> Figures:
             if not number % PER_DIRECTORY:
                 directory.mkdir(parents=True)
             (directory / f"{number}.jpg").write_bytes(os.urandom(SAMPLE_BYTES))
-        figures = await _measure_all(["publish"], cluster, folder)
+        figures = await _measure_all(bench, ["publish"], cluster, folder)
         figures["publish-state", "MiB"] = state_mib(cluster)
-        figures |= await _measure_all(["republish"] * ("republish" in rows), cluster, folder)
+        if "republish" in rows:
+            figures |= await _measure_all(bench, ["republish"], cluster, folder)
         shutil.rmtree(folder / "tree")
         others = [one for one in rows if (one, "s") not in figures]
-        figures |= await _measure_all(others, cluster, folder)
+        figures |= await _measure_all(bench, others, cluster, folder)
     if "cp" in rows:
         figures["cp-share", "times the publish"] = figures["cp", "s"] / figures["publish", "s"]
     return {key: value for key, value in figures.items() if key[0].startswith(tuple(rows))}

@@ -68,8 +68,8 @@ async def run(bench: Bench, _: Sequence[str], count: int) -> Figures:
         steps: dict[str, Callable[[], object]] = {
             "replace-node": partial(_replace, cluster),
             "restart-all": partial(_restart, cluster),
-            "backup": partial(measure, "backup", cluster, folder),
-            "restore": partial(measure, "restore", cluster, folder),
+            "backup": partial(measure, bench, "backup", cluster, folder),
+            "restore": partial(measure, bench, "restore", cluster, folder),
             "clone": partial(_change, bench, cluster, "clone", "/tree", "/copy"),
             "remove-half": partial(_change, bench, cluster, "rm", "-r", "/tree/a"),
         }

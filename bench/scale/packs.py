@@ -33,12 +33,12 @@ async def run(bench: Bench, _rows: Sequence[str], count: int) -> Figures:
         async with nokv.connect(cluster.addresses) as fs:
             for one in directories:
                 await fs.publish(f"/{one[0]}", {str(n): os.urandom(SAMPLE_BYTES) for n in one})
-        figures = measure("space", cluster, folder)
+        figures = measure(bench, "space", cluster, folder)
         async with nokv.connect(cluster.addresses) as fs:
             for one in directories:
                 await in_parallel([f"/{one[0]}/{n}" for n in one if n % 10], fs.unlink, 256)
         await _await_collector(cluster.addresses)
-        figures["packs", "s"] = measure("packs", cluster, folder)["packs", "s"]
+        figures["packs", "s"] = measure(bench, "packs", cluster, folder)["packs", "s"]
         await _await_collector(cluster.addresses)
         objects = (cluster.folder.path / "store" / "blocks").rglob("*")
         stored_bytes = sum(one.stat().st_size for one in objects if one.is_file())
