@@ -7,11 +7,10 @@ import os
 import statistics
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import nokv
 from bench.harness import workloads
-from bench.harness.processes import cpu_s, memory_mib, node_pids
+from bench.harness.processes import cpu_s, memory_mib, node_pids, state_file
 from bench.harness.report import Row
 from bench.harness.run import SYNC, Bench
 from nokv.client.fs import AsyncClient
@@ -36,16 +35,11 @@ async def size(bench: Bench) -> None:
             async with nokv.connect(cluster.addresses) as fs:
                 await one(fs)
             memory.values.append(memory_mib(node_pids(cluster)[0], "Anonymous"))
-            state = _state_file(cluster)
+            state = state_file(cluster)
             await asyncio.to_thread(cluster.stop, 1)
             row.values.append(state.stat().st_size / FILES)
         rows.append(row)
     bench.show("size", "Size", [*rows, memory])
-
-
-def _state_file(cluster: LocalCluster) -> Path:
-    files = sorted(cluster.folder.path.rglob("data.mdb"), key=lambda path: path.stat().st_size)
-    return files[-1]
 
 
 async def _sequential_names(fs: AsyncClient) -> None:

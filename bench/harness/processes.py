@@ -53,6 +53,11 @@ def anonymous_mib(pid: int) -> float:
     return int(found[1]) / 1024 if found else 0.0
 
 
+def state_file(cluster: LocalCluster) -> Path:
+    """Return the largest database file of the nodes."""
+    return max(cluster.folder.path.rglob("data.mdb"), key=lambda path: path.stat().st_size)
+
+
 def metric(cluster: ClusterFolder, name: str) -> int:
     """Return the sum of a metric over all nodes."""
     pages = [probe(member.http_address, "/metrics", 30)[1].decode() for member in cluster.members]

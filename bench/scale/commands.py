@@ -18,7 +18,7 @@ from typing import Final
 
 import nokv
 from bench.harness import workloads
-from bench.harness.processes import anonymous_mib
+from bench.harness.processes import anonymous_mib, state_file
 from bench.harness.run import Bench, raw_bucket, store_on
 from nokv.client.cluster.shipping import flush
 from nokv.local.cluster import LocalCluster
@@ -59,7 +59,7 @@ def with_needed(rows: Sequence[str]) -> list[str]:
 
 def state_mib(cluster: LocalCluster) -> float:
     """Return the size of the largest database file of the nodes."""
-    return max(one.stat().st_size for one in cluster.folder.path.rglob("data.mdb")) / 2**20
+    return state_file(cluster).stat().st_size / 2**20
 
 
 def measure(bench: Bench, row: str, cluster: LocalCluster, folder: Path) -> Figures:
