@@ -34,7 +34,7 @@ from nokv.state.context import (
     make_attr,
     need_inode,
 )
-from nokv.state.ops.contents.publish import mint_body, need_writable, place_of
+from nokv.state.ops.contents.publish import fullness, mint_body, need_writable, place_of
 from nokv.state.ops.names.create import count_entries
 from nokv.state.store import keys
 from nokv.state.store.branches import Row
@@ -205,8 +205,7 @@ def _make(ctx: Context, op: Copy, body: _Body, parent: Directory) -> Published:
 
 def _read_whole(body: _Body) -> list[tuple[bytes, StoredChunk]]:
     """Return the chunk records of the source. Raises CopyTooLarge."""
-    found = body.found
-    if not found.inode.body:
+    if not body.found.inode.body:
         return []
     rows = []
     holds = inline = 0
@@ -225,7 +224,7 @@ def _read_whole(body: _Body) -> list[tuple[bytes, StoredChunk]]:
 
 
 def _inline_bytes(chunk: StoredChunk) -> int:
-    return sum([len(e.data) for e in chunk.extents])
+    return fullness(chunk)[1]
 
 
 def write_whole(
