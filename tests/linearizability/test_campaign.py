@@ -151,6 +151,26 @@ def test_a_run_holds_only_if_the_cluster_recovered(tmp_path: Path) -> None:
     assert main.main(["--dir", str(tmp_path), "judge"]) == 4
 
 
+@pytest.mark.parametrize(
+    ("read", "deadlines", "expected"),
+    [("a", [True], True), ("a", [], False), ("a", [True, False], False), ("b", [True], False)],
+)
+def test_a_verdict_separates_missed_deadlines_from_wrong_results(
+    tmp_path: Path, read: str, deadlines: list[bool], expected: bool
+) -> None:
+    run = recorded(tmp_path, [("write", "a"), ("read", read)])
+    run.save("recovery.json", [Finding("", is_deadline=one) for one in deadlines])
+    judge(run)
+    assert json.loads((run.path / "verdict.json").read_text())["only_deadlines"] is expected
+
+
+def test_a_verdict_of_an_older_release_loads(tmp_path: Path) -> None:
+    run = recorded(tmp_path, [])
+    run.save("verdict.json", {"outcome": "violation", "recovery": [{"text": ""}], "findings": []})
+    assert run.verdict is not None
+    assert not run.verdict.only_deadlines
+
+
 def test_damaged_runs_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     runs = [recorded(tmp_path / name, [("write", "a")]) for name in "ab"]
     for run in runs:

@@ -27,7 +27,7 @@ from nokv_campaign.mounts import check_mounts
 from nokv_campaign.nemeses import GAP_S, NEMESES, Planned, plan_all
 from nokv_campaign.page import write_page
 from nokv_campaign.powercut.disk import why_unusable
-from nokv_campaign.record import PROCESSES, Client, Connect, Recorder
+from nokv_campaign.record import MAYBE, PROCESSES, Client, Connect, Recorder
 from nokv_campaign.runs import Fault, Outcome, Run, Verdict
 from nokv_campaign.workloads import WORKLOADS
 from nokv_campaign.workloads.workload import Finding, Unknown, Workload
@@ -112,7 +112,8 @@ def judge(run: Run) -> Verdict:
     elif not run.is_complete:
         outcome = Outcome.UNKNOWN
         recovery = (Finding("The run was interrupted before the cluster could recover."),)
-    verdict = Verdict(outcome, recovery, tuple(findings))
+    only_deadlines = bool(recovery) and all(one.is_deadline for one in (*recovery, *findings))
+    verdict = Verdict(outcome, recovery, tuple(findings), only_deadlines)
     run.save("verdict.json", verdict)
     write_page(run, verdict)
     write_junit(run, verdict)
@@ -165,11 +166,10 @@ async def _run(run: Run, nodes: Cluster, recorder: Recorder) -> list[Finding]:
                 note(fault)
 
     try:
-        errors = await nodes.clients.play(disturb)
+        at_end = await nodes.clients.play(disturb)
     except _NoMajority as error:
         return [*found, Finding(str(error))]
-    found += [Finding(f"After the faults had ended: {error}") for error in errors]
-    return found
+    return found + at_end
 
 
 async def play(
@@ -235,7 +235,8 @@ async def harm(
             await asyncio.sleep(one.lasts_s)
             await asyncio.to_thread(nemesis.end)
         except NokvError as error:  # For example, a node did not start again.
-            found.append(Finding(f"{one.name} of {nemesis.harms.format(nemesis.node)}: {error}"))
+            text = f"{one.name} of {nemesis.harms.format(nemesis.node)}: {error}"
+            found.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
         finally:
             if nemesis.has_acted:
                 missing.pop(one.name, None)
@@ -252,7 +253,10 @@ async def harm(
         if one.name in missing:
             await asyncio.sleep(GAP_S[1])
             await act(one)
-    found.extend(Finding(f"{name} did not succeed in {ATTEMPTS} attempts.") for name in missing)
+    found.extend(
+        Finding(f"{name} did not succeed in {ATTEMPTS} attempts.", is_deadline=True)
+        for name in missing
+    )
 
 
 # ---------------------------------------------------------------- after the faults
@@ -267,11 +271,12 @@ async def _recover(nodes: Cluster, client: Client) -> list[Finding]:
             while not await _write(client):  # noqa: ASYNC110  nobody reports it
                 await asyncio.sleep(0.05)
     except (TimeoutError, NokvError) as error:
-        found.append(Finding(f"No command succeeded after the faults: {error}"))
+        text = f"No command succeeded after the faults: {error}"
+        found.append(Finding(text, is_deadline=isinstance(error, (TimeoutError, *MAYBE))))
     needed_s = time.monotonic() - begun_s
     if needed_s > COMMAND_S:
         text = f"The first command after the faults took {needed_s:.1f} s, not {COMMAND_S:g} s."
-        found.append(Finding(text))
+        found.append(Finding(text, is_deadline=True))
     try:
         async with asyncio.timeout(DIGEST_S):
             await asyncio.to_thread(nodes.local.wait_ready, nodes.nodes, DIGEST_S)
@@ -280,7 +285,8 @@ async def _recover(nodes: Cluster, client: Client) -> list[Finding]:
             replies = await compare_digests(addresses[leader], addresses)
     except (TimeoutError, NokvError) as error:
         reason = f": {error}" if str(error) else "."
-        found.append(Finding(f"The nodes did not reach one state within {DIGEST_S:g} s{reason}"))
+        text = f"The nodes did not reach one state within {DIGEST_S:g} s{reason}"
+        found.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
     else:
         if len({reply.digest for reply in replies.values()}) > 1:
             found.append(Finding("The nodes have different states at the same log index."))

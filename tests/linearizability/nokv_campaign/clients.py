@@ -24,10 +24,10 @@ import nokv
 from nokv.errors import NokvError
 from nokv_campaign.environments import of_machine
 from nokv_campaign.mounts import Mount
-from nokv_campaign.record import PROCESSES, Client, Recorder
+from nokv_campaign.record import MAYBE, PROCESSES, Client, Recorder
 from nokv_campaign.runs import Run
 from nokv_campaign.workloads import WORKLOADS
-from nokv_campaign.workloads.workload import Workload
+from nokv_campaign.workloads.workload import Finding, Workload
 
 DEADLINES_S: Final = (10.0, 3.0, 1.0, 10.0, 3.0)
 """Of the clients. The short ones give up during an election, so some outcomes stay unknown."""
@@ -101,7 +101,7 @@ class Clients:
         self._started = 0
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
 
-    async def play(self, meanwhile: Callable[[Client], Awaitable[object]]) -> list[str]:
+    async def play(self, meanwhile: Callable[[Client], Awaitable[object]]) -> list[Finding]:
         """Let the clients work until `meanwhile` returns. It gets a client with a long deadline.
 
         Return what did not work when everything was read at the end.
@@ -117,7 +117,10 @@ class Clients:
             hanging = await asyncio.to_thread(self.stop)
             client.errors.clear()
             await workload.finish(client)
-        return client.errors + [f"client {number} did not end" for number in hanging]
+        return [
+            Finding(f"After the faults had ended: {error}", is_deadline=isinstance(error, MAYBE))
+            for error in client.errors
+        ] + [Finding(f"Client {number} did not end.", is_deadline=True) for number in hanging]
 
     def start(self, number: int) -> None:
         """Start a client, which does not continue the work of an earlier one."""

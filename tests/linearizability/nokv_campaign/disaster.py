@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import nokv
 from nokv.client.fs import AsyncClient
-from nokv.errors import NokvError, ObjectMissing
+from nokv.errors import DeadlineExceeded, NokvError, ObjectMissing
 from nokv.local.cluster import LocalCluster
 from nokv.local.folder import ClusterFolder, NodePorts
 from nokv.local.ports import free_ports, release_ports
@@ -78,7 +78,8 @@ class Disaster:
             await self._drill()
             await self._lose_all()
         except (NokvError, _Failed) as error:
-            self.findings.append(Finding(f"Drill or restore failed: {error}"))
+            text = f"Drill or restore failed: {error}"
+            self.findings.append(Finding(text, is_deadline=isinstance(error, TimeoutError)))
         self._nodes.clients.close()
         self._record()
 
@@ -144,7 +145,7 @@ class Disaster:
             self._nodes.accept_uploads()
             if await _vanishes(store, kept, COLLECT_S):
                 return
-        raise _Failed(f"garbage was not collected within {COLLECT_S:g} s")
+        raise DeadlineExceeded(f"garbage was not collected within {COLLECT_S:g} s")
 
     async def _store_file(self, store: ObjectStore, folder: str, size: int) -> str:
         """Write a file, and return the name of its object."""

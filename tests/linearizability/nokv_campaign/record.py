@@ -119,7 +119,7 @@ class Client:
         self._process = recorder.new_process()
         self._connect = connect
         self._count = 0
-        self.errors: list[str] = []
+        self.errors: list[NokvError | str] = []
         """Of operations without a result."""
 
     def connect_as(self, token: str) -> AbstractAsyncContextManager[AsyncClient]:
@@ -163,7 +163,7 @@ class Client:
             result = await work
         except MAYBE as error:
             add(process, "info", function, value, error=str(error), key=key)
-            self.errors.append(str(error))
+            self.errors.append(error)
             # The operation may take effect at any later time, so its process does nothing more.
             self._process = self.recorder.new_process()
         except NokvError as error:
@@ -174,7 +174,7 @@ class Client:
                 add(process, "ok", function, f"{type(error).__name__}: {error}", key=key)
             else:
                 add(process, "fail", function, value, error=str(error), key=key)
-                self.errors.append(str(error))
+                self.errors.append(error)
         else:
             add(process, "ok", function, value if shown is None else shown(result), key=key)
             return result

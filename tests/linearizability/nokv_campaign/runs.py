@@ -105,6 +105,8 @@ class Verdict(msgspec.Struct, frozen=True):
     """What the cluster did wrong after the faults had ended."""
     findings: tuple[Finding, ...]
     """What the checker of the workload found."""
+    only_deadlines: bool = False
+    """Whether there are violations, and each is a missed deadline instead of a wrong result."""
 
     @property
     def all_findings(self) -> tuple[Finding, ...]:

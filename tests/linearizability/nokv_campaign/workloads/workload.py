@@ -29,6 +29,8 @@ class Finding(msgspec.Struct, frozen=True):
     operations: tuple[Operation, ...] = ()
     context: tuple[Operation, ...] = ()
     """More operations that help to understand it."""
+    is_deadline: bool = False
+    """Whether something only took too long, which a busy machine can cause."""
 
 
 class Unknown(Exception):
