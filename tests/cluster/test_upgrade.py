@@ -15,9 +15,11 @@ from typing import Any
 
 import pytest
 from tests.cluster.builds import create_cluster, unpack_released
-from tests.fixtures import data_directory, features
+from tests.fixtures import data_directory, features, features_22
 
+from nokv import connect_sync
 from nokv.admin.restore import restore
+from nokv.backup.streams.catalog import LATEST, choose, listings
 from nokv.client import AsyncClient, connect
 from nokv.errors import Immutable, LockHeld
 from nokv.local.cluster import LocalCluster
@@ -246,9 +248,12 @@ def test_features_are_in_use_during_an_upgrade(released: int, s3: S3Server, tmp_
     builds = {"old": unpack_released(tmp_path / "released", released), "new": {}}
 
     def use(build: str, top: str) -> None:
-        arguments = features.__file__, cluster.folder.path, top, data_directory.ENDPOINT
+        scripts = [(features.__file__, cluster.folder.path, top, data_directory.ENDPOINT)]
+        if released >= features_22.FORMAT:
+            scripts.append((features_22.__file__, cluster.folder.path, f"{top}-22"))
         environ = os.environ | builds[build]
-        subprocess.run([sys.executable, *arguments], env=environ, check=True, timeout=DEADLINE_S)
+        for script in scripts:
+            subprocess.run([sys.executable, *script], env=environ, check=True, timeout=DEADLINE_S)
 
     async def lead(node: int) -> None:
         async with cluster.admin(DEADLINE_S) as admin:
@@ -286,6 +291,19 @@ async def use_released_records(fs: AsyncClient) -> None:
         assert await fs.read(f"{run.path}/1.bin") == b"changed in a private copy"
 
 
+@contextmanager
+def node_of(kept: Path, folder: Path) -> Iterator[tuple[LocalCluster, Any, LocalStore | None]]:
+    """Run a node on the data directory of a fixture. Yield it with the listings and the objects."""
+    ports = NodePorts(1, *free_ports(3, random.Random()))
+    home = adopt(folder / "cluster", ports, {"worker.enabled": False, "disk.reserve_bytes": 0})
+    text = data_directory.unpack(kept, home.node_path(1))
+    with LocalCluster(home) as cluster:
+        cluster.start_node(1)
+        cluster.wait_ready()
+        cluster.wait_upgraded()
+        yield cluster, text, LocalStore(home.node_path(1) / "store") if "contents" in text else None
+
+
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
 @pytest.mark.s3
 @pytest.mark.parametrize("kept", data_directory.kept(), ids=lambda path: path.name)
@@ -293,13 +311,8 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
     kept: Path, s3: S3Server, tmp_path: Path
 ) -> None:
     """The store of the directory is behind its log, whose tail has to be applied again."""
-    home = tmp_path / "cluster"
-    ports = NodePorts(1, *free_ports(3, random.Random()))
-    folder = adopt(home, ports, {"worker.enabled": False, "disk.reserve_bytes": 0})
-    text = data_directory.unpack(kept, folder.node_path(1))
 
     async def read() -> dict[str, Any]:
-        store = LocalStore(folder.node_path(1) / "store") if "contents" in text else None
         async with connect(cluster.addresses, store=store) as fs:
             found = await data_directory.listing(fs)
             if store is not None:
@@ -314,14 +327,11 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
             await fs.mkdir("/and-goes-on")
             return found
 
-    with (
-        data_directory.imported_bucket(s3),
-        LocalCluster(folder) as cluster,
-    ):
-        cluster.start_node(1)
-        cluster.wait_ready()
-        cluster.wait_upgraded()
+    with data_directory.imported_bucket(s3), node_of(kept, tmp_path) as (cluster, text, store):
         found = asyncio.run(read())
+        if "begun" in text:
+            with connect_sync(cluster.addresses, store=store) as fs:
+                features_22.go_on(fs, cluster.addresses, data_directory.FEATURES_22, text["begun"])
         status = cluster.status(1)
         assert status is not None
         assert status["applied_index"] > text.pop("applied_index")
@@ -336,15 +346,30 @@ def test_a_node_serves_from_a_data_directory_of_every_format(
 @pytest.mark.long(keep=1)
 @pytest.mark.allow_logs("disk.reserve_bytes = 0")
 @pytest.mark.s3
-@pytest.mark.parametrize("kept", data_directory.kept()[1:], ids=lambda path: path.name)
-def test_a_backup_of_a_released_build_is_restored(kept: Path, s3: S3Server, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("kept", "name"),
+    [
+        *((one, data_directory.BACKUP) for one in data_directory.kept(12)),
+        *((one, LATEST) for one in data_directory.kept(features_22.FORMAT)),
+    ],
+    ids=lambda one: Path(one).name,
+)
+def test_a_backup_of_a_released_build_is_restored(
+    kept: Path, name: str, s3: S3Server, tmp_path: Path
+) -> None:
     text = data_directory.unpack(kept, tmp_path)
     ports = NodePorts(1, *free_ports(3, random.Random()))
     folder = adopt(tmp_path / "new", ports, {"worker.enabled": False, "disk.reserve_bytes": 0})
-    store = LocalStore(tmp_path / "store")
+    if name == LATEST:
+        store = LocalStore(tmp_path / data_directory.STREAMED)
+        source = asyncio.run(choose(store, name))
+        for shard in asyncio.run(listings(store, source)).values():
+            assert shard.segments[-1].last > shard.images[-1].last, "the log is to matter"
+    else:
+        store, source = LocalStore(tmp_path / "store"), tmp_path / name
     restored = asyncio.run(
         restore(
-            *(tmp_path / data_directory.BACKUP, store, load(folder.node_path(1) / "node.toml")),
+            *(source, store, load(folder.node_path(1) / "node.toml")),
             node=1,
             peer=ports.peer_address,
             rpc=ports.rpc_address,

@@ -113,7 +113,8 @@ def test_the_schema_has_the_settings_of_a_node():
 def test_the_chart_has_the_version_of_nokv():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     image = yaml.safe_load((CHART / "values.yaml").read_text())["image"]
-    assert {chart["version"], chart["appVersion"], image.partition(":")[2]} == {nokv.__version__}
+    assert {chart["appVersion"], image.partition(":")[2]} == {nokv.__version__}
+    assert chart["version"] == nokv.__version__.replace(".dev", "-dev")  # Helm demands SemVer
 
 
 def test_each_rendering_is_the_same():

@@ -40,7 +40,8 @@ def test_the_packages_work_outside_the_checkout(tmp_path):
         assert {f"{name}/{one}" for one in ("LICENSE", "Makefile")} <= set(source.getnames())
 
     values = "bucket.url=s3://bucket,bucket.secret=keys,monitoring.grafana=true"
-    assert "StatefulSet" in run(helm, "template", tmp_path / f"{name}.tgz", "--set", values)
+    chart = tmp_path / f"{name.replace('.dev', '-dev')}.tgz"
+    assert "StatefulSet" in run(helm, "template", chart, "--set", values)
 
     run(sys.executable, "-m", "venv", tmp_path / "venv")
     run(tmp_path / "venv/bin/pip", "install", tmp_path / f"{name}-py3-none-any.whl")

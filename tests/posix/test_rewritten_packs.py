@@ -33,6 +33,7 @@ exec 3< open/b; echo ready; read line; cat - known/b <&3
         (12, ""),
         (18, "--cache-metadata"),
         (18, "--write-back"),
+        (22, "--cache-metadata"),
     ],
 )
 def test_known_and_open_files_remain_readable(release, options, tmp_path, check_log):

@@ -17,6 +17,7 @@ import re
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
+from types import FunctionType
 
 import msgspec
 import pytest
@@ -25,6 +26,7 @@ import nokv.client
 import nokv.testing.cluster
 import nokv.types
 from nokv import errors
+from nokv.agent.verbs import Verb
 from nokv.cli.main import COMMANDS, parser_of
 from nokv.server.config import NodeConfig
 from nokv.types.formats import RELEASED_FORMATS
@@ -32,12 +34,21 @@ from nokv.types.formats import RELEASED_FORMATS
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 PARTS = ("Snapshots", "Workspaces", "TrashCan", "Runs", "ShardSet", "SnapshotView", "PinnedView")
 PARTS += ("AsyncReader", "AsyncWriter", "AsyncTextReader", "AsyncTextWriter", "AsyncLock", "Watch")
-PARTS += ("Sources", "Tokens")
+PARTS += ("Sources", "Tokens", "Drafts", "Checkpoints", "Schedules")
 """Classes whose methods the reference shows without their names."""
+DOORS = ("nokv.agent:Verbs", "nokv.fsspec:NokvFileSystem", "nokv.torch.lightning:ModelCheckpoint")
+DOORS += ("nokv.torch:Checkpoints", "nokv.torch:Dataset", "nokv.torch:Sample")
+DOORS += ("nokv.torch:StorageReader", "nokv.torch:StorageWriter")
+"""Public classes outside the SDK."""
 
 
 @pytest.mark.parametrize("state_format", RELEASED_FORMATS)
 def test_the_released_interface_is_there(state_format: int) -> None:
+    assert not changes_since(state_format, of_torch=False)
+
+
+def changes_since(state_format: int, *, of_torch: bool) -> list[str]:
+    """Return what would break a released program, in `nokv.torch` or in everything else."""
     changes, path = [], FIXTURES / f"interface-format-{state_format}.txt"
     for line in path.read_text(encoding="utf-8").splitlines():
         names, _, words = line.partition(": ")
@@ -45,11 +56,13 @@ def test_the_released_interface_is_there(state_format: int) -> None:
             continue  # pages of a node: see tests/cluster/test_docs.py
         released = set(words.split(" "))
         for name in names.split(","):
+            if name.startswith("nokv.torch") != of_torch:
+                continue
             today = words_of(name)
             gone = {word for word in released - today if word[:1] != "!"}
             needed = {word for word in today - released if word[:1] == "!"}
             changes += [f"{name}: {word}" for word in sorted(gone | needed)]
-    assert not changes
+    return changes
 
 
 def words_of(name: str) -> set[str]:
@@ -61,6 +74,13 @@ def words_of(name: str) -> set[str]:
         return {f"{e.__name__}={code}/{named[e.errno_value]}" for code, e in errors.BY_CODE.items()}
     if name == "settings":
         return set(setting_words(NodeConfig))
+    if ":" in name:
+        found = pkgutil.resolve_name(name)
+        if isinstance(found, Verb):
+            return set(call_words(found.takes))
+        if inspect.isclass(found):
+            return set(attributes(found))
+        return set(call_words(found, variadic=False))  # a new option moves `**kwargs`
     if name.startswith("nokv"):
         module = importlib.import_module(name)
         return {one for one in getattr(module, "__all__", vars(module)) if hasattr(module, one)}
@@ -125,16 +145,17 @@ def attributes(owner: type) -> Iterator[str]:
             yield name
 
 
-def call_words(function: Callable[..., object]) -> Iterator[str]:
+def call_words(function: Callable[..., object], *, variadic: bool = True) -> Iterator[str]:
     """Describe the parameters of a function, with the places of those that may be positional."""
     for place, one in enumerate(inspect.signature(function).parameters.values()):
         name = one.name if one.kind == one.KEYWORD_ONLY else f"{place}:{one.name}"
         if one.default is not one.empty:
             yield f"{name}={one.default!r}".replace(" ", "")
+        elif one.kind in {one.VAR_POSITIONAL, one.VAR_KEYWORD}:
+            if variadic:
+                yield name
         elif one.name != "self":
-            yield name
-            if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}:
-                yield f"!{one.name}"
+            yield from (name, f"!{one.name}")
 
 
 def names_today() -> Iterator[str]:
@@ -148,7 +169,7 @@ def names_today() -> Iterator[str]:
 
     for name in COMMANDS:
         yield from commands(f"nokv {name}", actions_of(parser_of(name))[name])
-    yield from ("errors", "settings", "nokv", "nokv.client")
+    yield from ("errors", "settings", "nokv", "nokv.client", "nokv.torch")
     reference = (FIXTURES.parents[1] / "docs/reference/sdk.md").read_text(encoding="utf-8")
     named = {
         *re.findall(r"^### `?(\w+)", reference, re.MULTILINE),
@@ -159,9 +180,16 @@ def names_today() -> Iterator[str]:
     }
     for name, owner in sorted(classes().items()):
         if name in named or name.removeprefix("Sync") in named:
-            yield name
-            methods = [one for one in attributes(owner) if inspect.isfunction(getattr(owner, one))]
-            yield from (f"{name}.{one}" for one in methods)
+            yield from with_methods(name, owner)
+    for name in DOORS:
+        yield from with_methods(name, pkgutil.resolve_name(name), "__init__")
+    yield "nokv.torch.transformers:attach"
+
+
+def with_methods(name: str, owner: type, *more: str) -> list[str]:
+    names = (*attributes(owner), *more)
+    methods = [one for one in names if isinstance(getattr(owner, one), FunctionType | Verb)]
+    return [name, *(f"{name}.{one}" for one in methods)]
 
 
 if __name__ == "__main__":

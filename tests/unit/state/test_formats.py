@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from tests.fixtures import data_directory
 
+from nokv import __version__
 from nokv.kv.digest import digest
 from nokv.kv.image import read_pieces, restore_image
 from nokv.kv.lmdb_store import LmdbKV
@@ -229,3 +230,8 @@ def test_a_state_image_of_a_released_build_opens(kept: Path, shard: int, tmp_pat
 def test_a_data_directory_of_every_released_format_is_kept() -> None:
     kept = [path.name for path in data_directory.kept()]
     assert kept == [f"data-format-{number}" for number in RELEASED_FORMATS]
+
+
+def test_a_release_has_a_released_format() -> None:
+    """Otherwise the next version would refuse its data."""
+    assert ".dev" in __version__ or STATE_FORMAT in RELEASED_FORMATS

@@ -1,0 +1,44 @@
+"""The checkpoints and programs of released versions of `nokv.torch` keep working."""
+
+import pytest
+import torch
+from tests.cluster.test_upgrade import node_of
+from tests.fixtures import data_directory, features_22, training
+from tests.unit.frame.test_interface import changes_since
+
+import nokv.torch
+from nokv.types.formats import RELEASED_FORMATS
+
+
+@pytest.mark.parametrize("released", [n for n in RELEASED_FORMATS if n >= features_22.FORMAT])
+def test_the_released_interface_is_there(released):
+    assert not changes_since(released, of_torch=True)
+
+
+@pytest.mark.cluster
+@pytest.mark.allow_logs("disk.reserve_bytes = 0")
+@pytest.mark.parametrize("kept", data_directory.kept(features_22.FORMAT), ids=lambda one: one.name)
+def test_a_released_run_is_loaded_and_continued(kept, tmp_path):
+    def stored_bytes():
+        return sum(
+            one.stat().st_size for one in tmp_path.rglob("store/blocks/**/*") if one.is_file()
+        )
+
+    def load(step, saved):
+        state = training.new_state()
+        assert run.load(state, step=step) == step
+        assert training.values(state) == saved
+        assert torch.equal(state["frozen"], training.FROZEN)
+        return state
+
+    with (
+        node_of(kept, tmp_path) as (cluster, text, store),
+        nokv.connect_sync(cluster.addresses, store=store) as fs,
+    ):
+        run, (first, second) = nokv.torch.Checkpoints(training.RUN, fs=fs), text["training"]
+        assert run.best("loss") == 2
+        load(1, first)
+        before = stored_bytes()
+        run.save(load(2, second), 3)
+        assert stored_bytes() - before < training.FROZEN.nbytes < before
+        load(3, second)
