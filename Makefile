@@ -2,7 +2,8 @@
 #
 #   make demo       a three-node cluster on this machine, through two leader kills
 #   make check      lint, types and unit tests, in at most three minutes on two cores
-#   make test       lint, types and tests of every kind, in at most ten; it decides a change
+#   make test       lint, types and tests of every kind, in at most ten
+#   make proof      campaigns, the model, whole jobs and long tests; CI runs it after `make test`
 #   make help       the other targets
 
 SHELL := /bin/sh
@@ -103,6 +104,21 @@ check: lint
 .PHONY: test
 test: lint
 	$(call types_beside_tests,--durations 10)
+
+# The proof starts nothing new after MINUTES, of which the caller has SPENT some seconds.
+SEED ?= 0
+MINUTES ?= 45
+SPENT ?= 0
+
+## make proof        campaigns, the model, jobs, then long tests: SEED=0 MINUTES=45 ONLY="collector model"
+.PHONY: proof
+proof: venv
+	@$(BIN)/python -m tests.proof --seed $(SEED) --minutes $(MINUTES) --spent $(SPENT) $(ONLY)
+
+## make test-jobs    the whole work of users, with real programs and the recipes of the manual
+.PHONY: test-jobs
+test-jobs: venv
+	@$(BIN)/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
 
 ## make test-long    the slow tests and further seeds that `make test` leaves out
 .PHONY: test-long

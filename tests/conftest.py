@@ -28,6 +28,7 @@ import pytest
 from _pytest import runner
 from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
+from tests.proof.deadlines import Deadlines
 from tests.targets import TARGETS, Targets
 from tests.times import Times
 
@@ -75,6 +76,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--target", action="append", choices=TARGETS, help="run what this target runs")
     group.addoption("--times", action="store_true", help="print the time by folder")
     group.addoption("--times-file", type=Path, help="with --times: write each test's time there")
+    group.addoption("--late-file", type=Path, help="create it if all failures are missed deadlines")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -364,6 +366,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Targets(config.getoption("--target")))
     if config.getoption("--times"):
         config.pluginmanager.register(Times(config.getoption("--times-file")))
+    if config.getoption("--late-file"):
+        config.pluginmanager.register(Deadlines(config.getoption("--late-file")))
     # Without credentials, botocore asks the metadata service of the machine's cloud for some.
     os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 MARKERS = {
+    "job": "test-jobs",
     "libraries": "test-libraries",
     "kernels": "test-kernels",
     "planted": "bugs",

@@ -1,4 +1,5 @@
-# Each change runs `make test` and builds the site and the packages. The slower targets run at night.
+# Each change runs `make test` and `make proof`, and builds the site and the packages.
+# The slower targets run in full at night.
 name: tests
 
 on:
@@ -15,13 +16,12 @@ permissions:
 jobs:
   quick:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 130
     steps:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades run released commits
-      - run: sudo sh deploy/system-packages.sh promtool
-      - run: sudo make test # mounts and containers need root
+      - run: sudo bash .ci/run MINUTES=90 # mounts and containers need root
 
   build:
     runs-on: ubuntu-latest
@@ -38,6 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         target:
+          - test-jobs
           - test-long
           - test-mount
           - test-csi

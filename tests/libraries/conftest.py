@@ -1,12 +1,13 @@
 """Tests with the libraries of `requirements/libraries.in`, which `make test-libraries` installs.
 
 Each test here has the marker `libraries`. A file may import these libraries at its top, because
-other environments do not collect this folder.
+other environments only count its tests.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import uuid
 from importlib.util import find_spec
 
@@ -15,8 +16,24 @@ from tests.cluster.conftest import clients_end  # noqa: F401 - a fixture
 
 from nokv.local.cluster import LocalCluster
 
+
+class _NotImported(pytest.File):
+    """The tests of a file that cannot be imported here."""
+
+    def collect(self):
+        for name in re.findall(r"^def (test_\w+)", self.path.read_text(), re.MULTILINE):
+            yield pytest.Function.from_parent(self, name=name, callobj=_skip)
+
+
+def _skip():
+    pytest.skip("torch is not installed: run make test-libraries")
+
+
 if find_spec("torch") is None:
-    collect_ignore_glob = ["test_*.py"]
+
+    def pytest_pycollect_makemodule(module_path, parent):
+        return _NotImported.from_parent(parent, path=module_path)
+
 else:
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo",

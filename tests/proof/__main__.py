@@ -1,0 +1,106 @@
+"""`make proof`: campaigns, the reference model, the jobs, and then long tests until time is up."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import signal
+import sys
+import time
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.proof import steps, turns
+from tests.proof.running import Runner, Step, is_proved
+
+LOGS = Path("build/proof").absolute()
+UNTRIED = Path(__file__).with_name("untried.txt")
+FINISHING_MINUTES = 25
+"""After the last start, running steps get so long."""
+FILES_AT_ONCE = 2
+NAMES = (*steps.CAMPAIGNS, "model", "test-libraries", "test-jobs")
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.proof", description=__doc__)
+    parser.add_argument("only", nargs="*", help=f"test files, or any of: {', '.join(NAMES)}")
+    parser.add_argument("--seed", type=int, required=True)
+    parser.add_argument(
+        "--minutes", type=float, required=True, help="nothing new starts after them"
+    )
+    parser.add_argument("--spent", type=float, default=0, help="seconds that count as used")
+    given = parser.parse_args()
+    for name in given.only:
+        if name not in NAMES and not Path(name).is_file():
+            parser.error(f"{name} is neither a test file nor one of: {', '.join(NAMES)}")
+    return given
+
+
+def choose(only: list[str], seed: int) -> tuple[list[str], dict[str, list[str]]]:
+    """Return the names of the steps to run, and those of the others by the reason."""
+    if only:
+        return [*dict.fromkeys(only)], {}
+    changed, files = turns.changed_lately(), steps.long_files()
+    untried = files & set(UNTRIED.read_text().splitlines())
+    names = [*NAMES, *turns.in_order(files - untried, changed, turns.commits() + seed)]
+    left_out = {"they are listed in tests/proof/untried.txt": sorted(untried)} if untried else {}
+    if not turns.has_subject_changed(Path("tests/libraries"), changed):
+        names.remove("test-libraries")
+        left_out["its subject has not changed lately"] = ["test-libraries"]
+    return names, left_out
+
+
+def report(planned: list[Step], left_out: dict[str, list[str]], seed: int) -> None:
+    """Print what did not run, and the command for each step that did not pass at once."""
+    left_out = defaultdict(list, left_out)
+    for step in planned:
+        if not step.outcomes:
+            left_out[step.left_out].append(step.name)
+    for reason, names in left_out.items():
+        print(f"== {len(names)} not run, because {reason}", *names, sep="\n    ")
+    for step in planned:
+        if len(step.outcomes) > step.has_passed:
+            print(f"== {step.name} {', and then '.join(one.value for one in step.outcomes)}")
+            print(f"    again: make proof SEED={seed} ONLY={step.name}")
+    if needed := [one.name for one in planned if one.is_required and not one.has_passed]:
+        print(f"== the proof lacks: {', '.join(needed)}")
+    passed, failed = sum(one.has_passed for one in planned), sum(one.has_failed for one in planned)
+    print(f"proof: {passed} passed, {failed} failed, {sum(map(len, left_out.values()))} skipped")
+
+
+def main() -> int:
+    given = parse()
+    last_start_s = time.monotonic() - given.spent + 60 * given.minutes
+    runner = Runner(LOGS, last_start_s, last_start_s + 60 * FINISHING_MINUTES)
+    names, left_out = choose(given.only, given.seed)
+    shutil.rmtree(LOGS, ignore_errors=True)
+    planned: list[Step] = []
+
+    def run(title: str, group: list[Step], at_once: int = 1) -> None:
+        if chosen := [step for step in group if step.name in names]:
+            if not runner.has_failed:
+                print(f"== {title}", flush=True)
+            planned.extend(chosen)
+            runner.run(chosen, at_once)
+
+    if steps.CAMPAIGNS.keys() & names:
+        with ExitStack() as stack:
+            enter, reason = steps.start_engine(stack)
+            hosts = "containers" if enter else f"processes, without Docker: {reason}"
+            campaigns = [steps.campaign(name, given.seed, enter) for name in steps.CAMPAIGNS]
+            run(f"campaigns in {hosts}", campaigns)
+    run("model and libraries", [steps.model(given.seed), steps.target("test-libraries")], 2)
+    run("jobs", [steps.target("test-jobs")])
+    files = [
+        steps.long_tests(one, is_required=one in given.only) for one in names if one not in NAMES
+    ]
+    run("files of test-long, bugs and test-mount", files, FILES_AT_ONCE)
+    report(planned, left_out, given.seed)
+    return 0 if is_proved(planned) else 1
+
+
+if __name__ == "__main__":
+    for number in (signal.SIGINT, signal.SIGTERM):  # so that the steps are ended too
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    sys.exit(main())

@@ -1,0 +1,138 @@
+"""The rules by which `make proof` starts, repeats, ends and judges its steps."""
+
+import os
+from pathlib import Path
+
+import pytest
+from tests.proof import steps, turns
+from tests.proof.__main__ import UNTRIED, report
+from tests.proof.deadlines import Deadlines
+from tests.proof.running import Outcome, Runner, Step, is_proved
+
+from nokv_campaign import runs
+
+ROOT = Path(__file__).parents[2]
+PASSED, WRONG, LATE, NO_VERDICT, ENDED = Outcome
+HANG = "exec sleep 300"
+
+
+def step(name, *scripts, limit_s=1000, is_required=True):
+    """Each run takes the next script. Its exit code is the place of its outcome."""
+    left = iter(scripts)
+    command, judge = lambda _: ["sh", "-c", next(left)], lambda code, _: [*Outcome][code]
+    return Step(name, command, limit_s, judge, is_required)
+
+
+def spend(seconds):
+    return f"truncate --size +{seconds} clock"
+
+
+@pytest.fixture
+def runner(tmp_path, monkeypatch):
+    """Its time is the size of a file, so only `spend` advances it."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tests.proof.running.CLEANUP_S", 0.1)
+    Path("clock").touch()
+    return Runner(tmp_path, 45, 70, lambda: Path("clock").stat().st_size)
+
+
+def test_a_wrong_result_ends_everything_at_once(runner, capsys):
+    planned = [step("a", HANG), step("b", "exit 1"), step("c"), step("d")]
+    runner.run(planned[:3], 2)
+    runner.run(planned[3:])
+    assert [one.outcomes for one in planned] == [[ENDED], [WRONG], [], []]
+    assert not is_proved(planned)
+    report(planned, {}, 7)
+    assert "make proof SEED=7 ONLY=b" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("first", [2, 3])
+@pytest.mark.parametrize("second", range(4))
+def test_an_undecided_step_runs_once_more_alone(runner, first, second):
+    late = step("a", f"exit {first}", f"test -s clock && exit {second}", is_required=False)
+    runner.run(planned := [late, step("b", "true"), step("c", spend(50))], 2)
+    assert late.outcomes == [[*Outcome][first], [*Outcome][second]]
+    assert is_proved(planned) == (second == 0) != runner.has_failed
+
+
+def test_a_step_that_hangs_is_late_and_is_killed(runner):
+    script = f"trap '' INT; echo $$ > pid; {spend(10)}; {HANG}"
+    runner.run([hanging := step("a", script, script, limit_s=10)])
+    assert hanging.outcomes == [LATE, LATE]
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(Path("pid").read_text()), 0)
+
+
+@pytest.mark.parametrize("is_required", [False, True])
+@pytest.mark.parametrize(
+    ("script", "outcome"), [(spend(45), PASSED), (f"{spend(70)}; {HANG}", ENDED)]
+)
+def test_nothing_starts_or_runs_after_its_time(runner, script, outcome, is_required):
+    runner.run(planned := [step(name, script, is_required=is_required) for name in "ab"])
+    assert [one.outcomes for one in planned] == [[outcome], []]
+    assert is_proved(planned) != is_required
+
+
+def test_a_late_step_fails_if_no_time_remains_to_repeat_it(runner):
+    runner.run([late := step("a", f"{spend(70)}; {HANG}", limit_s=70, is_required=False)])
+    assert not is_proved([late])
+
+
+@pytest.mark.parametrize(
+    ("verdict", "only_deadlines", "outcome"),
+    [
+        (runs.Outcome.HELD, False, PASSED),
+        (runs.Outcome.VIOLATION, False, WRONG),
+        (runs.Outcome.VIOLATION, True, LATE),
+        (runs.Outcome.NO_PROGRESS, False, NO_VERDICT),
+        (runs.Outcome.UNKNOWN, False, NO_VERDICT),
+    ],
+)
+def test_a_campaign_is_judged_by_its_verdict(verdict, only_deadlines, outcome, tmp_path):
+    run = runs.create(tmp_path, runs.Options("publish", (), 1.0, 0))
+    assert steps.by_verdict(0, tmp_path) == NO_VERDICT
+    run.save("verdict.json", runs.Verdict(verdict, (), (), only_deadlines))
+    assert steps.by_verdict(runs.EXIT[verdict], tmp_path) == outcome
+
+
+@pytest.mark.parametrize(
+    ("body", "outcome"),
+    [
+        ("assert time.monotonic() < 0", LATE),
+        ("timeout_sigalrm(request.node, get_env_settings(request.config))", LATE),
+        ("raise ExceptionGroup('', [TimeoutError(), KeyError()])", WRONG),
+        ("assert 1 == 2", WRONG),
+        ("pytest.fail('Timeout')", WRONG),
+    ],
+)
+def test_a_file_is_late_only_if_all_its_failures_are(body, outcome, pytester, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makepyfile(f"""
+        import pytest, time
+        from pytest_timeout import get_env_settings, timeout_sigalrm
+        def test_first():
+            raise TimeoutError
+        def test_second(request):
+            {body}
+    """)
+    done = pytester.inline_run(
+        "-ppytest_timeout", "--tb=no", plugins=[Deadlines(pytester.path / "late")]
+    )
+    done.assertoutcome(failed=2)
+    assert steps.by_pytest(done.ret, pytester.path) == outcome
+
+
+def test_changed_subjects_come_first_and_the_others_in_turn():
+    named, mounted = "tests/stores/test_keeper.py", "tests/posix/test_a.py"
+    mirrored = "tests/unit/fuse/live/test_a.py"
+    others = ["tests/cluster/test_a.py", "tests/unit/fuse/snapshot/test_a.py"]
+    files = {named, mounted, mirrored, *others}
+    changed = {"fuse/nokv_fuse/live/keeper.py", "tests/cluster/test_b.py"}
+    assert turns.in_order(files, changed, 0) == [named, mounted, mirrored, *others]
+    assert turns.in_order(files, changed, 1) == [named, mirrored, mounted, *others[::-1]]
+
+
+def test_the_lists_name_what_exists():
+    paths = [one for folder, subjects in turns.SUBJECTS.items() for one in (folder, *subjects)]
+    paths += [line for line in UNTRIED.read_text().splitlines() if not line.startswith("#")]
+    assert not [path for path in paths if not (ROOT / path).exists()]
