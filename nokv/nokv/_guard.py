@@ -16,7 +16,7 @@ EXTRAS = {
     "agent": ("mcp", "re2", "yaml"),
     "server": ("crc32c", "cryptography", "lmdb", "pysyncobj", "uvloop"),
     "gateway": ("anycrc", "httptools", "uvicorn", "cryptography", "uvloop"),
-    "console": ("jinja2", "markupsafe", "starlette"),
+    "console": ("jinja2", "markupsafe", "pygments", "starlette"),
     "csi": ("google", "grpc"),
     "campaign": ("docker", "requests", "testcontainers"),
 }
