@@ -278,7 +278,6 @@ class Beside:
         await self.adopt()
 
 
-@pytest.mark.long
 def test_restore_beside_the_original(tmp_path: Path) -> None:
     with LocalCluster.start(1, settings=SETTINGS) as cluster:
         beside = Beside(cluster, tmp_path, cluster.folder.path / "store", placed=True)

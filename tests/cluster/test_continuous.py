@@ -108,6 +108,7 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
+@pytest.mark.long(keep=1)
 def test_stopped_nodes_have_shipped_all_and_another_machine_continues(laptops):
     old, new, newest = laptops
     old.up("--shards", 2)

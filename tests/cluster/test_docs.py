@@ -99,6 +99,7 @@ def test_the_readme(nokv_cluster: LocalCluster) -> None:
     run_python(text, nokv_cluster)
 
 
+@pytest.mark.long
 def test_getting_started() -> None:
     run_shell(section("docs/tutorials/getting-started.md", "Publish a directory", "Mount it"))
 

@@ -60,6 +60,7 @@ CHANGES: dict[str, Change] = {
 }
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("what", [*CHANGES])
 def test_a_tree_that_differs(what: str, nokv_cluster: LocalCluster, tmp_path: Path) -> None:
     async def main() -> None:

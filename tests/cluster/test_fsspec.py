@@ -61,6 +61,7 @@ class TestCopy(NokvFixtures, AbstractCopyTests):
     pass
 
 
+@pytest.mark.long(keep=2)
 class TestGet(NokvFixtures, AbstractGetTests):
     pass
 
@@ -73,5 +74,6 @@ class TestPipe(NokvFixtures, AbstractPipeTests):
     pass
 
 
+@pytest.mark.long(keep=2)
 class TestPut(NokvFixtures, AbstractPutTests):
     pass

@@ -37,8 +37,7 @@ async def until(what: Callable[[], Any]) -> None:
     """Wait, without a bound of its own on how long it may take but the last one."""
     deadline_s = time.monotonic() + DEADLINE_S
     while not await asyncio.to_thread(what):
-        if time.monotonic() > deadline_s:
-            pytest.fail("it did not come to be")
+        assert time.monotonic() < deadline_s
         await asyncio.sleep(0.02)
 
 
@@ -118,7 +117,6 @@ def caught_up(cluster: LocalCluster, node: int, index: int) -> bool:
     return applied(cluster, node) >= index and cluster.is_ready(node)
 
 
-@pytest.mark.long
 def test_a_node_that_was_away_too_long_catches_up_under_load(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with connect(cluster.addresses) as fs:

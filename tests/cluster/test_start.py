@@ -162,7 +162,6 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
     release_ports(made.ports)
 
 
-@pytest.mark.long
 def test_nodes_found_a_cluster_replace_a_disk_and_follow_their_certificates(pods: Pods) -> None:
     pods.start(3, 2)
     pods.shows(2, "[1]")

@@ -185,6 +185,7 @@ def test_the_alerts_are_those_of_this_release():
     assert json.loads(objects["ConfigMap/nokv-board"]["data"]["nokv.json"])["panels"]
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize(
     ("values", "named"),
     [

@@ -108,7 +108,7 @@ RANGES = [
 ]
 
 
-@pytest.mark.long(keep=3)
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("block", "offset"),
     [(0, SUM_BYTES - 1), (0, BLOCK_BYTES - 1), (1, 0), (2, SUM_BYTES + 6)],

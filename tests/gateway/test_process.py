@@ -43,6 +43,7 @@ def test_a_revocation_ends_the_keys(site, bucket):
             s3.list_objects(Bucket=bucket)
 
 
+@pytest.mark.gateway(keep=1)
 def test_an_upload_survives_its_gateway(site, bucket):
     key, other = {"Bucket": bucket, "Key": "a"}, site.boto()
     with site.gateway() as dying:

@@ -36,6 +36,7 @@ class UnchangedMachine(MergeMachine):
         self.outcomes.note("require_unchanged", result.code)
 
 
-@pytest.mark.seeds(1)
+@pytest.mark.long(keep=1)
+@pytest.mark.seeds(4)
 def test_unchanged(seed: int) -> None:
-    run(UnchangedMachine, range(4 * seed, 4 * seed + 4))
+    run(UnchangedMachine, [seed])

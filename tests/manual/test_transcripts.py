@@ -20,9 +20,10 @@ PAGES = {
     and "$ torchrun" not in text  # tests/libraries runs that
 }
 CASES = [(page, ALICE) for page in PAGES] + [(page, 0) for page in PAGES if "tutorials" in page]
+CASES.sort(key=lambda case: case != ("docs/tutorials/getting-started.md", 0))  # for `make test`
 
 
-@pytest.mark.mount
+@pytest.mark.mount(keep=1)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("page", "uid"), CASES)
 def test_a_page(page: str, uid: int) -> None:

@@ -279,7 +279,6 @@ def test_readers_keep_a_file_that_a_publish_replaces(mount: Namespace) -> None:
     assert done.stdout.split() == ["True"] * 61, done.stderr
 
 
-@pytest.mark.mount
 def test_a_file_that_has_grown_is_read_whole(mount: Namespace) -> None:
     """Also if the kernel still knows the old size, or the name was missing just before."""
     nokv = " ".join(NOKV)
@@ -315,7 +314,6 @@ def test_a_mount_that_stood_still_opens_the_present_file(mount: Namespace) -> No
     mount.shell(f"{nokv} umount /mnt/other")
 
 
-@pytest.mark.mount
 def test_two_machines_count_under_locks(mount: Namespace) -> None:
     """With write(2), through a mapping, and in a sqlite database."""
     nokv = " ".join(NOKV)

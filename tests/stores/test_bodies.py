@@ -125,7 +125,7 @@ def test_a_small_read_fetches_one_sub_block(open_store: OpenStore) -> None:
     with_body(open_store, body)
 
 
-@pytest.mark.long(keep=7)
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(
     ("block", "at"),
     [(0, 0), (0, SUM_BYTES - 1), (0, BLOCK_BYTES - 1), (1, SUM_BYTES), (2, 3 * SUM_BYTES + 122)],

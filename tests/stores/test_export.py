@@ -110,6 +110,7 @@ async def test_a_tree_arrives_and_only_changes_follow(fs: AsyncClient, bucket: B
     assert bucket.contents() == files | {"a": b"2", "holes": b"y" + files["holes"][1:]}
 
 
+@pytest.mark.long
 def test_the_rewrite_of_a_pack_sends_nothing_again(bucket: Bucket) -> None:
     async def test(volume: Any) -> None:
         await volume.thin()
@@ -125,6 +126,7 @@ def test_the_rewrite_of_a_pack_sends_nothing_again(bucket: Bucket) -> None:
     on_volume(test)
 
 
+@pytest.mark.long
 @with_client
 async def test_other_bytes_under_the_same_name_size_and_time_are_sent(
     fs: AsyncClient, bucket: Bucket
@@ -274,6 +276,7 @@ async def test_all_that_a_bucket_cannot_hold_is_reported(fs: AsyncClient, bucket
     assert states == {"only/": "written", f"{deep}/": "written"}
 
 
+@pytest.mark.long
 @with_client
 async def test_unreadable_files_are_reported_and_keep_their_objects(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -296,6 +299,7 @@ async def test_unreadable_files_are_reported_and_keep_their_objects(
             assert bucket.uploads("bad") == 0
 
 
+@pytest.mark.long
 @with_client
 async def test_the_last_copy_of_a_renamed_file_remains(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -386,6 +390,7 @@ async def test_objects_have_the_type_of_their_extension(fs: AsyncClient, bucket:
         assert (found["ContentType"], found.get("ContentEncoding")) == (kind, None)
 
 
+@pytest.mark.long
 @pytest.mark.allow_logs("session .* has ended")
 @with_client
 async def test_the_whole_run_reads_one_version(
@@ -564,6 +569,7 @@ async def add_source(cluster: loopback.Cluster, source: Source) -> None:
         await change(operator.core, operator.core.options, AddSource(source))
 
 
+@pytest.mark.long
 @with_client
 async def test_a_target_must_not_overlap_a_source(
     fs: AsyncClient, bucket: Bucket, cluster: loopback.Cluster
@@ -723,6 +729,7 @@ def test_the_command_prints_what_it_does(
     )
 
 
+@pytest.mark.long
 @with_client
 async def test_an_incomplete_workspace_needs_force(fs: AsyncClient, bucket: Bucket) -> None:
     await fs.workspaces.create("/d/build")

@@ -229,7 +229,7 @@ def test_a_copy_changes_nothing_but_where_the_bytes_are(cluster, bucket):
     run(cluster, test)
 
 
-@pytest.mark.long(keep=2)
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("write", ["patch", "replace", "truncate", "remove"])
 def test_a_copy_never_overwrites_a_concurrent_write(cluster, bucket, monkeypatch, write):
     path, get = f"{bucket.path}/medium", SourceBucket.get
@@ -340,7 +340,7 @@ def test_a_source_in_use_cannot_be_removed(cluster, bucket):
     run(cluster, test)
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("copied", "foreign"), [("", "/d"), ("/d", "")])
 def test_a_source_is_in_use_through_one_that_overlaps_it(cluster, bucket, copied, foreign):
     async def test(fs):
@@ -356,6 +356,7 @@ def test_a_source_is_in_use_through_one_that_overlaps_it(cluster, bucket, copied
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_the_base_of_a_clone_needs_its_source(cluster, bucket):
     async def test(fs):
         await fs.sources.import_tree(bucket.url, bucket.path)
@@ -531,6 +532,7 @@ def test_an_import_on_another_shard(cluster, bucket):
     run(cluster, test)
 
 
+@pytest.mark.long
 def test_the_commands(cluster, bucket, monkeypatch, capfd):
     def command(*words, code=0):
         assert main([*words, "--json"]) == code

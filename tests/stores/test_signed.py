@@ -169,6 +169,7 @@ def small_files(folder: Path, count: int) -> dict[str, bytes]:
     return files
 
 
+@pytest.mark.long(keep=1)
 def test_reads_and_writes_need_no_keys(volume: Volume, tmp_path: Path) -> None:
     async def run() -> None:
         async with agent(volume.cluster) as one:
@@ -319,6 +320,7 @@ def test_a_ticket_counts_for_one_token_object_and_range(volume: Volume) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("data", [b"", b"x" * 10], ids=["signed", "carried"])
 def test_only_open_uploads_of_own_sessions_are_stored(volume: Volume, data: bytes) -> None:
     async def run() -> None:

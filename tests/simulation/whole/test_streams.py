@@ -176,7 +176,7 @@ async def a_reader_that_pruning_overtakes_lists_again(scene):
 LONG = [
     an_idle_client_causes_no_objects_and_deleted_data_leaves,
     two_images_remain_and_one_may_be_damaged,
-    the_bucket_is_restorable_at_each_deletion_while_leaders_change,
+    a_reader_that_pruning_overtakes_lists_again,
     a_failure_stops_the_collector_and_an_image_closes_the_gap,
 ]
 
@@ -184,7 +184,7 @@ LONG = [
 @pytest.mark.parametrize(
     "scenario",
     [
-        a_reader_that_pruning_overtakes_lists_again,
+        the_bucket_is_restorable_at_each_deletion_while_leaders_change,
         *(pytest.param(one, marks=pytest.mark.long) for one in LONG),
     ],
 )

@@ -37,7 +37,13 @@ def simulate(*arguments: object, hash_seed: str = "0") -> subprocess.CompletedPr
     )
 
 
-@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("workload", ["registers", "collector", "publish", "bank", "merges"])
+def test_a_workload_keeps_its_promises(workload: str) -> None:
+    run = simulate("--workload", workload)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("start", range(3))
 def test_clusters_keep_every_promise(start: int) -> None:
     run = simulate("--start", start)

@@ -295,6 +295,7 @@ def test_a_node_is_asked_where_its_settings_are_all_that_is_named(
     assert "127.0.0.1:1:" not in told
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("line", ["gc status", "fsck", "member remove 2", "backup list"])
 def test_the_settings_in_the_working_directory_name_the_node(
     line: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

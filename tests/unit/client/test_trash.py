@@ -199,6 +199,7 @@ ENDS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.parametrize("view", [False, True])
 @pytest.mark.parametrize("end", ENDS)
 def test_entries_outlive_their_directory(end: str, view: bool) -> None:

@@ -202,6 +202,7 @@ def test_a_move_publishes_what_another_instance_wrote(fs: NokvFileSystem) -> Non
     assert fs.find("/") == ["/array/c/0"]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_connection_ends_with_its_filesystem_and_files(fs, is_closed: bool) -> None:
     own = fsspec.filesystem("nokv", skip_instance_cache=True)

@@ -73,6 +73,7 @@ def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     release_ports(ports)
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize("order", list(itertools.permutations(PLACES)))
 def test_nodes_agree_in_any_order(places: Places, order: tuple[int, ...]) -> None:
     for place in order * 3:

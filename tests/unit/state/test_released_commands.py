@@ -14,7 +14,7 @@ from nokv.wire.codec import decode_command, result_codec
 from nokv.wire.legacy_errors import error_fields
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
-PARTS = 2
+PARTS = 4
 
 
 def replicated(answer: bytes, state_format: int) -> object:
@@ -60,4 +60,4 @@ def test_replay_has_equal_results_and_digests(released: int, part: int) -> None:
 def test_a_change_of_a_released_format_is_noticed(monkeypatch) -> None:
     monkeypatch.setattr("nokv.state.ops.contents.stage.FIRST_STATE_FORMAT", 0)
     with pytest.raises((AssertionError, pytest.fail.Exception)):
-        test_replay_has_equal_results_and_digests(1, 0)
+        [test_replay_has_equal_results_and_digests(1, part) for part in range(PARTS)]

@@ -59,6 +59,7 @@ def test_init_refuses_the_prefix_of_another_volume(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.long(keep=3)
 @pytest.mark.parametrize(
     ("store", "rule", "reason"),
     [

@@ -229,6 +229,7 @@ def test_every_kind_of_source_uploads_the_same(length: int, tmp_path: Path) -> N
         run(body)
 
 
+@pytest.mark.long(keep=6)
 @pytest.mark.parametrize("length", [10, BLOCK_BYTES, 3 * BLOCK_BYTES])
 @pytest.mark.parametrize("change", ["append", "truncate", "rewrite", "replace", "unlink", "touch"])
 def test_a_file_that_changes_is_an_error_and_leaves_nothing(
