@@ -42,6 +42,7 @@ from nokv.errors import (
     TooManyLinks,
 )
 from nokv.types.commands import Op, Predicate
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.reads import AttrReply, GetAttr, Lookup, Read, StatFsReply
 from nokv.types.results import Made, Result
 from nokv.types.shards import shard_of
@@ -54,8 +55,6 @@ T = TypeVar("T")
 ROOT: Final = Caller()
 """The caller of requests on open handles, whose permission was checked when they were opened."""
 
-MAPS_FORMAT: Final = 3
-"""The state format from which on lookups return maps."""
 
 MAP_BYTES: Final = 16 * 1024
 """The largest map that a lookup returns: small files with their bytes, others of some 100 MB."""

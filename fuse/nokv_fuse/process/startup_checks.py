@@ -6,15 +6,12 @@ import os
 import sys
 import tempfile
 from pathlib import Path
-from typing import Final
 
 from nokv.client.inner import Core, expect
 from nokv.errors import ConfigError
+from nokv.types.formats import PUBLISH_FORMAT
 from nokv.wire.rpc import Status, StatusReply
 from nokv.wire.tls import CA_ENV, CERT_ENV, KEY_ENV
-
-PUBLISH_FORMAT: Final = 3
-"""The first state format whose publishes say which generation they replaced."""
 
 
 def avoid(directory: str) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 from nokv.errors import NotFound, SnapshotGone
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.limits import CHUNK_BYTES, MAPS_MAX
 from nokv.types.reads import (
     UNCOUNTED,
@@ -28,7 +29,7 @@ from nokv.types.reads import (
     ReadLink,
 )
 from nokv.types.values import At, Attr, FileType, StoredChunk
-from nokv_fuse.cluster import MAP_BYTES, MAPS_FORMAT, ROOT, Requests, ignore_error
+from nokv_fuse.cluster import MAP_BYTES, ROOT, Requests, ignore_error
 from nokv_fuse.metadata.directory_cache import HOLE, WINDOW, DirectoryCache, Page, entry_of
 from nokv_fuse.metadata.listing import PAGE_PLUS, read_pages
 from nokv_fuse.metadata.lookup import Lookups

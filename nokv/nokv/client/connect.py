@@ -8,7 +8,6 @@ from collections.abc import Generator, Sequence
 from functools import partial
 
 from nokv.client.arguments import CacheDir, Size, checked
-from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import ClientConfig, Core, FaultPoint, own_caller
 from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.token_renewal import Renewal
@@ -19,6 +18,7 @@ from nokv.default_cluster import find_running
 from nokv.errors import NotSupported, TokenRefused
 from nokv.objects.cache.disk import CacheSettings, find_cache
 from nokv.objects.interface import ObjectStore
+from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.values import Caller
 from nokv.wire.secret import TokenFile, both, find_token, is_scoped
 from nokv.wire.tls import TlsFiles, connect_context, files_from_environment

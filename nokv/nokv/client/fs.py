@@ -137,6 +137,7 @@ from nokv.types.commands import (
     XattrFlag,
 )
 from nokv.types.copies import NO_LIMIT, Copy, CopyMode, GetQuota, QuotaReply, SetQuota
+from nokv.types.formats import PIN_BELOW_FORMAT
 from nokv.types.reads import PRESENT, BackupRow, BackupsReply, ListBackups
 from nokv.types.results import Made, MadeMany, Published, Result
 from nokv.types.shards import shard_of
@@ -155,8 +156,6 @@ PARENTS_TOGETHER_MAX: Final = 32
 LASTING: Final = (bytes, bytearray, memoryview, os.PathLike)
 """Sources that can be read again."""
 
-PIN_BELOW_FORMAT: Final = 4
-"""First state format in which one pin covers the views below."""
 
 NOW: Final = TIME_NOW
 """A time argument of `utime`: the cluster's clock at the moment when the command is applied."""

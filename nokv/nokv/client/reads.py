@@ -69,6 +69,7 @@ from nokv.errors import (
 from nokv.objects.transfer.upload import Progress
 from nokv.paging import Pages
 from nokv.types.commands import Op, Predicate
+from nokv.types.formats import BELOW_FORMAT
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
     PRESENT,
@@ -101,8 +102,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-BELOW_FORMAT = 4
-"""First state format whose nodes answer `ReadEventsBelow` and `ScanDir`."""
 
 PAGE = 1024
 """Entries that a listing requests at a time."""

@@ -7,7 +7,6 @@ import re
 from typing import Final
 
 from nokv.client.cluster.calls import ask, change
-from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import Core
 from nokv.client.paths import Components, decode_name, join
 from nokv.errors import (
@@ -19,6 +18,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.commands import Mkdir
+from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.tokens import PRIVATE_PREFIX, label_of
 from nokv.types.values import ROOT_VIEW, At, Caller

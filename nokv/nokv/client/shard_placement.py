@@ -34,6 +34,7 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.commands import Create, Rmdir, Unlink
+from nokv.types.formats import SHARDS_FORMAT
 from nokv.types.reads import (
     AttrReply,
     DirEntry,
@@ -64,9 +65,6 @@ from nokv.types.values import At, Caller
 from nokv.types.views import ViewMade
 from nokv.wire.codec import expect
 from nokv.wire.rpc import StatusReply, TransferLeadership
-
-SHARDS_FORMAT: Final = 5
-"""First state format with further shards."""
 
 DIRECTORY_MODE: Final = 0o755
 

@@ -18,7 +18,6 @@ from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.copying.move_between_views import copy_to_trash
 from nokv.client.entries import file_type
-from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.paths import (
     AnyPath,
     Components,
@@ -42,6 +41,7 @@ from nokv.errors import (
     Remedy,
 )
 from nokv.paging import Pages
+from nokv.types.formats import TRASH_FORMAT
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Made, Published, Reaped, Result
 from nokv.types.shards import shard_of

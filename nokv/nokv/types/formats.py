@@ -34,8 +34,41 @@ Each landed change of a draft takes the next number. No build applies the draft 
 FIRST_STATE_FORMAT: Final = 1
 """The format of every new state. Newer formats come only through the log."""
 
+TRASH_FORMAT: Final = 2
+"""From this format on, the old contents of a replaced directory can move to the trash."""
+
+MAPS_FORMAT: Final = 3
+"""From this format on, lookups return body maps, and the nodes answer `BodyMaps`."""
+
+PACK_FORMAT: Final = 3
+"""From this format on, new files can share an object."""
+
+PUBLISH_FORMAT: Final = 3
+"""From this format on, a publish returns the previous generation, and how full its chunks are."""
+
+BELOW_FORMAT: Final = 4
+"""From this format on, the nodes answer `ReadEventsBelow` and `ScanDir`."""
+
+CONFINED_FORMAT: Final = 4
+"""From this format on, addresses can be confined, and `/.nokv` exists."""
+
+PIN_BELOW_FORMAT: Final = 4
+"""From this format on, one pin can cover the views below."""
+
+SHARDS_FORMAT: Final = 5
+"""From this format on, there can be further shards."""
+
+RUNS_FORMAT: Final = 6
+"""From this format on, a private copy can be accepted."""
+
+CHUNK_SUM_FORMAT: Final = 9
+"""From this format on, a chunk record has a checksum as its third field."""
+
 FLAGS_BELOW_FORMAT: Final = 13
 """From this format on, a flagged inode also protects the trees that contain it."""
+
+READER_FORMAT: Final = 13
+"""From this format on, a client that opens a state image names the newest format that it reads."""
 
 DELEGATIONS_FORMAT: Final = 14
 """From this format on, directories can be delegated."""
@@ -93,9 +126,6 @@ REPACK_FORMAT: Final = 22
 
 ETAG_FORMAT: Final = 22
 """From this format on, a file can have an ETag."""
-
-READER_FORMAT: Final = 13
-"""From this format on, a client that opens a state image names the newest format that it reads."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

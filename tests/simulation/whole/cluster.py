@@ -24,7 +24,6 @@ from nokv.client.cluster.core import Core, own_caller
 from nokv.client.cluster.node_routing import Router, parse_cluster
 from nokv.client.cluster.options import Options
 from nokv.client.fs import AsyncClient
-from nokv.client.shard_placement import SHARDS_FORMAT
 from nokv.errors import NokvError, ObjectStoreError, ObjectStoreUnavailable
 from nokv.objects.interface import LIST_NAMES_MAX, Data, ObjectInfo, Page
 from nokv.objects.retry import RetryingStore, RetryPolicy
@@ -40,6 +39,7 @@ from nokv.server.datadir import (
 )
 from nokv.server.shard.shard import Shard
 from nokv.server.worker.main import Worker
+from nokv.types.formats import SHARDS_FORMAT
 from nokv.types.values import Volume
 
 SETTINGS = {

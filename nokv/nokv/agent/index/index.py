@@ -26,7 +26,6 @@ from nokv.agent.index.fields.values import Extracted
 from nokv.agent.index.store import Read, Store, Wanted, read_progress
 from nokv.client import SnapshotView
 from nokv.client.inner import (
-    BELOW_FORMAT,
     FIELDS,
     AnyPath,
     Core,
@@ -50,6 +49,7 @@ from nokv.errors import (
     PermissionDenied,
 )
 from nokv.progress import report_step
+from nokv.types.formats import BELOW_FORMAT
 from nokv.types.limits import PAGE_MAX
 from nokv.types.reads import (
     Access,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -17,9 +17,6 @@ from nokv.errors import OutsideRoot
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, At, text_of
 
 T = TypeVar("T")
-
-CONFINED_FORMAT: Final = 4
-"""First state format with confined addresses."""
 
 
 def confine(value: T, root: tuple[bytes, ...]) -> T:

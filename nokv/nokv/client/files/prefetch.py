@@ -20,12 +20,10 @@ from nokv.client.cluster.read_patterns import RUN, Directory, Walk, next_numbere
 from nokv.objects.cache.prefetched import Guess
 from nokv.objects.layout import sums_count
 from nokv.objects.transfer.read import Fetch, PackedBody, Part, Reader, find_packed, plan_read
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, SUM_BYTES
 from nokv.types.reads import BodyMaps, BodyMapsReply, DirPage, ReadDir
 from nokv.types.values import At, FileType
-
-MAPS_FORMAT: Final = 3
-"""First state format whose nodes answer `BodyMaps`."""
 
 SMALL_BYTES: Final = BLOCK_BYTES
 """Larger files are not prefetched. Their reads have several requests in flight."""

@@ -70,7 +70,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.copies import GetQuota, QuotaReply
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import MERGE_FORMAT, TRASH_FORMAT
 from nokv.types.limits import ATOMIC_MAX, COMMAND_BYTES_MAX, DEPTH_MAX, PATH_BYTES_MAX
 from nokv.types.reads import AttrReply, GetAttr, GetUsage, UsageReply
 from nokv.types.results import AtomicDone, InnerValue, Result
@@ -87,9 +87,6 @@ OnFile = Callable[[str, FileInfo], object]
 _Sent = tuple[Iterable[Bundle], Iterable[object]]
 """Bundles that one command published, and its results."""
 
-TRASH_FORMAT: Final = 2
-"""First state format in which a replaced directory keeps its inode and its old contents can move to
-the trash."""
 
 ATOMIC_BYTES: Final = COMMAND_BYTES_MAX - 128 * 1024
 """A set with a larger estimated size is staged."""

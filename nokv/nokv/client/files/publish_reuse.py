@@ -17,7 +17,6 @@ from msgspec.structs import astuple
 from nokv.client.cluster.calls import query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.files.prefetch import MAPS_FORMAT
 from nokv.client.files.publish_plan import Plan, PlannedFile, below
 from nokv.client.files.read import fetch_map
 from nokv.client.files.stage import Stage
@@ -40,6 +39,7 @@ from nokv.objects.transfer.upload_sources import bytes_of, is_unchanged
 from nokv.paging import Pages
 from nokv.types.commands import Atomic, GenerationIs, InnerOp, SetAttr
 from nokv.types.copies import Copy, CopyMode
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.limits import BLOCK_BYTES, COPY_HOLDS_MAX, PREDICATES_MAX, SUM_BYTES
 from nokv.types.reads import BodyMaps, BodyMapsReply, DirPage, ReadDir
 from nokv.types.results import AtomicDone, Published

@@ -17,12 +17,12 @@ from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.files import download
 from nokv.client.files.download import Progress
-from nokv.client.files.prefetch import MAPS_FORMAT
 from nokv.client.files.read import read_mapped
 from nokv.client.paths import AnyPath
 from nokv.errors import CrossesShard, ObjectCorrupt, ObjectMissing, ObjectUnreadable, ResultTooLarge
 from nokv.objects.transfer.read import READ_BYTES_MAX, PackedBody, find_packed
 from nokv.objects.transfer.upload_sources import in_thread
+from nokv.types.formats import MAPS_FORMAT
 from nokv.types.limits import BLOCK_BYTES, MAPS_MAX, SUM_BYTES
 from nokv.types.reads import BodyMapReply, BodyMaps, BodyMapsReply
 from nokv.types.shards import shard_of

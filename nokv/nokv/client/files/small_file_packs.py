@@ -13,13 +13,11 @@ from nokv.client.files.upload import BodyUpload, FileInfo
 from nokv.objects.transfer.upload import Progress
 from nokv.objects.transfer.upload_sources import EAGER_BYTES, SmallFile, SmallFiles
 from nokv.types.commands import InnerOp, Pack, PublishMode, PublishPacked
+from nokv.types.formats import PACK_FORMAT
 from nokv.types.limits import BLOCK_BYTES
 from nokv.types.results import Published
 from nokv.types.values import At
 from nokv.wire.codec import expect
-
-PACK_FORMAT: Final = 3
-"""First state format in which new files can share an object."""
 
 PACKED_BYTES_MAX: Final = EAGER_BYTES
 """Larger files have objects of their own, which are as fast."""

@@ -7,7 +7,6 @@ import posixpath
 import stat
 from pathlib import PurePosixPath
 
-from nokv.client.files.publish import TRASH_FORMAT
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import child, decode_name, plain_path, split
 from nokv.client.shell.names import make_parents
@@ -15,6 +14,7 @@ from nokv.client.trees.outcomes import OnOutcome
 from nokv.client.trees.walk import look_up
 from nokv.client.versions.snapshots import LEASE_S
 from nokv.errors import NotFound
+from nokv.types.formats import TRASH_FORMAT
 from nokv.types.views import SnapshotReply
 
 

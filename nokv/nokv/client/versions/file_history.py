@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from nokv.client.cluster.calls import ask, snapshot_address
-from nokv.client.cluster.confine import CONFINED_FORMAT
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.entries import file_type
@@ -34,6 +33,7 @@ from nokv.types.diffs import (
     HolderKind,
     Showing,
 )
+from nokv.types.formats import CONFINED_FORMAT
 from nokv.types.reads import (
     Access,
     AttrReply,

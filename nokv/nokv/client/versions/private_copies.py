@@ -64,7 +64,7 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.commands import Op, RemoveTree
-from nokv.types.formats import MERGE_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, RUNS_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.shards import shard_of
@@ -80,8 +80,6 @@ from nokv.types.views import (
 USE: Final = reserved.RUN
 """The use of the directory in `/.nokv` that has the copies."""
 
-RUNS_FORMAT: Final = 6
-"""First state format that can accept a copy."""
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,49}")
 

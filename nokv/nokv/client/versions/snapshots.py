@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from nokv.client import reserved
 from nokv.client.arguments import checked_methods
 from nokv.client.cluster.calls import find_snapshot, query
-from nokv.client.cluster.confine import CONFINED_FORMAT, inside
+from nokv.client.cluster.confine import inside
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import LISTING_S, on_shard
@@ -41,7 +41,7 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.commands import Op
-from nokv.types.formats import MERGE_FORMAT
+from nokv.types.formats import CONFINED_FORMAT, MERGE_FORMAT
 from nokv.types.limits import SNAPSHOT_TTL_NS_MAX, SNAPSHOT_TTL_NS_MIN
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result

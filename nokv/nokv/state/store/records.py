@@ -15,7 +15,7 @@ from typing import Annotated, ClassVar, TypeVar
 import msgspec
 from xxhash import xxh3_64_digest
 
-from nokv.types.formats import FIRST_STATE_FORMAT, since
+from nokv.types.formats import CHUNK_SUM_FORMAT, FIRST_STATE_FORMAT, since
 from nokv.types.logs import FullRecord
 from nokv.types.merges import Region
 from nokv.types.sources import Source
@@ -25,8 +25,6 @@ from nokv.types.values import Lease, StoredChunk, StoredObject, Strict, Volume
 BORN_BYTES = 8
 _NIL = b"\xc0"
 
-CHUNK_SUM_FORMAT = 9
-"""From this state format on, a chunk record has a checksum as its third field."""
 _PAIR, _TRIPLE, _EIGHT_BYTES = b"\x92", b"\x93", b"\xc4\x08"
 """Headers of MessagePack."""
 

@@ -50,7 +50,7 @@ from nokv.state.store.records import (
     encode,
 )
 from nokv.state.tree.locks import Hold, LockTable, Wait
-from nokv.types.formats import encode_at, needed_format
+from nokv.types.formats import CHUNK_SUM_FORMAT, encode_at, needed_format
 from nokv.types.merges import Region
 from nokv.types.sources import ForeignObject, Source
 from nokv.types.tokens import Token
@@ -257,7 +257,7 @@ if __name__ == "__main__":
 def test_every_changed_bit_of_a_chunk_record_is_noticed() -> None:
     chunk = StoredChunk((), (StoredExtent(0, 5, -1, 0, 7, b"small"),))
     assert records.encode_chunk(chunk, 1) == encode(chunk)
-    body = records.encode_chunk(chunk, records.CHUNK_SUM_FORMAT)
+    body = records.encode_chunk(chunk, CHUNK_SUM_FORMAT)
     assert msgpack.unpackb(body)[:2] == msgpack.unpackb(encode(chunk))
     assert records.decode_chunk(body) == chunk == records.decode_chunk(encode(chunk))
     for bit in range(8 * len(body)):
