@@ -15,7 +15,7 @@ from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.encryption import SetKmsKey
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
@@ -311,7 +311,7 @@ def _run(step: Step, op: c.Op | c.InnerOp | c.MergeStep) -> Any:  # noqa: ANN401
     step.limited |= before | step.limited
     value = HANDLERS[type(op)](step, op)
     step.limited |= {n: step.limited[o] for n, o in step.continued.items() if o in step.limited}
-    if step.state.format == FIRST_STATE_FORMAT:
+    if step.state.format < NET_QUOTA_FORMAT:
         quotas.require_room(step.forest, before)
     _note_inodes(step)
     step.check_depth()

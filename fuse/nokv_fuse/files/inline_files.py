@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from nokv.client.inner import BodyUpload, pack, uploading
 from nokv.concurrency.tasks import in_parallel
 from nokv.types.commands import Publish, PublishMode
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FOLD_BODY_FORMAT
 from nokv.types.values import At, Attr
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.contents import Contents
@@ -62,7 +62,7 @@ class InlineFiles:
         if self._is_failing or len(self._files) >= FILES_MAX:
             return b""
         # That format cannot move bytes, and the volume's key does not protect the metadata.
-        if core.router.format == FIRST_STATE_FORMAT or core.volume.kms_key:
+        if core.router.format < FOLD_BODY_FORMAT or core.volume.kms_key:
             return b""
         data = bytearray(changes.end)
         changes.ranges.copy_to(data, 0)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from nokv.client import AsyncClient
 from nokv.client.inner import AnyPath, Components, Options, components, join, shown_path
 from nokv.errors import NotADirectory
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import SAME_DIRECTORY_FORMAT
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At, Attr, FileType
 from nokv.types.views import SnapshotReply
@@ -77,7 +77,7 @@ async def has_replaced(requests: Requests, found: AttrReply | None) -> bool:
         own = await requests.read(GetAttr(At(found.attr.view, found.attr.inode)), AttrReply)
     except ELSEWHERE:
         return True
-    return not own.is_original or requests.core.router.format == FIRST_STATE_FORMAT
+    return not own.is_original or requests.core.router.format < SAME_DIRECTORY_FORMAT
 
 
 async def was_replaced(requests: Requests, top: Top) -> bool:

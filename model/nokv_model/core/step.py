@@ -7,7 +7,13 @@ from dataclasses import dataclass, field, replace
 from nokv.errors import CrossesShard, ResultTooLarge
 from nokv.types.commands import NewInode, Pack
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, FLAGS_BELOW_FORMAT, LINUX_RIGHTS_FORMAT
+from nokv.types.formats import (
+    EVENT_DETAILS_FORMAT,
+    FLAGS_BELOW_FORMAT,
+    LASTING_TRASH_FORMAT,
+    LINUX_RIGHTS_FORMAT,
+    TRASH_SOURCE_FORMAT,
+)
 from nokv.types.limits import CTIME_SKEW_NS_MAX, NESTED_VIEWS_MAX
 from nokv.types.locks import LockKind
 from nokv.types.merges import BASE_PREFIX
@@ -103,7 +109,7 @@ class Step:
 
     def source_resolver(self, at: At) -> Resolver:
         """Return a resolver for a copy's source or a predicate, which may lie in the trash."""
-        if at.inode or self.state.format == FIRST_STATE_FORMAT:
+        if at.inode or self.state.format < TRASH_SOURCE_FORMAT:
             return self.resolver
         trash = {key: entry.uid for key, entry in self.state.trash.items()}
         return Resolver(self.forest, self.caller, trash=trash)
@@ -225,7 +231,7 @@ class Step:
                 if origin := self.state.origins.pop(view.number, None):
                     self.state.snapshots.pop(f"{BASE_PREFIX}{origin.base}", None)
                 kept = None
-                if self.state.format > FIRST_STATE_FORMAT:
+                if self.state.format >= LASTING_TRASH_FORMAT:
                     kept = self.forest.hidden(view.number)
                 else:
                     for entry in [entry for entry in self.state.trash if entry[0] == view.number]:
@@ -287,7 +293,7 @@ class Step:
         self.places.add(parent.key)
         if not self.forest.is_shown(parent):
             return
-        is_old = self.state.format == FIRST_STATE_FORMAT
+        lacks_details = self.state.format < EVENT_DETAILS_FORMAT
         self.events.append(
             Event(
                 version=self.version,
@@ -305,8 +311,8 @@ class Step:
                 names=names,
                 wall_ns=self.wall_ns,
                 inode_view=inode.view,
-                other=None if other is None or is_old else other.key,
-                kept_bytes=0 if is_old else kept_bytes,
+                other=None if other is None or lacks_details else other.key,
+                kept_bytes=0 if lacks_details else kept_bytes,
             )
         )
 
@@ -319,7 +325,7 @@ class Step:
         if parent is None or parent[0] != inode.view:
             parent = inode.key
         name = b""
-        if kind == EventKind.PUBLISH and self.state.format > FIRST_STATE_FORMAT:
+        if kind == EventKind.PUBLISH and self.state.format >= EVENT_DETAILS_FORMAT:
             name = next((name for _, name in inode.names), b"")
         self.event(kind, inode, (self.forest.inodes[parent], name), kept_bytes=kept_bytes)
 

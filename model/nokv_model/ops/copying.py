@@ -9,7 +9,7 @@ from nokv.errors import (
 )
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -90,7 +90,7 @@ def _source(step: Step, at: At, version: int) -> Inode:
     if version:
         forest = snapshot_access.forest_at(step.state, step.cluster_ns, at.view, version)
         resolver = Resolver(forest, step.caller)
-        if step.state.format > FIRST_STATE_FORMAT:
+        if step.state.format >= SNAPSHOT_ACCESS_FORMAT:
             resolver = resolver_for(step.state, step.caller, forest, version)
     inode = resolver.resolve(at)
     access.require_regular(inode)

@@ -26,7 +26,7 @@ from nokv.types.commands import (
     Unlink,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import REMOVAL_TIME_FORMAT, RENAME_NESTING_FORMAT
 from nokv.types.limits import LINK_MAX
 from nokv.types.results import Done, Made, MadeMany
 from nokv.types.values import At, FileType, InodeFlag
@@ -205,7 +205,7 @@ def _removed(step: Step, parent: Inode, name: bytes, inode: Inode) -> Done:
 
 def _timed(step: Step) -> Done:
     """Return the result of a command that removed or moved a name."""
-    return Done(step.wall_ns if step.state.format > FIRST_STATE_FORMAT else 0)
+    return Done(step.wall_ns if step.state.format >= REMOVAL_TIME_FORMAT else 0)
 
 
 # ---------------------------------------------------------------- renaming
@@ -218,7 +218,7 @@ def rename(step: Step, op: Rename) -> Done:
     target_parent = step.resolver.parent(op.target)
     for parent in (source_parent, target_parent):
         access.require_depth(step.forest, parent)
-    if step.state.format > FIRST_STATE_FORMAT:
+    if step.state.format >= RENAME_NESTING_FORMAT:
         _check_nesting(step, op, source_parent, target_parent)
     access.require_same_tree(step.forest, source_parent, target_parent)
     access.require(step.caller, source_parent, X)

@@ -30,7 +30,12 @@ from nokv.types.commands import (
     StageSwap,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import (
+    EMPTY_APPEND_FORMAT,
+    PUBLISH_FORMAT,
+    SAME_DIRECTORY_FORMAT,
+    STAGE_INHERITS_FORMAT,
+)
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.logs import RecordKind
 from nokv.types.results import Done, Made, Published
@@ -108,7 +113,8 @@ def publish_foreign(
 def _publish(step: Step, op: Publish) -> Published:
     parent, inode, created = _target(step, op)
     old_size, before = inode.size, inode.generation
-    if op.publish_mode == PublishMode.APPEND and not op.size and _is_newer(step):
+    is_empty_append = op.publish_mode == PublishMode.APPEND and not op.size
+    if is_empty_append and step.state.format >= EMPTY_APPEND_FORMAT:
         attr = step.forest.attr(inode)
         return Published(inode.number, before, old_size, old_size, attr, before=before)
     inode.size, content = content_after(op, step.session_number, inode.size, inode.content)
@@ -142,15 +148,11 @@ def _publish(step: Step, op: Publish) -> Published:
     return _published(step, inode, before, written, offset)
 
 
-def _is_newer(step: Step) -> bool:
-    return step.state.format > FIRST_STATE_FORMAT
-
-
 def _published(
     step: Step, inode: Inode, before: int, written: set[int], offset: int = 0
 ) -> Published:
     attr = step.forest.attr(inode)
-    if not _is_newer(step):
+    if step.state.format < PUBLISH_FORMAT:
         return Published(inode.number, inode.generation, inode.size, offset, attr)
     extents, inline_bytes = fullest(inode.content, written)
     return Published(
@@ -300,7 +302,7 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
         message = "a staged tree enters its view's own tree only"
         raise CrossesView(message)
     access.require(step.caller, parent, X)
-    newer, replaced = step.state.format > FIRST_STATE_FORMAT, None
+    continues, replaced = step.state.format >= SAME_DIRECTORY_FORMAT, None
     target: Inode | None = None
     if op.name in parent.entries:
         _require_replaceable(step, op, root, parent)
@@ -310,10 +312,10 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
         access.require_writable_parent(step.caller, parent, step.state.format)
     del step.forest.staged[root.key]
     root.quota = (0, 0)
-    if newer and target is not None and root.is_directory:
+    if continues and target is not None and root.is_directory:
         inherit_identity(step, target, root)
     elif root.access_acl is None and root.default_acl in (
-        (None, parent.default_acl) if newer else (None,)
+        (None, parent.default_acl) if step.state.format >= STAGE_INHERITS_FORMAT else (None,)
     ):
         step.inherit_lists(root, parent)
     step.attach(parent, op.name, root)
@@ -325,7 +327,7 @@ def stage_swap(step: Step, op: StageSwap) -> Published:
     kind = EventKind.MOVE_IN if root.is_directory else EventKind.PUBLISH
     step.event(kind, root, (parent, op.name), generation=step.version)
     attr = step.forest.attr(root)
-    return Published(root.number, step.version, root.size, 0, attr, replaced if newer else None)
+    return Published(root.number, step.version, root.size, 0, attr, replaced if continues else None)
 
 
 def _require_replaceable(step: Step, op: StageSwap, root: Inode, parent: Inode) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nokv.errors import CrossesView, NotFound, NotPermitted, Stale
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import LASTING_TRASH_FORMAT
 from nokv.types.limits import DEPTH_MAX, PAGE_MAX
 from nokv.types.results import Done, Made, Published, Reaped
 from nokv.types.trash import (
@@ -124,7 +124,7 @@ def _target(step: Step, at: At | None, entry: Discarded) -> Inode:
         return step.resolver.parent(at)
     message = "the directory that contained it is gone"
     root = step.state.root_of(entry.directory[0])
-    if step.state.format > FIRST_STATE_FORMAT and not may_reach(step.forest, Caller(), root):
+    if step.state.format >= LASTING_TRASH_FORMAT and not may_reach(step.forest, Caller(), root):
         raise NotFound(message)
     try:
         return step.resolver.parent(At(*entry.directory))

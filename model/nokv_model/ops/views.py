@@ -16,7 +16,14 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT, MERGE_FORMAT
+from nokv.types.formats import (
+    CLONE_MAKER_FORMAT,
+    INHERITING_FORMAT,
+    MERGE_FORMAT,
+    OWNER_ROLLBACK_FORMAT,
+    PATH_ROLLBACK_FORMAT,
+    SNAPSHOT_ACCESS_FORMAT,
+)
 from nokv.types.limits import (
     NESTED_VIEWS_MAX,
     PINS_MAX,
@@ -135,7 +142,7 @@ def take(
         automatic=automatic,
         shown=shown,
         maker=maker,
-        place=directory.key if step.state.format > FIRST_STATE_FORMAT else None,
+        place=directory.key if step.state.format >= SNAPSHOT_ACCESS_FORMAT else None,
     )
     if step.state.format >= INHERITING_FORMAT:
         snapshot = replace(snapshot, incomplete=step.state.marks_of(snapshot))
@@ -307,7 +314,7 @@ def clone(step: Step, op: Clone) -> ViewMade:
         if op.snapshot_id and op.snapshot_id != snapshot.number:
             message = "another snapshot of that name"
             raise NotFound(message)
-        if step.state.format > FIRST_STATE_FORMAT:
+        if step.state.format >= SNAPSHOT_ACCESS_FORMAT:
             require_open(step.state, step.caller, snapshot)
         shown, version = snapshot.shown, snapshot.version
         source, record = shown.inodes[snapshot.root], snapshot.number
@@ -384,7 +391,7 @@ def graft_copy(
     _require_room_in_itself(step, source.key, parent, more)
     snapshots = [one for one in step.state.snapshots.values() if one.version == version]
     root = _copied(step, shown, source, version, snapshot=next(iter(snapshots), None))
-    is_other_owner = source.uid != step.caller.uid and step.state.format > FIRST_STATE_FORMAT
+    is_other_owner = source.uid != step.caller.uid and step.state.format >= CLONE_MAKER_FORMAT
     root.maker = step.caller.uid if is_other_owner else 0
     step.attach(parent, name, root)
     step.event(EventKind.CLONE, root, (parent, name))
@@ -396,7 +403,7 @@ def rollback(step: Step, op: Rollback) -> RolledBack:
     parent, directory = _replaceable(step, op)
     snapshot = known(step, op.snapshot)
     if snapshot.identity != step.state.identity(directory):
-        if step.state.format == FIRST_STATE_FORMAT or snapshot.path != op.path:
+        if step.state.format < PATH_ROLLBACK_FORMAT or snapshot.path != op.path:
             message = "the snapshot is of another directory"
             raise InvalidArgument(message)
         _own(step, op.snapshot)
@@ -511,7 +518,7 @@ def _own_directory(step: Step, op: Rollback | Accept | WorkspaceConvert) -> tupl
     if not directory.is_directory:
         message = "it is not a directory"
         raise NotADirectory(message)
-    if step.state.format == FIRST_STATE_FORMAT:
+    if step.state.format < OWNER_ROLLBACK_FORMAT:
         access.require_deletable_entry(step.caller, parent, directory, step.state.format)
     _require_owner(step, directory)
     access.require_flags_clear(directory, access.FROZEN)
@@ -594,7 +601,7 @@ def _copied(
     origins = shown.views_below(source)
     _require_few(origins)
     require_here(shown, source)
-    by_rollback = identity is not None and step.state.format > FIRST_STATE_FORMAT
+    by_rollback = identity is not None and step.state.format >= SNAPSHOT_ACCESS_FORMAT
     state, first = step.state, step.state.next_view
     copied = shown.clone(source, {origin: first + at for at, origin in enumerate(origins)})
     step.forest.inodes.update(copied.inodes)

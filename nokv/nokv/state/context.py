@@ -36,7 +36,11 @@ from nokv.state.store.records import (
 from nokv.state.store.txn import Txn
 from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import (
+    EVENT_DETAILS_FORMAT,
+    NET_QUOTA_FORMAT,
+    TRASH_SOURCE_FORMAT,
+)
 from nokv.types.limits import CTIME_SKEW_NS_MAX, DEPTH_MAX
 from nokv.types.values import ROOT_INODE, At, Attr, FileType
 
@@ -158,8 +162,8 @@ class Context:
 
     def source_session(self, at: At) -> int:
         """Return the session to resolve a copy's source with, which may lie in the trash."""
-        newer = self.counters.format > FIRST_STATE_FORMAT
-        return READER if newer and not at.inode else self.session_id
+        is_in_trash = not at.inode and self.counters.format >= TRASH_SOURCE_FORMAT
+        return READER if is_in_trash else self.session_id
 
     # ------------------------------------------------------------------ inodes and names
 
@@ -260,7 +264,7 @@ class Context:
         Additions wait for `settle_usage`, so an `Atomic` with many files walks up only once. Under
         state format 1 they do not, and QuotaExceeded is raised here.
         """
-        if self.counters.format == FIRST_STATE_FORMAT:
+        if self.counters.format < NET_QUOTA_FORMAT:
             self._add_above((view, directory), entries, size, grafts)
             return
         known = self.unsettled.get((view, directory), (0, 0, 0))
@@ -374,7 +378,7 @@ class Context:
                 old.size_bytes_max,
             )
             if old.entries_max or old.size_bytes_max:
-                if self.counters.format > FIRST_STATE_FORMAT:
+                if self.counters.format >= NET_QUOTA_FORMAT:
                     self.limited.setdefault((view, ino), old)
                 elif self._is_shown(view, ancestors_of(txn, view, ino)):
                     check_quota(txn, view, ino, old, new)
@@ -425,7 +429,7 @@ class Context:
         if at < 0:
             return
         to = self._chain(view, to_directory) if to_directory else -1
-        if self.counters.format == FIRST_STATE_FORMAT:
+        if self.counters.format < EVENT_DETAILS_FORMAT:
             other, kept_bytes = None, 0
         self.events.append(
             StoredEvent(

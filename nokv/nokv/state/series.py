@@ -20,7 +20,7 @@ from nokv.state.ops.delegations.read_delegations import fenced
 from nokv.state.ops.delegations.write_back import changed
 from nokv.state.store.records import Session
 from nokv.types.commands import Command, Create, Mkdir, Publish, PublishMode, Symlink, Unlink
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.wire.codec import encode_success
 
 COMMANDS_MAX = 256
@@ -88,7 +88,7 @@ def run(ctx: Context, commands: Iterable[Command], results: list[bytes]) -> None
         raise NotTogether
     # Quotas are checked once. This is exact only if usage moves in one direction.
     is_steady = len(results) in (counters.next_inode - first_inode, n_unlinks)
-    if not is_steady and (ctx.limited or state_format == FIRST_STATE_FORMAT):
+    if not is_steady and (ctx.limited or state_format < NET_QUOTA_FORMAT):
         raise NotTogether
     try:
         ctx.write_postponed()

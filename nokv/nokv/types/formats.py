@@ -64,6 +64,65 @@ RUNS_FORMAT: Final = 6
 CHUNK_SUM_FORMAT: Final = 9
 """From this format on, a chunk record has a checksum as its third field."""
 
+# Format 12 is the first released one with the next rules. Formats 2 to 11 are never in force.
+
+BACKUP_PINS_FORMAT: Final = 12
+"""From this format on, the pins of a backup count for no limit, and no backup repeats them."""
+
+CLONE_MAKER_FORMAT: Final = 12
+"""From this format on, the user who clones another user's directory counts as an owner."""
+
+EMPTY_APPEND_FORMAT: Final = 12
+"""From this format on, an append of nothing keeps the generation."""
+
+EVENT_DETAILS_FORMAT: Final = 12
+"""From this format on, events have the other inode, the kept bytes and the name of a handle."""
+
+FLAT_BACKLINKS_FORMAT: Final = 12
+"""From this format on, flattening keeps the backlinks that pins need, and deletes the others."""
+
+FLAT_MARK_FORMAT: Final = 12
+"""From this format on, a view records that it was flattened."""
+
+FOLD_BODY_FORMAT: Final = 12
+"""From this format on, a compaction can name its body, so a mount can move inline bytes."""
+
+FREE_ERROR_TEXT_FORMAT: Final = 12
+"""From this format on, a stored failure has only its code, so its text can change."""
+
+LASTING_TRASH_FORMAT: Final = 12
+"""From this format on, a trash outlives its view."""
+
+NET_QUOTA_FORMAT: Final = 12
+"""From this format on, quotas limit only the net growth by a whole command."""
+
+OWNER_ROLLBACK_FORMAT: Final = 12
+"""From this format on, a rollback needs no write permission on the parent."""
+
+PATH_ROLLBACK_FORMAT: Final = 12
+"""From this format on, a rollback accepts the snapshot of an earlier directory at its path."""
+
+REMOVAL_TIME_FORMAT: Final = 12
+"""From this format on, a removal or rename returns its time."""
+
+RENAME_NESTING_FORMAT: Final = 12
+"""From this format on, a rename between views checks for nesting before it gives CrossesView."""
+
+SAME_DIRECTORY_FORMAT: Final = 12
+"""From this format on, a replaced or rolled-back directory continues the old one."""
+
+SNAPSHOT_ACCESS_FORMAT: Final = 12
+"""From this format on, a snapshot tracks its directory, which decides who may copy from it."""
+
+STAGE_INHERITS_FORMAT: Final = 12
+"""From this format on, a staged tree inherits its destination's group, default ACL and quota."""
+
+TRASH_MARK_FORMAT: Final = 12
+"""From this format on, the hidden directory of a trash has TRASH_RDEV."""
+
+TRASH_SOURCE_FORMAT: Final = 12
+"""From this format on, the source of a copy, or a predicate, can have an address in the trash."""
+
 FLAGS_BELOW_FORMAT: Final = 13
 """From this format on, a flagged inode also protects the trees that contain it."""
 

@@ -58,6 +58,6 @@ def test_replay_has_equal_results_and_digests(released: int, part: int) -> None:
 
 @pytest.mark.planted("state", "a correction reaches a released format")
 def test_a_change_of_a_released_format_is_noticed(monkeypatch) -> None:
-    monkeypatch.setattr("nokv.state.ops.contents.stage.FIRST_STATE_FORMAT", 0)
+    monkeypatch.setattr("nokv.state.ops.contents.stage.SAME_DIRECTORY_FORMAT", 1)
     with pytest.raises((AssertionError, pytest.fail.Exception)):
         [test_replay_has_equal_results_and_digests(1, part) for part in range(PARTS)]

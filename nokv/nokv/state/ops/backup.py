@@ -42,7 +42,7 @@ from nokv.types.commands import (
     FinishBackup,
     RestoreVolume,
 )
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import BACKUP_PINS_FORMAT
 from nokv.types.results import Done
 from nokv.types.shards import shard_of
 from nokv.types.streams import SetStreaming, Switch
@@ -146,11 +146,11 @@ def seal(txn: Txn, number: int) -> None:
 
 def _held(txn: Txn) -> list[tuple[int, int]]:
     """Return each (view, version) of the past that a new backup pins."""
-    is_first = txn.counters.format == FIRST_STATE_FORMAT
+    repeats_backups = txn.counters.format < BACKUP_PINS_FORMAT
     return [
         (view, at)
         for view, at in txn.versions_held()
-        if is_first or any(pin != BACKUP_PIN for _, pin in pins_at(txn, view, at))
+        if repeats_backups or any(pin != BACKUP_PIN for _, pin in pins_at(txn, view, at))
     ]
 
 

@@ -43,7 +43,7 @@ from nokv.state.store.records import (
     whiteout,
 )
 from nokv.types import formats
-from nokv.types.formats import FIRST_STATE_FORMAT, encode_at
+from nokv.types.formats import BACKUP_PINS_FORMAT, encode_at
 from nokv.types.limits import SNAPSHOTS_MAX
 from nokv.types.values import ROOT_VIEW, StoredChunk
 
@@ -539,8 +539,8 @@ class Txn:
 
         Each backup repeats all pins of its time, so those count only under state format 1.
         """
-        is_first = self.counters.format == FIRST_STATE_FORMAT
-        return self.pin_count(view) - (0 if is_first else self._backup_pins[view])
+        counts_backups = self.counters.format < BACKUP_PINS_FORMAT
+        return self.pin_count(view) - (0 if counts_backups else self._backup_pins[view])
 
     def put_pin(self, view: int, version: int, pin_id: int, pin: Pin) -> None:
         """Write a pin. It protects the state from the next write of this command on."""

@@ -45,7 +45,7 @@ from nokv.state.store.records import (
 from nokv.state.tree.inodes import destroy, drop_name, move_name, touch_directory
 from nokv.state.tree.resolve import Found
 from nokv.state.views.lifecycle import delete_records, detach, move_graft, need_all_here, need_here
-from nokv.types.formats import FIRST_STATE_FORMAT, TOKEN_FORMAT
+from nokv.types.formats import TOKEN_FORMAT, TRASH_MARK_FORMAT
 from nokv.types.limits import NESTED_VIEWS_MAX
 from nokv.types.trash import TRASH_KEEP_NS_DEFAULT
 from nokv.types.values import At
@@ -295,7 +295,7 @@ def _hidden(ctx: Context, view: int) -> int:
     if record.trash:
         return record.trash
     now, ino = ctx.wall_ns, ctx.new_inode()
-    rdev = TRASH_RDEV if ctx.counters.format > FIRST_STATE_FORMAT else 0
+    rdev = TRASH_RDEV if ctx.counters.format >= TRASH_MARK_FORMAT else 0
     ctx.store_inode(view, ino, Inode(DIRECTORY | 0o700, 0, 0, 2, 0, now, now, now, 0, rdev=rdev))
     ctx.store_view(view, replace(view_of(ctx.txn, view), trash=ino))
     ctx.counters.files += 1

@@ -56,7 +56,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.views.flatten_copy import Copier
 from nokv.state.views.lifecycle import release_origin
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FLAT_MARK_FORMAT, TRASH_SOURCE_FORMAT
 from nokv.types.limits import DEPTH_MAX
 from nokv.types.results import Reaped
 from nokv.types.views import Flatten
@@ -229,7 +229,7 @@ class _Step:
         view = ctx.txn.view(self.number)
         assert view is not None
         self._save(replace(self.state, done=ctx.version))
-        if ctx.counters.format > FIRST_STATE_FORMAT:
+        if ctx.counters.format >= FLAT_MARK_FORMAT:
             ctx.store_view(self.number, replace(view, flat=True))
         row = Drop(self.number, view.root, 0, view.created, ctx.version, ctx.cluster_ns, flat=True)
         ctx.add_drop(row)
@@ -239,7 +239,7 @@ class _Step:
         """Return the view's root, and the trees in its trash that were cloned at a version."""
         txn = self.ctx.txn
         root, then = view_of(txn, self.number).root, PinnedSource(txn, version, leased=True)
-        if self.ctx.counters.format == FIRST_STATE_FORMAT:  # it cannot clone from the trash
+        if self.ctx.counters.format < TRASH_SOURCE_FORMAT:
             return [root]
         prefix = keys.pack2(self.number, version)
         pins = txn.own_scan(Family.PIN, prefix, keys.after_prefix(prefix))

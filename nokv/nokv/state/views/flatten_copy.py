@@ -25,7 +25,7 @@ from nokv.state.store.records import (
     is_whiteout,
     whiteout,
 )
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FLAT_BACKLINKS_FORMAT
 from nokv.types.values import StoredObject
 
 _INODE = Family.INODE
@@ -46,7 +46,7 @@ class Copier:
         self.source = source
         """The view's contents at that version."""
         self.created = view.created
-        self._is_newer = ctx.counters.format > FIRST_STATE_FORMAT
+        self._exact_backlinks = ctx.counters.format >= FLAT_BACKLINKS_FORMAT
         self._born = view.created.to_bytes(BORN_BYTES, "big")
 
     def _has(self, family: Family, key: bytes) -> bool:
@@ -110,7 +110,7 @@ class Copier:
             usage = source.get(Family.USAGE, key)
             if usage is not None:
                 self.record(Family.USAGE, key, usage)
-        elif inode.nlink > 1 or self._is_newer:
+        elif inode.nlink > 1 or self._exact_backlinks:
             if inode.nlink > 1:
                 directories = [one for one, _ in names_inside(source, view, ino)]
                 inode = local(source, view, ino, inode)
@@ -145,7 +145,7 @@ class Copier:
             return 0, False
         hidden, own = False, []
         pinned = self._pin_may_show({int.from_bytes(row[-8:], "big") for row, _ in rows} - inside)
-        has_pins = self._is_newer and bool(self.ctx.txn.pins(self.number))
+        has_pins = self._exact_backlinks and bool(self.ctx.txn.pins(self.number))
         for row, value in rows:
             is_inside = int.from_bytes(row[-8:], "big") in inside
             is_needed, is_kept = is_inside and nlink > 1, is_inside and has_pins
@@ -161,7 +161,7 @@ class Copier:
                     self.ctx.txn.set_row(Family.BACKLINK, row, whiteout(self.created))
                 hidden = True
         rewrite = hidden and (pinned or self._has(_INODE, key))
-        for row in own if rewrite and self._is_newer else ():  # as at any write of the inode
+        for row in own if rewrite and self._exact_backlinks else ():  # as at any write of the inode
             self.ctx.txn.delete(Family.BACKLINK, row)
         return len(rows), rewrite
 
@@ -171,7 +171,7 @@ class Copier:
         Names in it must then end at this version, not at the view's birth.
         """
         txn, view = self.ctx.txn, self.number
-        if self.version or not self._is_newer or not txn.pins(view):
+        if self.version or not self._exact_backlinks or not txn.pins(view):
             return False
         tops = (list(iter_ancestors(txn, view, one))[-1] for one in sorted(directories))
         return any(self._has(_INODE, keys.inode(view, top)) for top in tops)

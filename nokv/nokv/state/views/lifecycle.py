@@ -36,7 +36,11 @@ from nokv.state.store.records import Dentry, Inode, Nested, Pin, Snapshot, View,
 from nokv.state.views.merge_bases import end_cloned
 from nokv.state.views.pins import add_pin
 from nokv.state.views.snapshots import Subject
-from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT
+from nokv.types.formats import (
+    FREE_ERROR_TEXT_FORMAT,
+    INHERITING_FORMAT,
+    LASTING_TRASH_FORMAT,
+)
 from nokv.types.limits import NESTED_VIEWS_MAX, VIEW_DEPTH_MAX
 from nokv.types.values import FileType
 
@@ -146,8 +150,8 @@ def need_room_in_itself(
 def _need_room_in(ctx: Context, view: int, ino: int, more: int) -> None:
     count = ctx.usage(view, ino).grafts + more
     if count > NESTED_VIEWS_MAX:
-        is_newer = ctx.counters.format > FIRST_STATE_FORMAT
-        where = printable(path_of(ctx.txn, view, ino)) if is_newer else f"{view}:{ino}"
+        shows_path = ctx.counters.format >= FREE_ERROR_TEXT_FORMAT
+        where = printable(path_of(ctx.txn, view, ino)) if shows_path else f"{view}:{ino}"
         message = "{} views below directory {}; the limit is {}"
         hint = "make it elsewhere, or remove some of them"
         raise ResultTooLarge(message, count, where, NESTED_VIEWS_MAX, hint=hint)
@@ -345,7 +349,7 @@ def _plan(ctx: Context, view: int, version: int) -> int:
     if depth_of(ctx.txn, origin) >= VIEW_DEPTH_MAX:
         message = f"a copy of a copy, {VIEW_DEPTH_MAX} times"
         hint = "try again shortly: the cluster flattens such copies"
-        if ctx.counters.format > FIRST_STATE_FORMAT and view_of(ctx.txn, view).dead:
+        if ctx.counters.format >= FREE_ERROR_TEXT_FORMAT and view_of(ctx.txn, view).dead:
             hint = "copy its files instead: nokv cp -a --at SNAPSHOT PATH NEW"
         raise ResultTooLarge(message, hint=hint)
     number = ctx.new_view()
@@ -459,7 +463,7 @@ def _kill_one(ctx: Context, number: int) -> None:
     need_here(ctx, number)
     end_cloned(ctx, number)
     record = view_of(ctx.txn, number)
-    if not record.trash or ctx.counters.format == FIRST_STATE_FORMAT:
+    if not record.trash or ctx.counters.format < LASTING_TRASH_FORMAT:
         _end(ctx, number, ctx.version)
         return
     root = need_inode(ctx.txn, number, record.root)

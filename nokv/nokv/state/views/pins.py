@@ -5,7 +5,7 @@ from __future__ import annotations
 from nokv.errors import ResultTooLarge
 from nokv.state.context import Context
 from nokv.state.store.records import Pin
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import FREE_ERROR_TEXT_FORMAT
 from nokv.types.limits import PINS_MAX
 
 
@@ -23,7 +23,7 @@ def add_pin(ctx: Context, view: int, version: int, pin_id: int, pin: Pin) -> Non
 
 def too_many_pins(ctx: Context, view: int, first_hint: str) -> ResultTooLarge:
     """Return the error for a view with PINS_MAX pins. `first_hint` is that of state format 1."""
-    if ctx.counters.format == FIRST_STATE_FORMAT:
+    if ctx.counters.format < FREE_ERROR_TEXT_FORMAT:
         return ResultTooLarge(f"view {view} has {PINS_MAX} pins", hint=first_hint)
     what = f"view {view}" if view else "the tree outside of workspaces"
     hint = (

@@ -29,7 +29,7 @@ from nokv.state.store.records import (
 )
 from nokv.state.views.pins import add_pin, share_of
 from nokv.state.views.snapshot_roots import join_track, leave_track
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     PATH_BYTES_MAX,
     SNAPSHOT_FOREIGN_TTL_NS_MAX,
@@ -191,7 +191,7 @@ def hold(
     if uid and not token and made_by(ctx.txn, uid) >= SNAPSHOTS_PER_MAKER_MAX:
         text = f"uid {uid} made {SNAPSHOTS_PER_MAKER_MAX} snapshots that are still there"
         raise ResultTooLarge(text, hint="delete some of them: nokv snapshot delete")
-    tracked = ctx.counters.format > FIRST_STATE_FORMAT
+    tracked = ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT
     snapshot = Snapshot(
         ctx.version,
         path,

@@ -50,7 +50,7 @@ from nokv.state.tree.resolve import Found, resolve
 from nokv.state.tree.snapshot_access import visit
 from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import SNAPSHOT_ACCESS_FORMAT
 from nokv.types.limits import (
     CHUNK_BYTES,
     COPY_CHUNKS_MAX,
@@ -136,7 +136,7 @@ class _Body(msgspec.Struct, frozen=True):
 def _open(ctx: Context, at: At, version: int) -> _Body:
     """Return the file to copy. Raises VersionNotPinned, IsADirectory, NotSupported and others."""
     source: Source = ctx.txn
-    if version and ctx.counters.format > FIRST_STATE_FORMAT:
+    if version and ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT:
         source = visit(ctx.txn, ctx.caller, at.view, version)
     elif version:
         source = PinnedSource(ctx.txn, version)

@@ -51,7 +51,11 @@ from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.views.flatten_copy import Copier
 from nokv.types.commands import TIME_NOW, Publish, PublishMode
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import (
+    EMPTY_APPEND_FORMAT,
+    EVENT_DETAILS_FORMAT,
+    PUBLISH_FORMAT,
+)
 from nokv.types.limits import (
     BLOCK_BYTES,
     CHUNK_BYTES,
@@ -257,7 +261,7 @@ def place_of(ctx: Context, found: Found) -> tuple[int, bytes]:
     """Return the (directory, name) for the event of a file that a command gives by its handle."""
     root = root_of(ctx.txn, found.view)
     directory, _ = home(ctx.txn, found.view, found.ino, found.inode, root)
-    return directory, found.inode.name if ctx.counters.format > FIRST_STATE_FORMAT else b""
+    return directory, found.inode.name if ctx.counters.format >= EVENT_DETAILS_FORMAT else b""
 
 
 def need_writable(ctx: Context, inode: Inode, flags: int, at: At, name: bytes = b"") -> None:
@@ -295,7 +299,7 @@ def _rewrite(
     offset = 0
     if op.publish_mode == _APPEND:
         offset = inode.size
-        if not op.size and ctx.counters.format > FIRST_STATE_FORMAT:
+        if not op.size and ctx.counters.format >= EMPTY_APPEND_FORMAT:
             return _unchanged(ctx, view, ino, (), offset)
     written: Iterable[Fullness] = map(fullness, op.chunks)
     kept_bytes = 0
@@ -363,7 +367,7 @@ def _unchanged(
 def _result(
     ctx: Context, attr: Attr, before: int, written: Iterable[Fullness], offset: int = 0
 ) -> Published:
-    if ctx.counters.format == FIRST_STATE_FORMAT:
+    if ctx.counters.format < PUBLISH_FORMAT:
         return Published(attr.inode, attr.generation, attr.size, offset, attr)
     extents = inline = 0
     for n_extents, inline_bytes in written:

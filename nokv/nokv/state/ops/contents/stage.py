@@ -45,7 +45,11 @@ from nokv.state.views.lifecycle import detach_tree, need_here
 from nokv.types.commands import StageBegin, StageDrop, StageMode, StageSwap
 from nokv.types.copies import NO_LIMIT
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import (
+    NET_QUOTA_FORMAT,
+    SAME_DIRECTORY_FORMAT,
+    STAGE_INHERITS_FORMAT,
+)
 from nokv.types.limits import STAGES_MAX, UINT63_MAX
 from nokv.types.logs import RecordKind
 from nokv.types.results import Done, Made, Published
@@ -98,10 +102,9 @@ def stage_begin(ctx: Context, op: StageBegin) -> Made:
     if op.parent is not None:
         parent = resolve_parent(ctx.txn, ctx.caller, ctx.session_id, op.parent)
         target = _target(ctx, parent, op.name)
-        newer = ctx.counters.format > FIRST_STATE_FORMAT
-        if newer and is_directory(inode):
+        if ctx.counters.format >= STAGE_INHERITS_FORMAT and is_directory(inode):
             ctx.store_inode(op.view, ino, _placed(ctx, inode, parent, target))
-        entries, size_bytes = _room(ctx, parent, target, newer=newer)
+        entries, size_bytes = _room(ctx, parent, target)
         if is_directory(inode) and (entries or size_bytes):
             set_limits(ctx, op.view, ino, entries, size_bytes)
     ctx.counters.files += 1
@@ -140,9 +143,7 @@ def _placed(ctx: Context, root: Inode, parent: Found, target: tuple[Inode, Usage
     return replace(root, mode=mode, gid=gid, acls=passed_on(was))
 
 
-def _room(
-    ctx: Context, parent: Found, target: tuple[Inode, Usage] | None, *, newer: bool
-) -> tuple[int, int]:
+def _room(ctx: Context, parent: Found, target: tuple[Inode, Usage] | None) -> tuple[int, int]:
     """Return the (entries, bytes) that fit at the destination of a staged root; 0 means no limit.
 
     They become the quota of the staged tree, which then rejects excess data early instead of after
@@ -150,10 +151,10 @@ def _room(
     """
     freed = Usage(0, 0) if target is None else Usage(1 + target[1].entries, target[1].size_bytes)
     # If a directory above exceeds its limit, format 1 rejects even a replacement that is smaller.
-    least = 0 if newer else -UINT63_MAX
+    least = 0 if ctx.counters.format >= NET_QUOTA_FORMAT else -UINT63_MAX
     entries, size_bytes = room_below(ctx, parent.view, parent.ino, freed, least)
     entries = max(entries - 1, 1) if entries else 0
-    if target is not None and newer:
+    if target is not None and ctx.counters.format >= STAGE_INHERITS_FORMAT:
         entries = _smaller(entries, target[1].entries_max, target[1].entries)
         size_bytes = _smaller(size_bytes, target[1].size_bytes_max, target[1].size_bytes)
     return entries, size_bytes
@@ -202,7 +203,6 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
         raise CrossesView(message)
     permissions.need(parent.inode, ctx.caller, permissions.X)
     dentry = load_dentry(ctx.txn, parent.view, parent.ino, op.name)
-    newer = ctx.counters.format > FIRST_STATE_FORMAT
     freed = Usage(0, 0)
     same: Before | None = None
     """The directory whose identity the staged one takes over."""
@@ -212,7 +212,7 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
             raise AlreadyExists("{}: file exists", printable_at(op.parent, op.name))
         old = _replace_target(ctx, op, staged, parent, dentry)
         freed = old.freed
-        if newer:
+        if ctx.counters.format >= SAME_DIRECTORY_FORMAT:
             replaced = old.reply
             same = old if is_directory(staged) else None
     else:
@@ -221,7 +221,7 @@ def stage_swap(ctx: Context, op: StageSwap) -> Published:
     before = need_inode(ctx.txn, parent.view, parent.ino)
     touch_directory(ctx, parent.view, parent.ino, before, children=1, nlink=1 if directory else 0)
     mode, acls = staged.mode, staged.acls
-    if acls is None or (newer and acls == passed_on(before)):
+    if acls is None or (ctx.counters.format >= STAGE_INHERITS_FORMAT and acls == passed_on(before)):
         mode, acls = inherited(before, mode, 0)
     after = replace(
         staged,

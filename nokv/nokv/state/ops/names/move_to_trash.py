@@ -63,7 +63,7 @@ from nokv.state.tree.trash import (
 from nokv.state.views.lifecycle import need_room
 from nokv.types.commands import RemoveTree
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import LASTING_TRASH_FORMAT
 from nokv.types.results import Done, Made, Published, Reaped
 from nokv.types.trash import (
     TRASH_EMPTY_MAX,
@@ -238,8 +238,9 @@ def _target(ctx: Context, op: RestoreTrash, entry: Entry, find: Callable[[At], F
     else:
         message = "the directory of {} is gone"
         gone = NotFound(message, printable(entry.record.path), hint=Remedy.RESTORE_ELSEWHERE)
-        newer, root = ctx.counters.format > FIRST_STATE_FORMAT, view_of(ctx.txn, entry.view).root
-        if newer and not may_reach(ctx.txn, Caller(), entry.view, root):
+        outlives_view = ctx.counters.format >= LASTING_TRASH_FORMAT
+        root = view_of(ctx.txn, entry.view).root
+        if outlives_view and not may_reach(ctx.txn, Caller(), entry.view, root):
             raise gone
         try:
             parent = find(At(entry.view, entry.record.directory))

@@ -32,14 +32,14 @@ from nokv.state.tree.token_cover import Above
 from nokv.state.views.lifecycle import detach, detach_tree, kill
 from nokv.types.commands import RemoveTree, Rmdir, Unlink
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import REMOVAL_TIME_FORMAT
 from nokv.types.results import Done
 from nokv.types.views import Accept, Rollback, WorkspaceConvert
 
 
 def removed(ctx: Context) -> Done:
     """Return the result of a command that removed or moved a name."""
-    return Done(ctx.wall_ns if ctx.counters.format > FIRST_STATE_FORMAT else 0)
+    return Done(ctx.wall_ns if ctx.counters.format >= REMOVAL_TIME_FORMAT else 0)
 
 
 Named = Unlink | Rmdir | RemoveTree | Rollback | Accept | WorkspaceConvert

@@ -44,7 +44,7 @@ from nokv.state.tree.shard_routes import note_way
 from nokv.state.views.lifecycle import move_graft
 from nokv.types.commands import Rename, RenameFlag
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT
+from nokv.types.formats import RENAME_NESTING_FORMAT
 from nokv.types.results import Done
 
 
@@ -81,7 +81,7 @@ def rename(ctx: Context, op: Rename) -> Done:
     up = ancestors_of(txn, parent.view, parent.ino)
     to_up = up if to_parent.ino == parent.ino else ancestors_of(txn, to_parent.view, to_parent.ino)
     if parent.view != to_parent.view or up[-1] != to_up[-1]:
-        if ctx.counters.format > FIRST_STATE_FORMAT:
+        if ctx.counters.format >= RENAME_NESTING_FORMAT:
             _check_nesting(ctx, op, parent, to_parent)
         message = "the two names lie in different views or staged trees"
         raise CrossesView(message)

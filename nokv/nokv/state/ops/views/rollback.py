@@ -48,7 +48,14 @@ from nokv.state.views.snapshot_roots import move_tracks
 from nokv.state.views.snapshots import need_snapshot
 from nokv.state.views.touched import need_unchanged
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, INHERITING_FORMAT, MERGE_FORMAT
+from nokv.types.formats import (
+    INHERITING_FORMAT,
+    MERGE_FORMAT,
+    OWNER_ROLLBACK_FORMAT,
+    PATH_ROLLBACK_FORMAT,
+    SAME_DIRECTORY_FORMAT,
+    SNAPSHOT_ACCESS_FORMAT,
+)
 from nokv.types.logs import RecordKind
 from nokv.types.views import Accept, Rollback, RolledBack
 
@@ -66,7 +73,7 @@ def rollback(ctx: Context, op: Rollback) -> RolledBack:
     parent, before = _directory(ctx, op)
     snapshot = need_snapshot(ctx.txn, op.snapshot, ctx.cluster_ns)
     if snapshot.identity != identity_of(ctx.txn, before.view, before.ino):
-        if ctx.counters.format == FIRST_STATE_FORMAT or snapshot.path != op.path:
+        if ctx.counters.format < PATH_ROLLBACK_FORMAT or snapshot.path != op.path:
             message, path = "{!r} is a snapshot of another directory, {}", printable(snapshot.path)
             hint = f"copy it to a new path: nokv clone --at {op.snapshot} {quoted(path)} NEW"
             raise InvalidArgument(message, op.snapshot, path, hint=hint)
@@ -131,7 +138,7 @@ def _directory(ctx: Context, op: Rollback | Accept) -> tuple[Found, Found]:
     """
     parent, view, ino, inode = find_entry(ctx, op)
     need_directory(inode, op)
-    if ctx.counters.format == FIRST_STATE_FORMAT:
+    if ctx.counters.format < OWNER_ROLLBACK_FORMAT:
         may_delete(parent.inode, inode, ctx.caller, ctx.counters.format)
         may_create(parent.inode, ctx.caller, ctx.counters.format)
     need_owner(inode, ctx.caller)
@@ -156,8 +163,7 @@ def _replace(
     holder = (parent.view, parent.ino, op.name)
     shown = shown_by(snapshot)
     maker = 0 if replaced is None else view_of(ctx.txn, replaced).maker
-    newer = ctx.counters.format > FIRST_STATE_FORMAT
-    restorer = ctx.caller.uid if newer else None
+    restorer = ctx.caller.uid if ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT else None
     copy = plan_copy(
         ctx, shown, holder, identity=identity, replaces=replaced, maker=maker, restorer=restorer
     )
@@ -175,7 +181,7 @@ def _replace(
         nested_views.after_rollback(ctx, subject, snapshot, copy)
     was = ctx.usage(before.view, before.ino)
     replaces = None
-    if newer:
+    if ctx.counters.format >= SAME_DIRECTORY_FORMAT:
         since = replaced_at(ctx.txn, before.view, before.ino, before.inode)
         replaces = before.view, before.ino, since
     detach(ctx, parent.view, before.view, before.ino, before.inode)

@@ -60,7 +60,11 @@ from nokv.state.views.merge_bases import base_name, store_cloned
 from nokv.state.views.snapshot_roots import place_of
 from nokv.state.views.snapshots import need_snapshot
 from nokv.types.events import EventKind
-from nokv.types.formats import FIRST_STATE_FORMAT, MERGE_FORMAT
+from nokv.types.formats import (
+    CLONE_MAKER_FORMAT,
+    MERGE_FORMAT,
+    SNAPSHOT_ACCESS_FORMAT,
+)
 from nokv.types.logs import RecordKind
 from nokv.types.merges import Region
 from nokv.types.results import Done, Reaped
@@ -214,7 +218,7 @@ def clone(ctx: Context, op: Clone) -> ViewMade:
     parent = place(ctx, op.parent, op.name)
     snapshot = _snapshot_of(ctx, op) if op.snapshot else None
     if snapshot is not None:
-        if ctx.counters.format > FIRST_STATE_FORMAT:
+        if ctx.counters.format >= SNAPSHOT_ACCESS_FORMAT:
             need_open(txn, ctx.caller, snapshot, op.snapshot)
         shown = shown_by(snapshot)
         root = need_inode(PinnedSource(txn, shown.version), shown.view, shown.ino)
@@ -248,7 +252,7 @@ def add_clone(
     need_room(ctx, parent.view, parent.ino, more)
     need_room_in_itself(ctx, (shown.view, shown.ino), parent.view, parent.ino, more)
     holder = (parent.view, parent.ino, name)
-    is_other_owner = root.uid != ctx.caller.uid and ctx.counters.format > FIRST_STATE_FORMAT
+    is_other_owner = root.uid != ctx.caller.uid and ctx.counters.format >= CLONE_MAKER_FORMAT
     copy = plan_copy(ctx, shown, holder, maker=ctx.caller.uid if is_other_owner else 0, moved=moved)
     make_copy(ctx, copy)
     touch_directory(ctx, parent.view, parent.ino, parent.inode, children=1, nlink=1)
