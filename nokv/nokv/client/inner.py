@@ -51,7 +51,8 @@ from nokv.client.files.read_many import File, Group, group, plan, read_group
 
 # Writing contents.
 from nokv.client.buckets.copy_into_volume import Copier
-from nokv.client.copying.copy_file import Origin, copy_unchanged
+from nokv.client.copying.copy_file import copy_unchanged
+from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.shell.move_between_shards import clone_anywhere, is_clonable, move
 from nokv.client.files.compaction import TRIES, compact_range, compact_later
 from nokv.client.files.range_packing import pack

@@ -14,6 +14,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.session import Session
 from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.entries import copied_mode, is_same
 from nokv.client.files.stage import staged
 from nokv.client.files.umask import umask_in
@@ -31,14 +32,11 @@ from nokv.errors import (
     CopyTooLarge,
     GenerationMismatch,
     NotFound,
-    SessionExpired,
     SourceChanged,
 )
 from nokv.types.commands import (
     Atomic,
-    GenerationIs,
     InnerOp,
-    Op,
     Predicate,
     StageBegin,
     StageMode,
@@ -131,19 +129,6 @@ async def copy_range(
 # ---------------------------------------------------------------- one change
 
 
-class Origin(NamedTuple):
-    """A file to copy: its address, the version to read, and its attributes."""
-
-    where: At
-    version: int
-    attr: Attr
-
-    @property
-    def unchanged(self) -> tuple[Predicate, ...]:
-        """Return the predicates that hold until the file gets another body."""
-        return () if self.version else (GenerationIs(self.where, self.attr.generation),)
-
-
 async def _origin(core: Core, options: Options, path: AnyPath, at: str | None) -> Origin:
     past = options._replace(snapshot=at or "")
     handle = ReadHandle(core, options) if at is None else SnapshotView(core, past)
@@ -215,25 +200,13 @@ class AtomicCopy(NamedTuple):
             )
 
     async def _fill(self, session: Session, stage: At) -> None:
-        """Copy the body into the staged file, as many bytes per command as the leader accepts."""
-        origin, done = self.origin, 0
-        while done < origin.attr.size:
-            left = origin.attr.size - done
-            op = CopyRange(origin.where, stage, done, done, left, origin.version)
-            try:
-                result = await self._send(session, Atomic((op,)), origin.unchanged)
-            except GenerationMismatch:
-                message = "the file was replaced during the copy"
-                raise SourceChanged(message, hint="copy it from a snapshot") from None
-            copied = expect(expect(result.value, AtomicDone).values[0], Copied).copied_bytes
-            assert copied > 0, "nothing was copied of a range inside the file"
-            done += copied
-
-    async def _send(
-        self, session: Session, op: Op, predicates: tuple[Predicate, ...] = ()
-    ) -> Result:
-        result = await self.core.submit(session, op, predicates, self.options.deadline_s)
-        if result is None:
-            message = f"session {session.id:x} ended before the copy was complete"
-            raise SessionExpired(message, hint="copy the file again")
-        return result
+        core, deadline_s = self.core, self.options.deadline_s
+        try:
+            await join_ranges(
+                lambda op, when: propose_uploads(core, session, op, (), when, deadline_s),
+                [Range(self.origin, 0, self.origin.attr.size)],
+                stage,
+            )
+        except GenerationMismatch:
+            message = "the file was replaced during the copy"
+            raise SourceChanged(message, hint="copy it from a snapshot") from None

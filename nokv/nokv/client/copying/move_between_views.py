@@ -9,7 +9,8 @@ from nokv.client.cluster.calls import change, query
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.cluster.shard_routing import on_shard
-from nokv.client.copying.copy_file import AtomicCopy, Origin
+from nokv.client.copying.copy_file import AtomicCopy
+from nokv.client.copying.ranges import Origin
 from nokv.client.entries import file_type
 from nokv.client.paths import (
     AnyPath,

@@ -22,6 +22,7 @@ import msgspec
 from nokv.client.cluster.calls import change
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
+from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.files.compaction import propose_part
 from nokv.client.files.file_objects import AsyncWriter
 from nokv.client.files.read import OpenBody
@@ -29,7 +30,7 @@ from nokv.client.files.upload import BodyUpload, FileInfo, begin_upload, file_in
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import at
 from nokv.client.sync import Client, run_with
-from nokv.concurrency.tasks import all_or_none, in_parallel
+from nokv.concurrency.tasks import all_or_none
 from nokv.errors import (
     NotFound,
     ObjectStoreError,
@@ -40,12 +41,11 @@ from nokv.errors import (
 )
 from nokv.objects.transfer.read import plan_read
 from nokv.objects.transfer.upload_sources import bytes_of
-from nokv.types.commands import GenerationIs, PublishMode
-from nokv.types.copies import Copied, CopyRange
+from nokv.types.commands import PublishMode
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX, SUM_BYTES
 from nokv.types.shards import shard_of
 from nokv.types.values import At, Attr
-from nokv.wire.codec import checked, expect
+from nokv.wire.codec import checked
 
 MAGIC: Final = b"nokvpcs1"
 FOOTER: Final = struct.Struct(">QQ8s")
@@ -106,8 +106,6 @@ class _Range(NamedTuple):
     body: OpenBody
     offset: int
     length: int
-    target: int
-    """Their offset in the new file."""
 
 
 async def _share(
@@ -166,7 +164,7 @@ def _choose(
             length = sum(index[run[-1]]) - offset
             if length >= SHARED_BYTES_MIN:
                 places |= {key: (end + index[key][0] - offset, index[key][1]) for key in run}
-                ranges.append(_Range(body, offset, length, end))
+                ranges.append(_Range(body, offset, length))
                 end += length
     return ranges, places
 
@@ -175,26 +173,18 @@ async def _check_stored(core: Core, ranges: Sequence[_Range]) -> None:
     if ranges:
         plans = [
             plan_read(await body.lookup(offset, length), offset, length)
-            for body, offset, length, _ in ranges
+            for body, offset, length in ranges
         ]
         there = await core.shards.core(shard_of(ranges[0].body.version))
         await (await there.reader()).check_stored(plans)
 
 
 async def _copy_all(core: Core, ranges: Sequence[_Range], file: Attr) -> None:
-    target = At(file.view, file.inode)
-
-    async def copy(one: _Range) -> None:
-        attr, done = one.body.attr, 0
-        source = At(attr.view, attr.inode)
-        while done < one.length:
-            op = CopyRange(source, target, one.offset + done, one.target + done, one.length - done)
-            result = await change(core, core.options, op, (GenerationIs(source, attr.generation),))
-            copied = expect(result.value, Copied).copied_bytes
-            assert copied, "nothing was copied of a range inside the file"
-            done += copied
-
-    await in_parallel(ranges, copy, core.config.parallel)
+    sources = (
+        Range(Origin(At(body.attr.view, body.attr.inode), 0, body.attr), offset, length)
+        for body, offset, length in ranges
+    )
+    await join_ranges(partial(change, core, core.options), sources, At(file.view, file.inode))
 
 
 # ---------------------------------------------------------------- new pieces

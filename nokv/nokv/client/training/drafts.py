@@ -150,7 +150,8 @@ class Drafts(Part):
 
         Raises:
             Stale: the draft was discarded or has expired.
-            SourceChanged: a process created `draft.path` again, so it had not finished.
+            SourceChanged: a process had not finished: it created `draft.path` again, or wrote to
+                a very large file during the commit.
         """
         mode = StageMode.REPLACE if replace else StageMode.CREATE
         await Commit(self._core, self._options, draft, mode, fields).run()

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
+from nokv.client.copying.ranges import Origin, Range, join_ranges
 from nokv.client.entries import Entry
 from nokv.client.files.publish import batches
 from nokv.client.files.publish_plan import OWNER_ALL, below
@@ -18,12 +19,21 @@ from nokv.client.files.upload import propose_uploads
 from nokv.client.paths import components, encode_name
 from nokv.client.reads import ReadHandle
 from nokv.concurrency.tasks import all_or_none
-from nokv.errors import CopyTooLarge, NotSupported, PermissionDenied, SourceChanged
-from nokv.types.commands import Atomic, Create, InnerOp, Mkdir, SetAttr, SetXattr, Symlink
-from nokv.types.copies import Copied, Copy, CopyMode, CopyRange
-from nokv.types.results import AtomicDone
+from nokv.errors import CopyTooLarge, NotSupported, PermissionDenied, PredicateFailed, SourceChanged
+from nokv.types.commands import (
+    Atomic,
+    Create,
+    InnerOp,
+    Mkdir,
+    Predicate,
+    SetAttr,
+    SetXattr,
+    Symlink,
+)
+from nokv.types.copies import Copy, CopyMode
+from nokv.types.results import Result
 from nokv.types.values import At, Attr
-from nokv.wire.codec import checked, expect
+from nokv.wire.codec import checked
 
 
 class StagedCopy:
@@ -75,15 +85,14 @@ class StagedCopy:
         return Copy(At(attr.view, attr.inode), parent, name, CopyMode.CREATE, _open_mode(attr))
 
     async def _copy_in_ranges(self, entry: Entry) -> None:
-        attr, done = _attr(entry), 0
+        attr = _attr(entry)
         await self._send([Create(self._parent(entry), entry.name_bytes, _open_mode(attr))])
-        while done < attr.size:
-            source, left = At(attr.view, attr.inode), attr.size - done
-            result = await self._send([CopyRange(source, self._place(entry), done, done, left)])
-            copied = expect(result.values[0], Copied).copied_bytes
-            if not copied:
-                raise SourceChanged("{} became shorter during the commit", entry.path)
-            done += copied
+        whole = Range(Origin(At(attr.view, attr.inode), 0, attr), 0, attr.size)
+        try:
+            await join_ranges(self._propose, [whole], self._place(entry))
+        except PredicateFailed:
+            message = "{} changed during the commit"
+            raise SourceChanged(message, entry.path, hint="wait for all writers first") from None
 
     async def _xattr_ops(self, entry: Entry) -> list[InnerOp]:
         if entry.is_symlink():
@@ -106,10 +115,12 @@ class StagedCopy:
         for batch in batches(ops):
             await self._send(batch)
 
-    async def _send(self, ops: Sequence[InnerOp]) -> AtomicDone:
-        session, op = self._stage.session, Atomic(tuple(ops))
-        result = await propose_uploads(self._core, session, op, (), (), self._deadline_s)
-        return expect(checked(result).value, AtomicDone)
+    async def _send(self, ops: Sequence[InnerOp]) -> None:
+        checked(await self._propose(Atomic(tuple(ops)), ()))
+
+    async def _propose(self, op: Atomic, when: tuple[Predicate, ...]) -> Result:
+        session = self._stage.session
+        return await propose_uploads(self._core, session, op, (), when, self._deadline_s)
 
 
 async def user_xattr_ops(fs: ReadHandle, source: str, target: At) -> list[InnerOp]:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.client.inner import change, join, reserved
+from nokv.client.inner import Origin, Range, change, join, reserved
 from nokv.errors import NoAttribute, PredicateFailed
 from nokv.gateway.namespace import copies
 from nokv.gateway.namespace.buckets import MISSING, Bucket
@@ -85,7 +85,8 @@ class Upload(NamedTuple):
     ) -> Properties:
         """Publish the object and remove the upload, in one command."""
         at = self.folder.at
-        ranges = [copies.Range(at((b"%05d" % p.number,)), p.attr, 0, p.attr.size) for p in parts]
+        origins = (Origin(at((b"%05d" % p.number,)), 0, p.attr) for p in parts)
+        ranges = [Range(one, 0, one.attr.size) for one in origins]
         runs = tuple((size, len(list(same))) for size, same in groupby(p.attr.size for p in parts))
         etag = etag_of_parts([one.etag for one in parts])
         properties = Properties(

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.client.inner import Origin, Range
 from nokv.errors import PredicateFailed, ResultTooLarge
 from nokv.gateway.namespace import copies, objects, uploads
 from nokv.gateway.namespace.buckets import Bucket, names_of
@@ -106,7 +107,8 @@ async def _copy(
         wanted = algorithm or properties.checksum.algorithm
         is_near = found.body and shard_of(found.attr.view) == target.core.shard
         if is_near and wanted == properties.checksum.algorithm and not target.is_marker:
-            source = copies.Range(bucket.at(names_of(key)), found.attr, start, end, bucket.version)
+            origin = Origin(bucket.at(names_of(key)), bucket.version, found.attr)
+            source = Range(origin, start, end - start)
             with suppress(ResultTooLarge):  # too many extents
                 return properties, await copies.copy(target, source, properties)
         if end - start > BODY_BYTES_MAX:

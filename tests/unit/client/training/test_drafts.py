@@ -8,6 +8,7 @@ import pytest
 from tests.unit.client.loopback import Fault, client, cluster
 from tests.unit.server.net.test_token_auth import confirming_often, in_loop, with_token
 
+from nokv.client.cluster.calls import change
 from nokv.client.training import leases
 from nokv.errors import (
     AlreadyExists,
@@ -22,8 +23,10 @@ from nokv.errors import (
 )
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.state.ops.contents import copy
+from nokv.types.copies import CopyRange
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.limits import CHUNK_BYTES
+from nokv.types.values import At
 from nokv.types.views import ExpireSnapshots, SnapshotRenew
 
 __all__ = ["confirming_often"]
@@ -105,6 +108,32 @@ async def test_a_file_that_exceeds_one_copy_is_complete(monkeypatch):
         assert await fs.read("/a/w/out/large", 0, 6) == b"first\0"
         assert await fs.read("/a/w/out/large", 2 * CHUNK_BYTES) == b"last"
         assert await fs.read("/a/w/out/small") == b"1"
+
+
+@in_loop
+async def test_a_late_writer_with_a_handle_cannot_mix_two_generations(monkeypatch):
+    async def write_after_first_range(point):
+        ops = getattr(running.commands[-1].op, "ops", ())
+        if point == "publish" and late and any(isinstance(op, CopyRange) for op in ops):
+            while late:
+                await change(other.core, other.core.options, late.pop())
+
+    monkeypatch.setattr(copy, "COPY_CHUNKS_MAX", 1)
+    offsets = CHUNK_BYTES, 0
+    async with with_token() as (running, other, _):
+        draft = await other.drafts.begin("/out")
+        attr = await other.create(f"{draft.path}/large")
+        for offset in offsets:
+            await other.patch(f"{draft.path}/large", offset, b"old")
+        await other.write_bytes("/new", b"new")
+        handle = At(attr.view, attr.inode)
+        late = [CopyRange(At(path=(b"new",)), handle, 0, offset, 3) for offset in offsets]
+        async with running.connect(fault_point=write_after_first_range) as fs:
+            with pytest.raises(SourceChanged):
+                await fs.drafts.commit(draft)
+            assert not await fs.exists("/out")
+            await fs.drafts.commit(draft)
+            assert [await fs.read("/out/large", at, 3) for at in offsets] == [b"new", b"new"]
 
 
 @in_loop
