@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -16,8 +16,10 @@ from nokv.client.files.publish_plan import OWNER_ALL, below
 from nokv.client.files.publish_reuse import copy_groups
 from nokv.client.files.stage import Stage
 from nokv.client.files.upload import propose_uploads
-from nokv.client.paths import components, encode_name
+from nokv.client.paths import AnyPath, components, encode_name, split
 from nokv.client.reads import ReadHandle
+from nokv.client.trees.outcomes import Item, item_list
+from nokv.client.trees.walk import listed
 from nokv.concurrency.tasks import all_or_none
 from nokv.errors import CopyTooLarge, NotSupported, PermissionDenied, PredicateFailed, SourceChanged
 from nokv.types.commands import (
@@ -32,8 +34,18 @@ from nokv.types.commands import (
 )
 from nokv.types.copies import Copy, CopyMode
 from nokv.types.results import Result
-from nokv.types.values import At, Attr
+from nokv.types.values import At, Attr, FileType
 from nokv.wire.codec import checked
+
+
+class _Source(ReadHandle):
+    """Lists only entries with attributes, as `listed` requires."""
+
+    async def scandir(self, path: AnyPath = "/", *, attrs: bool = True) -> AsyncIterator[Entry]:
+        async for entry in super().scandir(path, attrs=attrs):
+            if entry.attr is None:  # a token's listing, without x on the directory
+                raise PermissionDenied("{}: permission denied", entry.path)
+            yield entry
 
 
 class StagedCopy:
@@ -42,74 +54,71 @@ class StagedCopy:
     def __init__(self, core: Core, options: Options, stage: Stage, source: str) -> None:
         self._core = core
         self._deadline_s = options.deadline_s
-        self._fs = ReadHandle(core, options)
+        self._fs = _Source(core, options)
         self._stage = stage
         self._source = source
-        self._depth = len(components(source))
 
     async def run(self) -> None:
         """Copy everything below the source. Raises NotSupported for a FIFO, socket or device."""
-        found: list[Entry] = []
-        paths = [self._source]
-        for path in paths:
-            async for entry in self._fs.scandir(path):
-                found.append(entry)
-                if entry.is_dir():
-                    paths.append(entry.path)
-        for group in copy_groups(found, lambda entry: _attr(entry).size):
+        top, found = Item(self._source, "/", await self._fs.stat(self._source)), item_list()
+        async for item in listed(self._fs, top, None, force=True):
+            if item is not top:
+                found.append(item)
+        for group in copy_groups(found, lambda item: item.attr.size):
             await self._copy(group)
         # Children come first, because a directory's final mode may forbid reaching them.
-        await self._send_all(self._finish_op(entry) for entry in reversed(found))
+        await self._send_all(self._finish_op(item) for item in reversed(found))
 
-    async def _copy(self, entries: Sequence[Entry]) -> None:
+    async def _copy(self, items: Sequence[Item]) -> None:
         async with all_or_none() as tasks:
-            reading = [tasks.create_task(self._xattr_ops(entry)) for entry in entries]
+            reading = [tasks.create_task(self._xattr_ops(item)) for item in items]
         try:
-            await self._send([await self._create_op(entry) for entry in entries])
+            await self._send([await self._create_op(item) for item in items])
         except CopyTooLarge:
-            for entry in entries:
+            for item in items:
                 try:
-                    await self._send([await self._create_op(entry)])
+                    await self._send([await self._create_op(item)])
                 except CopyTooLarge:
-                    await self._copy_in_ranges(entry)
+                    await self._copy_in_ranges(item)
         await self._send_all(op for task in reading for op in task.result())
 
-    async def _create_op(self, entry: Entry) -> InnerOp:
-        attr, parent, name = _attr(entry), self._parent(entry), entry.name_bytes
-        if entry.is_dir():
+    async def _create_op(self, item: Item) -> InnerOp:
+        attr, (parent, name) = item.attr, self._name(item)
+        if item.file_type == FileType.DIRECTORY:
             return Mkdir(parent, name, _open_mode(attr))
-        if entry.is_symlink():
-            return Symlink(parent, name, encode_name(await self._fs.readlink(entry.path)))
-        if not entry.is_file():
-            raise NotSupported("{} is a FIFO, socket or device", entry.path)
+        if item.file_type == FileType.SYMLINK:
+            return Symlink(parent, name, encode_name(await self._fs.readlink(item.source)))
+        if item.file_type != FileType.REGULAR:
+            raise NotSupported("{} is a FIFO, socket or device", item.source)
         return Copy(At(attr.view, attr.inode), parent, name, CopyMode.CREATE, _open_mode(attr))
 
-    async def _copy_in_ranges(self, entry: Entry) -> None:
-        attr = _attr(entry)
-        await self._send([Create(self._parent(entry), entry.name_bytes, _open_mode(attr))])
+    async def _copy_in_ranges(self, item: Item) -> None:
+        attr = item.attr
+        await self._send([Create(*self._name(item), _open_mode(attr))])
         whole = Range(Origin(At(attr.view, attr.inode), 0, attr), 0, attr.size)
         try:
-            await join_ranges(self._propose, [whole], self._place(entry))
+            await join_ranges(self._propose, [whole], self._place(item))
         except PredicateFailed:
             message = "{} changed during the commit"
-            raise SourceChanged(message, entry.path, hint="wait for all writers first") from None
+            raise SourceChanged(message, item.source, hint="wait for all writers first") from None
 
-    async def _xattr_ops(self, entry: Entry) -> list[InnerOp]:
-        if entry.is_symlink():
+    async def _xattr_ops(self, item: Item) -> list[InnerOp]:
+        if item.file_type == FileType.SYMLINK:
             return []
-        return await user_xattr_ops(self._fs, entry.path, self._place(entry))
+        return await user_xattr_ops(self._fs, item.source, self._place(item))
 
-    def _finish_op(self, entry: Entry) -> SetAttr:
-        attr = _attr(entry)
+    def _finish_op(self, item: Item) -> SetAttr:
+        attr = item.attr
         mode = stat.S_IMODE(attr.mode)
         late_mode = None if mode == _open_mode(attr) else mode
-        return SetAttr(self._place(entry), mode=late_mode, mtime_ns=attr.mtime_ns)
+        return SetAttr(self._place(item), mode=late_mode, mtime_ns=attr.mtime_ns)
 
-    def _parent(self, entry: Entry) -> At:
-        return below(self._stage.root, components(entry.path)[self._depth : -1])
+    def _name(self, item: Item) -> tuple[At, bytes]:
+        parent, name = split(item.target)
+        return below(self._stage.root, parent), name
 
-    def _place(self, entry: Entry) -> At:
-        return replace(below(self._parent(entry), (entry.name_bytes,)), follow=False)
+    def _place(self, item: Item) -> At:
+        return replace(below(self._stage.root, components(item.target)), follow=False)
 
     async def _send_all(self, ops: Iterable[InnerOp]) -> None:
         for batch in batches(ops):
@@ -127,12 +136,6 @@ async def user_xattr_ops(fs: ReadHandle, source: str, target: At) -> list[InnerO
     """Return the operations that copy the extended attributes `user.*`."""
     names = [name for name in await fs.listxattr(source) if name.startswith("user.")]
     return [SetXattr(target, encode_name(name), await fs.getxattr(source, name)) for name in names]
-
-
-def _attr(entry: Entry) -> Attr:
-    if entry.attr is None:  # a token's listing, without x on the directory
-        raise PermissionDenied("{}: permission denied", entry.path)
-    return entry.attr
 
 
 def _open_mode(attr: Attr) -> int:

@@ -137,6 +137,22 @@ async def test_a_late_writer_with_a_handle_cannot_mix_two_generations(monkeypatc
 
 
 @in_loop
+async def test_a_draft_with_more_entries_than_fit_in_memory(monkeypatch):
+    monkeypatch.setattr("nokv.client.scratch.PAGE_ITEMS", 2)
+    files = {f"{one}/sub/\udcff": one.encode() for one in "abcd"}
+    async with with_token() as (running, _, secret), running.connect(token=secret) as fs:
+        draft = await fs.drafts.begin("/a/w/out")
+        await fs.publish(draft.path, files, "merge")
+        await fs.chmod(f"{draft.path}/a", 0o400)
+        with pytest.raises(PermissionDenied):
+            await fs.drafts.commit(draft)
+        await fs.chmod(f"{draft.workspace}/sealed/a", 0o500)
+        await fs.drafts.commit(draft)
+        assert {name: await fs.read(f"/a/w/out/{name}") for name in files} == files
+        assert (await fs.stat("/a/w/out/a")).mode & 0o777 == 0o500
+
+
+@in_loop
 async def test_an_expired_draft_is_removed_and_never_published():
     async with with_token() as (running, _, secret), running.connect(token=secret) as fs:
         async with running.connect(token=secret) as dying:
