@@ -66,7 +66,7 @@ FOCUS = {
     " remove_tree trash chmod utimens set_xattr symlink publish_replace publish_patch",
     "schedules": "mkdir create unlink rename remove_tree chmod chown publish_patch clone rollback"
     " workspace_create workspace_convert snapshot_renew snapshot_delete stage_swap trash"
-    " restore_trash",
+    " restore_trash publish_packed repack",
     "scheduled-packs": "publish_packed repack clone snapshot_delete",
     "runs": "mkdir create unlink rename exchange snapshot_create clone accept",
     "replace": "stage_begin stage_swap trash restore_trash rollback snapshot_create set_quota mkdir"

@@ -18,6 +18,7 @@ from nokv.types.copies import SetQuota
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
 from nokv.types.results import Made, Result
+from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
 from nokv.types.values import At, Caller
 from nokv.types.views import Clone, Flatten, Rollback, SnapshotCreate, WorkspaceCreate
@@ -275,3 +276,20 @@ def test_the_log_of_an_inherited_directory_ends_with_its_tree(
         shard.world.apply([internal(Flatten(1, 100))])
     shard.world.settle()
     assert not any(key == keys.log_of(1, 5) for key, _ in shard.world.rows(Family.META))
+
+
+def test_a_schedule_notices_that_the_reaper_lowered_a_link_count(shard: Shard) -> None:
+    def snapshots_after_a_run() -> int:
+        shard.world.apply([internal(RunSchedule(number))], cluster_step=min(PERIODS_NS.values()))
+        shard.world.read(Caller(), ListSchedules())
+        return len(shard.world.model.state.snapshots)
+
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Mkdir(At(), b"b", 0o777))
+    shard.do(c.Create(at(b"a"), b"f", 0o666), c.Link(at(b"a", b"f"), at(b"b"), b"g"))
+    number = shard.do(SetSchedule(at(b"a"), b"/a", (9, 0, 0, 0))).version
+    shard.do(c.RemoveTree(At(), b"b"))
+    assert snapshots_after_a_run() == 1
+    for _ in range(2):
+        shard.world.settle()
+        assert snapshots_after_a_run() == 2

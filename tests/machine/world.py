@@ -28,7 +28,15 @@ from nokv.state.machine import StateMachine
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
-from nokv.state.store.records import Origin, Position, body_of, decode_chunk, encode, is_whiteout
+from nokv.state.store.records import (
+    Origin,
+    Position,
+    body_of,
+    born_of,
+    decode_chunk,
+    encode,
+    is_whiteout,
+)
 from nokv.state.tree.logs import load_record
 from nokv.state.views import inode_numbers
 from nokv.types import commands as c
@@ -46,7 +54,7 @@ from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
 from nokv.wire.codec import encode_command, result_codec
 from nokv_model.core.body import Content, ObjectName, effective, objects_of, runs_of_stored, window
-from nokv_model.core.tree import file_type
+from nokv_model.core.tree import Key, file_type
 from nokv_model.model import Model
 from nokv_model.ops.merging import related
 
@@ -167,6 +175,7 @@ class World:
             for version in delegations.blocked
             if version > self.model.version
         }
+        self.model.choices.written = self._loosened_versions()
         expected = self.model.apply(self.wall_ns, self.cluster_ns, commands)
         got = [result_codec.decode(answer) for answer in answers]
         assert len(got) == len(expected)
@@ -176,6 +185,13 @@ class World:
         self._compare_ways()
         self._compare_writers()
         return got
+
+    def _loosened_versions(self) -> dict[Key, int]:
+        """Return when the state machine last wrote each file that had a name in a removed tree."""
+        state = self.model.state
+        files = (key for key in state.forest.inodes if key[1] in state.loosened)
+        rows = ((key, self.kv.get(Family.INODE, keys.inode(*key))) for key in files)
+        return {key: born_of(row) for key, row in rows if row}
 
     def internal(self, op: c.Op) -> Result:
         """Apply one command of the node itself."""

@@ -44,6 +44,8 @@ class Choices:
     """Versions of the Bring steps that took a new inode number."""
     forgotten: set[int] = field(default_factory=set)
     """The merges whose records it has deleted."""
+    written: dict[Key, int] = field(default_factory=dict)
+    """The version of each file in `State.loosened`, which shows when the reaper reached it."""
 
 
 @dataclass

@@ -229,8 +229,11 @@ def checkpoint(step: Step, op: c.Checkpoint) -> Checkpointed:
 
 
 def reap(step: Step, op: c.Reap | c.Collected) -> Reaped:
-    """Change nothing: the model removes detached trees at once and stores nothing twice."""
-    del step, op
+    """Touch the files whose link counts fall now. The model has removed their names already."""
+    del op
+    for key, version in step.choices.written.items():
+        if version == step.version and key in step.forest.inodes:
+            step.touch(step.forest.inodes[key])
     return Reaped(0, more=False)
 
 
