@@ -17,7 +17,7 @@ from nokv.agent.citations import SCHEME, Citation, citation_of, parse, path_of, 
 from nokv.agent.cited_files import MISSING, Opened, open_cited
 from nokv.agent.context import Context
 from nokv.agent.text.lines import SHOWN_BYTES, LineWindow, Span, fitting, is_binary, parse_span
-from nokv.client.inner import decode_name, encode_name, file_type
+from nokv.client.inner import attr_of, decode_name, encode_name, entry_of, file_type
 from nokv.errors import InvalidArgument, NotSupported
 from nokv.types.values import Attr, FileType
 
@@ -97,9 +97,9 @@ async def ls(context: Context, wanted: Ls) -> Table:
     page = await context.fs.read_page(path, encode_name(after), wanted.limit)
     rows = []
     for entry in page.entries:
-        assert entry.attr is not None, "a listing with attributes has them"
-        kind, size = _kind_and_size(entry.attr)
-        rows.append((_name(path, entry.name), kind, size, time_of(entry.attr.mtime_ns)))
+        attr = attr_of(entry_of(path, entry))
+        kind, size = _kind_and_size(attr)
+        rows.append((_name(path, entry.name), kind, size, time_of(attr.mtime_ns)))
     next_after = _name(path, page.after) if page.more else ""
     return Table(("name", "type", "size", "modified"), rows, after=next_after)
 

@@ -31,7 +31,7 @@ class Entry(NamedTuple):
     file_type: FileType
     inode: int
     attr: Attr | None
-    """None only if `attrs=False` was given to the listing."""
+    """None with `attrs=False`, or if an access token may read the directory but not search it."""
 
     @property
     def name_bytes(self) -> bytes:
@@ -49,6 +49,13 @@ class Entry(NamedTuple):
     def is_symlink(self) -> bool:
         """Return whether it is a symbolic link."""
         return self.file_type == FileType.SYMLINK
+
+
+def attr_of(entry: Entry) -> Attr:
+    """Return the attributes of a listed entry. Raises PermissionDenied if they were withheld."""
+    if entry.attr is None:
+        raise PermissionDenied("{}: permission denied", entry.path)
+    return entry.attr
 
 
 def entry_of(directory: str, found: DirEntry) -> Entry:

@@ -34,7 +34,7 @@ from nokv.wire.codec import checked, expect
 # Paths and entries.
 from nokv.client import reserved
 from nokv.client.cluster.confine import inside
-from nokv.client.entries import SKIPPED, entry_of, file_type, has_magic, is_same, matcher
+from nokv.client.entries import SKIPPED, attr_of, entry_of, file_type, has_magic, is_same, matcher
 from nokv.client.paths import AnyPath, Components, at, components, join, split
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.paths import plain_path, shown_path

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from nokv.agent.text.charsets import wide_encoding
 from nokv.client import Conflict, Difference
+from nokv.client.inner import attr_of
 from nokv.concurrency.tasks import in_parallel
 from nokv.console import text
 from nokv.console.downloads import IMAGE_BYTES_MAX, image_type
@@ -90,9 +91,10 @@ class Cards:
                 top = child(self._new.path, await self._find(self._new, one.path, one.after))
                 async for _, directories, others in self._reader(self._new).walk(top):
                     for entry in (*directories, *others):
-                        assert entry.attr is not None
                         path = one.path + entry.path.removeprefix(top)
-                        yield Difference("A", path, None, None, _as_seen(entry.attr), Changed(0))
+                        yield Difference(
+                            "A", path, None, None, _as_seen(attr_of(entry)), Changed(0)
+                        )
 
     def _reader(self, side: Side) -> Reader:
         return self._visit.fs.at(side.at) if side.at else self._visit.fs

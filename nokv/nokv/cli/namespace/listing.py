@@ -14,6 +14,7 @@ from nokv.cli.connection import Reading, with_reader
 from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import READ, add_path
+from nokv.client.entries import attr_of
 from nokv.errors import (
     NameTooLong,
     NokvError,
@@ -295,9 +296,8 @@ async def _branches(
             continue
         counts[entry.is_dir()] += 1
         if options.json:
-            assert entry.attr is not None
             fields = {**output.named("path", entry.path), "depth": len(levels)}
-            output.line(fields | output.attr_fields(entry.attr))
+            output.line(fields | output.attr_fields(attr_of(entry)))
         else:
             mark = "" if not entry.is_symlink() else f" -> {await fs.readlink(entry.path)}"
             print(f"{indent}{'└── ' if last else '├── '}{output.shown(entry.name + mark)}")

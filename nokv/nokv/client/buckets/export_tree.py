@@ -24,7 +24,7 @@ from nokv.client.buckets.export_results import Exported
 from nokv.client.buckets.s3_urls import MANIFEST
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
-from nokv.client.entries import SKIPPED, Entry, file_type
+from nokv.client.entries import SKIPPED, Entry, attr_of, file_type
 from nokv.client.files import read_many
 from nokv.client.files.read import EAGER_CHUNKS, fetch_map
 from nokv.client.files.small_file_packs import PACKED_BYTES_MAX
@@ -162,7 +162,7 @@ class Tree:
             content = FOLDER
             files: list[Row] = []
             async for entry in self._handle(folder).scandir(self.path_of(folder)):
-                assert entry.attr is not None
+                attr = attr_of(entry)
                 key = folder + entry.name + "/" * entry.is_dir()
                 if (reason := _why_skipped(entry)) or entry.is_symlink():
                     if refused := _refusal(place, key, 0):  # so it has no old object either
@@ -170,17 +170,17 @@ class Tree:
                     else:
                         (self.skipped if reason else self._links).put(Row(key, content=reason))
                     continue
-                if refused := _refusal(place, key, entry.attr.size):
+                if refused := _refusal(place, key, attr.size):
                     leave_out(key, refused)
                     continue
                 content = FILLED
                 if entry.is_dir():
                     try:
-                        await add_directory(key, entry.attr.view)
+                        await add_directory(key, attr.view)
                     except SKIPPED as error:
                         leave_out(key, error)
                     continue
-                files.append(Row(key, entry.attr.size, entry.attr.sha256.hex()))
+                files.append(Row(key, attr.size, attr.sha256.hex()))
                 if len(files) == MAPS_MAX:
                     await add_files(folder, files)
                     files.clear()

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.copying.ranges import Origin, Range, join_ranges
-from nokv.client.entries import Entry
 from nokv.client.files.publish import batches
 from nokv.client.files.publish_plan import OWNER_ALL, below
 from nokv.client.files.publish_reuse import copy_groups
 from nokv.client.files.stage import Stage
 from nokv.client.files.upload import propose_uploads
-from nokv.client.paths import AnyPath, components, encode_name, split
+from nokv.client.paths import components, encode_name, split
 from nokv.client.reads import ReadHandle
 from nokv.client.trees.outcomes import Item, item_list
 from nokv.client.trees.walk import listed
 from nokv.concurrency.tasks import all_or_none
-from nokv.errors import CopyTooLarge, NotSupported, PermissionDenied, PredicateFailed, SourceChanged
+from nokv.errors import CopyTooLarge, NotSupported, PredicateFailed, SourceChanged
 from nokv.types.commands import (
     Atomic,
     Create,
@@ -38,23 +37,13 @@ from nokv.types.values import At, Attr, FileType
 from nokv.wire.codec import checked
 
 
-class _Source(ReadHandle):
-    """Lists only entries with attributes, as `listed` requires."""
-
-    async def scandir(self, path: AnyPath = "/", *, attrs: bool = True) -> AsyncIterator[Entry]:
-        async for entry in super().scandir(path, attrs=attrs):
-            if entry.attr is None:  # a token's listing, without x on the directory
-                raise PermissionDenied("{}: permission denied", entry.path)
-            yield entry
-
-
 class StagedCopy:
     """One such copy. It keeps modes, modification times and the attributes `user.*`."""
 
     def __init__(self, core: Core, options: Options, stage: Stage, source: str) -> None:
         self._core = core
         self._deadline_s = options.deadline_s
-        self._fs = _Source(core, options)
+        self._fs = ReadHandle(core, options)
         self._stage = stage
         self._source = source
 

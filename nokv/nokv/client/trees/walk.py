@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import ClassVar, Protocol
 
-from nokv.client.entries import SKIPPED, Entry, file_type
+from nokv.client.entries import SKIPPED, Entry, attr_of, file_type
 from nokv.client.incomplete_mark import incomplete
 from nokv.client.paths import AnyPath, basename, child
 from nokv.client.trees.outcomes import Item, Outcome, Report, item_list
@@ -85,8 +85,7 @@ async def listed(
             entry = await anext(entries, None)
             yield directory
             while entry is not None:
-                assert entry.attr is not None
-                item = Item(entry.path, child(directory.target, entry.name), entry.attr)
+                item = Item(entry.path, child(directory.target, entry.name), attr_of(entry))
                 if entry.is_dir():
                     below.append(item)
                 else:
