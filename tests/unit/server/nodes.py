@@ -161,7 +161,7 @@ async def until(condition: Callable[[], object], what: str) -> None:
     end = time.monotonic() + DEADLINE_S
     while not condition():
         if time.monotonic() > end:
-            raise AssertionError(f"never: {what}")
+            raise TimeoutError(f"never: {what}")
         await asyncio.sleep(0.02)
 
 
@@ -192,4 +192,4 @@ async def leader(addresses: Sequence[str]) -> tuple[str, RpcConnection]:
                 return address, connection
             await connection.close()
         await asyncio.sleep(0.05)
-    raise AssertionError("no leader came")
+    raise TimeoutError("no leader came")
