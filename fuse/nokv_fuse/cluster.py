@@ -56,8 +56,9 @@ ROOT: Final = Caller()
 """The caller of requests on open handles, whose permission was checked when they were opened."""
 
 
-MAP_BYTES: Final = 16 * 1024
-"""The largest map that a lookup returns: small files with their bytes, others of some 100 MB."""
+MAP_BYTES: Final = 33 * 1024
+"""The largest map that a lookup returns: that of a file of some 100 MB, or of the 32 KiB that
+close(2) publishes inline by default."""
 
 ELSEWHERE: Final = (NotFound, NotADirectory, IsADirectory, InvalidArgument, TooManyLinks, Stale)
 """Errors for a path that does not lead to the expected file any more."""

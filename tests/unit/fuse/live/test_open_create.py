@@ -11,11 +11,12 @@ from itertools import islice
 import pytest
 from tests.unit.client.loopback import Cluster, client
 from tests.unit.client.loopback import cluster as a_cluster
-from tests.unit.fuse.calls import ROOT, close, write
+from tests.unit.fuse.calls import ROOT, close, make, write
 
 from nokv.client import AsyncClient
 from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.types.reads import Lookup
+from nokv_fuse.files.publishing import inline_limit
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata import listing
 from nokv_fuse.metadata import lookup as opening
@@ -78,6 +79,19 @@ def test_reading_a_file_asks_the_cluster_once(who: Who, size: int) -> None:
             assert entry.name_s == 0.0
             assert await read(fs, entry.node, who) == b"x" * size
             assert (cluster.reads, len(cluster.commands)) == (before[0] + 1, before[1])
+
+    run(test)
+
+
+def test_the_largest_inline_file_is_opened_with_one_read() -> None:
+    async def test(cluster: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
+        data = b"x" * inline_limit(other.core)
+        _, handle = await make(fs, b"f", data)
+        await fs.fsync(handle)
+        await close(fs, handle)
+        before = cluster.reads
+        assert await read(fs, (await fs.lookup(ROOT, 1, b"f")).node) == data
+        assert cluster.reads == before + 1
 
     run(test)
 
@@ -422,7 +436,7 @@ def test_an_open_succeeds_after_it_was_stale_once() -> None:
         del cluster
         await other.write_bytes("/f", b"old")
         _, opened = await fs.create(OTHER_THREAD, 1, b"new", 0o644, 0, os.O_RDWR)
-        for number in range(8):  # its map becomes too large for the reply to a lookup
+        for number in range(9):  # its map becomes too large for the reply to a lookup
             await write(fs, opened.handle, number * 4000, b"x" * 4000)
             await fs.fsync(opened.handle)
         await close(fs, opened.handle)
@@ -432,6 +446,6 @@ def test_an_open_succeeds_after_it_was_stale_once() -> None:
         fs.lookups._drop(ROOT.pid)
         with pytest.raises(Stale):
             await fs.open(ROOT, node, os.O_RDONLY)
-        assert await read(fs, (await fs.lookup(ROOT, 1, b"f")).node) == b"x" * 32_000
+        assert await read(fs, (await fs.lookup(ROOT, 1, b"f")).node) == b"x" * 36_000
 
     run(test)
