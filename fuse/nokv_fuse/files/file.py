@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from functools import cached_property
 from math import inf
 from typing import Final, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -94,11 +94,23 @@ class Shared:
         """With write-back. It is drained before each publish, to keep the order of changes."""
         self.recorder: Recording | None = None
         """With a keeper."""
+        self._exchanges: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+
+    def exchange(self, node: Node) -> asyncio.Lock:
+        """Return `File.exchange` of a node, also if its file is not open yet."""
+        return self._exchanges.setdefault(node.id, asyncio.Lock())
 
     def record(self) -> None:
         """Update the ledger without waiting for a reply, so that a crash spares stored files."""
         if self.recorder is not None:
             self.recorder.record()
+
+    def start(self, file: File) -> asyncio.Task[OSError | None]:
+        """Publish a file in a task that `finish` waits for."""
+        task = asyncio.get_running_loop().create_task(file.publish())
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
 
     async def finish(self) -> None:
         """Publish everything."""
@@ -190,12 +202,12 @@ class File:
         return asyncio.Lock()
 
     @cached_property
-    def _exchange(self) -> asyncio.Lock:
-        """Held while a command that publishes, or the read of a body, is in flight.
+    def exchange(self) -> asyncio.Lock:
+        """Held while the read of a body, or a command that changes or removes it, is in flight.
 
         So each body clearly includes a publish or not.
         """
-        return asyncio.Lock()
+        return self._shared.exchange(self.node)
 
     @property
     def is_idle(self) -> bool:
@@ -313,34 +325,49 @@ class File:
         Raises:
             Stale: the file has no name, and the body was not read before it lost the last one.
         """
-        while not self.is_current():
-            async with self._exchange:
-                if not self.is_current():
-                    try:
-                        body = await self._shared.requests.body(self.at)
-                    except Stale:
-                        if not self._has_map():
-                            raise
-                        assert self._body is not None
-                        self._body.body.outlives_session = True
-                        break
-                    if (
-                        body.attr.generation < self.contents.attr.generation
-                        and self._shared.journal
-                    ):
-                        body.close()  # a batch has crossed the read
-                        continue
-                    if self._keeps_body(body.attr) or self.is_retired:
-                        body.close()
-                        break
-                    if self._body is not None:
-                        self._body.close()
-                    before, self.contents.attr = self.contents.attr, body.attr
-                    self._body = self._reader_of(body)
-                    self.count_holes(body)
-                    self._replaced(before)
-                    self.touch()
+        if not self.is_current():
+            async with self.exchange:
+                await self.read_map()
         return self._body
+
+    async def read_map(self) -> None:
+        """Read the newest body unless it is in memory. The caller holds `exchange`."""
+        while not self.is_current():
+            try:
+                body = await self._shared.requests.body(self.at)
+            except Stale:
+                if not self._has_map():
+                    raise
+                assert self._body is not None
+                self._body.body.outlives_session = True
+                return
+            if body.attr.generation < self.contents.attr.generation and self._shared.journal:
+                body.close()  # a batch has crossed the read
+            elif self._keeps_body(body.attr) or self.is_retired:
+                body.close()
+                return
+            else:
+                before, self.contents.attr = self.contents.attr, body.attr
+                self._use(body)
+                self._replaced(before)
+
+    def adopt(self, body: OpenBody) -> None:
+        """Take over the body that a lookup or an open has read, or close it if it is not needed."""
+        self.seen(body.attr)
+        if body.attr.generation == self.contents.attr.generation and not self.is_current():
+            self._use(body)
+        else:
+            self.count_holes(body)
+            body.close()
+
+    def _use(self, body: OpenBody) -> None:
+        if self._body is not None:
+            self._body.close()
+        self._body = self._reader_of(body)
+        if not self.handles:  # the file was closed during the read
+            self._body.close()
+        self.count_holes(body)
+        self.touch()
 
     def _reader_of(self, body: OpenBody) -> BodyReader[OpenBody]:
         shared = self._shared
@@ -449,7 +476,7 @@ class File:
         """
         requests, is_at_path = self._shared.requests, False
         # Otherwise the answer may include a publish or not, and an older map may follow it.
-        async with self._publishing, self._exchange:
+        async with self._publishing, self.exchange:
             if not self.contents.unnamed:
                 reply = await requests.find(path, self.at) if path is not None else None
                 is_at_path = reply is not None
@@ -655,9 +682,7 @@ class File:
         """Publish in the background."""
         if not self._is_due:
             self._is_due = True
-            task = asyncio.get_running_loop().create_task(self.publish())
-            self._shared.tasks.add(task)
-            task.add_done_callback(self._shared.tasks.discard)
+            self._shared.start(self)
 
     async def publish(self, *, synced: bool = False) -> OSError | None:
         """Publish everything that was written before the call.
@@ -719,7 +744,7 @@ class File:
                 core,
                 shared.requests.options,
                 contents,
-                self._exchange,
+                self.exchange,
                 session,
                 inline=synced or bool(small),
                 early=early if early is not None and early.session is session else None,

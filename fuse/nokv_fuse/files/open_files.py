@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from itertools import count
+from math import inf
 from typing import Final
 
 from nokv.client.inner import OpenBody
@@ -42,6 +45,14 @@ class OpenFiles:
     ) -> File:
         """Open a file. The caller gives it a handle next."""
         file = self.files[node.id] = File(self.shared, node, attr, body, fresh=fresh)
+        return file
+
+    def adopt(self, node: Node, body: OpenBody) -> File:
+        """Pass a body to the file of a node, which it opens if necessary: see `add`."""
+        if (file := self.files.get(node.id)) is None:
+            return self.add(node, body.attr, body)
+        self.seen(body.attr)
+        file.adopt(body)
         return file
 
     def open(self, file: File, flags: int, *, writes: bool) -> Opened:
@@ -119,11 +130,21 @@ class OpenFiles:
             if (file := self.files.get(node.id)) is not None:
                 await file.complete()
 
-    async def keep_readable(self, nodes: Iterable[Node]) -> None:
-        """Read the maps of open files that are about to lose a name."""
-        for node in nodes:
-            if (file := self.files.get(node.id)) is not None:
-                await file.keep_readable()
+    @asynccontextmanager
+    async def removing(self, node: Node | None) -> AsyncIterator[None]:
+        """Enclose the removal of a name. Read the map of an open file, and delay publishes."""
+        if node is None:
+            yield
+            return
+        async with self.shared.exchange(node):
+            file, node.removed_s = self.files.get(node.id), inf
+            try:
+                if file is not None and not file.contents.unnamed:
+                    with suppress(OSError):
+                        await file.read_map()
+                yield
+            finally:
+                node.removed_s = time.monotonic()
 
     async def close(self) -> None:
         """Publish what is pending, and close all files."""

@@ -30,12 +30,17 @@ class Names(Attributes):
         if tree.is_covered(parent, name):
             return await self._private_copy(parent, name)
         caller = self.permissions.caller(who, directory)
+        is_repeated = self.lookups.is_repeating(who.pid)
         found = await self.lookups.look_up(who, caller, directory, name)
         if tree.is_original(found.attr):
             return await self._private_copy(parent, name)
         entry = self.entries.named(found.attr, parent, name, found.hole_bytes)
+        node = self.nodes.get(entry.node)
+        if is_repeated and found.body is not None and (found.access or 0) & os.R_OK:
+            self.reservations.add(who.pid, self.table.adopt(node, found.body))
+            found = replace(found, body=None, is_reserved=True)
         entry = await self.entries.current(entry)
-        return replace(entry, name_s=self.lookups.keep(who, self.nodes.get(entry.node), found))
+        return replace(entry, name_s=self.lookups.keep(who, node, found))
 
     async def _private_copy(self, parent: int, name: bytes) -> Entry:
         """Return the directory that is shown instead of the original."""

@@ -14,6 +14,7 @@ from nokv_fuse.files.file import File
 from nokv_fuse.live.fsync_close import Closing
 from nokv_fuse.live.lookup_mkdir_link import Names
 from nokv_fuse.live.permissions import check_flags
+from nokv_fuse.metadata.cache import Found
 from nokv_fuse.metadata.lookup import OPEN_S
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import ACL_BITS, Entry, Opened, Who
@@ -32,6 +33,10 @@ class Opening(Names, Closing):
             Stale: the name that the kernel knows leads elsewhere now. The kernel looks it up again,
                 but only once, so the thread's next call succeeds.
         """
+        with self.reservations.opening(who.pid, node):
+            return await self._open(who, node, flags)
+
+    async def _open(self, who: Who, node: int, flags: int) -> Opened:
         writes, truncates = flags & os.O_ACCMODE != os.O_RDONLY, flags & os.O_TRUNC
         if writes or truncates:
             self.tree.need_writable()
@@ -39,8 +44,10 @@ class Opening(Names, Closing):
         asked = self.cache.ask(found, time.monotonic_ns() - int(OPEN_S * 1e9))  # by its LOOKUP
         is_retry = self.lookups.is_retrying(who.pid)
         file, known = await self._find_file(who, found, flags, is_retry=is_retry)
+        # A late reply about a removed file also retires its node, as if it had left the trash.
+        is_retired = file.is_retired if self.reservations.has(who.pid, node) else found.is_retired
         # Threads outside of this PID namespace share the number 0, and so each other's retries.
-        if found.is_retired and (writes or truncates or not is_retry or not who.pid):
+        if is_retired and (writes or truncates or not is_retry or not who.pid):
             raise self.lookups.stale(who.pid)
         attr = file.contents.attr
         is_sparse = file.contents.stored_bytes < file.contents.size
@@ -64,34 +71,48 @@ class Opening(Names, Closing):
         self, who: Who, node: Node, flags: int, *, is_retry: bool
     ) -> tuple[File, int]:
         """Return the current file of a node, and the newest version that was known before."""
-        caller, files = self.permissions.caller(who, node), self.table.files
-        body, access = await self.lookups.open(who, caller, node, is_open=node.id in files)
-        if body is not None:
+        found = await self._check_names(who, node)
+        body = None if found is None else found.body
+        if found is not None:
             try:
-                check_flags(body.attr, flags)
-                await self.permissions.check(who, node, ACCESS[flags & os.O_ACCMODE], access)
+                await self._check_access(who, node, flags, found)
             except BaseException:
-                body.close()
+                if body is not None:
+                    body.close()
                 raise
-        file = files.get(node.id)
+        file = self.table.files.get(node.id)
         known = max(node.version, file.contents.attr.version if file is not None else 0)
         if body is None:
             if file is None:
-                raise Stale
-            file.lose_name()
-        elif file is None:
-            if node.is_retired:
-                if not is_retry:
-                    body.close()
-                    raise self.lookups.stale(who.pid)
-                self.nodes.revive(node)
-            file = self.table.add(node, body.attr, body)
-        else:
-            self.table.seen(body.attr)
-            file.seen(body.attr)
-            file.count_holes(body)
-            body.close()
-        return file, known
+                raise Stale if is_retry else self.lookups.stale(who.pid)
+            if found is None:
+                file.lose_name()
+            return file, known
+        if file is None and node.is_retired:
+            if not is_retry:
+                body.close()
+                raise self.lookups.stale(who.pid)
+            self.nodes.revive(node)
+        return self.table.adopt(node, body), known
+
+    async def _check_names(self, who: Who, node: Node) -> Found | None:
+        """Return what `Lookups.open` does. A reserved file may lose its name through this mount."""
+        caller, begun_s = self.permissions.caller(who, node), time.monotonic()
+        try:
+            return await self.lookups.open(who, caller, node, is_open=node.id in self.table.files)
+        except Stale:
+            if node.removed_s < begun_s or not self.reservations.has(who.pid, node.id):
+                raise
+        return await self.lookups.open(who, caller, node, is_open=True)  # it checks no names now
+
+    async def _check_access(self, who: Who, node: Node, flags: int, found: Found) -> None:
+        check_flags(found.attr, flags)
+        try:
+            await self.permissions.check(who, node, ACCESS[flags & os.O_ACCMODE], found.access)
+        except Stale:  # the caller may read a reserved file, and its writes are never stored now
+            if not self.reservations.has(who.pid, node.id):
+                self.lookups.expect_repeat(who.pid)
+                raise
 
     async def create(
         self, who: Who, parent: int, name: bytes, mode: int, umask: int, flags: int

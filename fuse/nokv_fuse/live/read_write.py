@@ -138,7 +138,8 @@ class ReadWrite(StatFs):
         length = min(end, file.contents.size) - offset
         try:
             if length > 0 and not file.contents.unnamed:
-                cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
+                async with file.exchange:
+                    cleared = await clear(self.requests, file.at, offset, length, file.lock_session)
                 file.contents.seen(cleared)
                 file.touch()
         except Stale:
@@ -180,7 +181,8 @@ class ReadWrite(StatFs):
         op = CopyRange(here.node.at, there.node.at, offset, target_offset, length)
         unchanged = GenerationIs(here.node.at, here.contents.attr.generation)
         try:
-            result = await self.requests.do(op, ROOT, there.lock_session, (unchanged,))
+            async with there.exchange:
+                result = await self.requests.do(op, ROOT, there.lock_session, (unchanged,))
         except (GenerationMismatch, Stale):  # `read` knows which contents the program gets
             raise os_error(errno.EOPNOTSUPP) from None
         copied = expect(result.value, Copied)

@@ -39,8 +39,9 @@ class RenameUnlink(Names):
         directory, place = self.nodes.get(parent), (parent, name)
         if self._leaving:
             await self._await_copy(place)
-        await self.table.keep_readable(self._known(place))
-        await self._change_names(who, Unlink(directory.at, name), [directory], self._known(place))
+        op = Unlink(directory.at, name)
+        async with self.table.removing(self.nodes.named(*place)):
+            await self._change_names(who, op, [directory], self._known(place))
         await self._note_hard_links(place)
         self.nodes.drop(parent, name)
 
@@ -71,12 +72,12 @@ class RenameUnlink(Names):
         self.tree.need_free(*new)
         source, target = self.nodes.get(parent), self.nodes.get(new_parent)
         await self.table.complete(self._known(old))
-        await self.table.keep_readable(self._known(new))
         self.cache.making(target, new_name)
         op = Rename(source.at, name, target.at, new_name, flags)
         parents = [source] if source is target else [source, target]
         try:
-            await self._change_names(who, op, parents, self._known(old, new))
+            async with self.table.removing(self.nodes.named(*new)):
+                await self._change_names(who, op, parents, self._known(old, new))
         except CrossesShard:
             if len(self._leaving) >= LEAVING_MAX:
                 del self._leaving[next(iter(self._leaving))]

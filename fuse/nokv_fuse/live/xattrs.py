@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 from nokv.client.inner import join
-from nokv.errors import NoAttribute, NotSupported
+from nokv.errors import NoAttribute, NotSupported, Stale
 from nokv.mounts import PATH_XATTR, REFRESH_XATTR
 from nokv.types.commands import RemoveXattr, SetXattr
 from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
@@ -15,7 +15,7 @@ from nokv.types.values import ACCESS_LIST
 from nokv_fuse.kernel.callers import groups_in
 from nokv_fuse.live.context import Context
 from nokv_fuse.metadata.nodes import NOWHERE, Node
-from nokv_fuse.values import Who
+from nokv_fuse.values import ACL_BITS, Who
 
 _LABEL: Final = b"security.selinux"
 _OWN: Final = frozenset({_LABEL, PATH_XATTR.encode(), REFRESH_XATTR.encode()})
@@ -39,6 +39,11 @@ class Xattrs(Context):
             data = (await self.requests.read(GetXattr(found.at, name), BytesReply, caller)).data
         except NoAttribute:
             self.cache.lacked(found, name, now_ns)
+            raise
+        except Stale:
+            if node in self.table.files and name in ACL_BITS and not found.acls & ACL_BITS[name]:
+                raise NoAttribute from None  # the kernel checks the permissions of a removed file
+            self.lookups.expect_repeat(who.pid)
             raise
         if name == ACCESS_LIST:
             found.acl_groups = groups_in(data)

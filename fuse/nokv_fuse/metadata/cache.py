@@ -70,6 +70,8 @@ class Found(Struct, frozen=True):
     """The contents of a file, if they were read with the attributes."""
     access: int | None = None
     """Which of R_OK, W_OK and X_OK the caller has; None: unknown."""
+    is_reserved: bool = False
+    """Whether the lookup has opened the file, which took over the body."""
 
 
 class Scan(Struct):

@@ -11,7 +11,8 @@ that, one read is enough:
   whole path.
 
 If a name leads elsewhere, ESTALE makes the kernel look the path up again. It does that only once.
-So the thread's next open succeeds with whatever its lookup found, even if that has been removed.
+So the thread's next open succeeds with whatever its lookup found, even if that has been removed:
+see `files/reservations.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from contextlib import suppress
 from typing import Final
 
 from nokv.client.inner import OpenBody, expect
-from nokv.errors import NotFound, PermissionDenied, Stale
+from nokv.errors import InvalidArgument, IsADirectory, NotFound, PermissionDenied, Stale
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.reads import AttrReply, BytesReply, DirPage, ReadDir, ReadLink
 from nokv.types.values import At, Caller, FileType
@@ -30,7 +31,7 @@ from nokv_fuse.cluster import ELSEWHERE, ROOT, Requests
 from nokv_fuse.metadata.cache import IN_ORDER, THREADS_MAX, Cache, Found, remember
 from nokv_fuse.metadata.listing import PAGE_PLUS, Listing
 from nokv_fuse.metadata.nodes import Name, Node, Nodes
-from nokv_fuse.values import SENT_NS, Who
+from nokv_fuse.values import SENT_NS, Who, access_of
 
 OPEN_S: Final = 0.05
 """How soon OPEN follows the LOOKUP of the same open(2). An O_PATH descriptor is opened through
@@ -50,7 +51,10 @@ class Lookups:
         self._timers: dict[int, asyncio.TimerHandle] = {}
         """For each thread whose file the cache keeps: drops it if no OPEN follows."""
         self._retries: dict[int, float] = {}
-        """Threads whose last call got ESTALE, and until when they may repeat it."""
+        """Threads whose last call got the error of `stale`, and until when they may repeat it."""
+        self._repeats: dict[int, float] = {}
+        """The same, but also after ESTALE from LOOKUP, GETATTR and GETXATTR. Such a call may not be
+        an open, so the thread's next OPEN still checks its names."""
         self._lost: dict[int, int] = {}
         """Threads that did not find a name in a directory that was moved, and got ESTALE."""
 
@@ -64,20 +68,28 @@ class Lookups:
                 it is elsewhere now, and only the directory at its old path has the name.
         """
         self._drop(who.pid)
-        is_again = who.pid in self._retries or who.pid in self._lost
         try:
-            reply, body = await self._ask(who, caller, directory, name)
+            return await self._find(who, caller, directory, name)
         except OSError:
-            self._retries.pop(who.pid, None)
+            self.call_ended(who.pid)
             raise
+
+    async def _find(self, who: Who, caller: Caller, directory: Node, name: bytes) -> Found:
+        is_again = who.pid in self._retries or who.pid in self._lost
+        is_repeated = self.is_repeating(who.pid)
+        reply, body = await self._ask(who, caller, directory, name)
         attr = reply.attr
         if body is not None:
             return Found(attr, reply.hole_bytes, body, reply.access)
-        if is_again and attr.mode >> 12 == FileType.REGULAR:
-            with suppress(Stale):
-                body = await self._requests.body(At(attr.view, attr.inode))
-                is_same = body.attr.generation == attr.generation
-                return Found(body.attr, reply.hole_bytes if is_same else 0, body)
+        if (is_again or (is_repeated and not reply.moved)) and attr.mode >> 12 == FileType.REGULAR:
+            # By name, because the inode of the reply may have been replaced already.
+            at = At(directory.view, directory.inode, (name,), follow=False)
+            with suppress(IsADirectory, InvalidArgument, Stale):
+                body = await self._requests.body(at)
+                hole_bytes = (
+                    reply.hole_bytes if body.attr == attr else body.size - body.stored_bytes
+                )
+                return Found(body.attr, hole_bytes, body, access_of(body.attr, caller))
         return Found(attr, reply.hole_bytes)
 
     async def _ask(
@@ -99,6 +111,7 @@ class Lookups:
             if thread not in self._lost:
                 await self._need_at_path(caller, directory, path, name)
                 remember(self._lost, thread, 1)
+                self.expect_repeat(thread)
                 raise
         else:
             if not reply.moved:
@@ -133,7 +146,7 @@ class Lookups:
     def _will_open(self, who: Who, directory: Node, name: bytes) -> bool:
         """Return whether the thread probably opens what it looks up."""
         thread = who.pid
-        if thread in self._retries or thread in self._lost:
+        if thread in self._retries or thread in self._lost or self.is_repeating(thread):
             return True
         if not thread:  # all threads outside of the mount's PID namespace have this number
             return False
@@ -147,7 +160,7 @@ class Lookups:
         """
         if found.attr.mode >> 12 == FileType.REGULAR:
             self._cache.looked_up(who, node, time.monotonic_ns())
-        if found.body is None:
+        if found.body is None and not found.is_reserved:
             return self._cache.valid_s
         self._drop(who.pid)
         if len(self._timers) >= THREADS_MAX:
@@ -160,9 +173,8 @@ class Lookups:
     def _drop(self, thread: int) -> None:
         if thread in self._timers:
             self._timers.pop(thread).cancel()
-            body = self._cache.drop_found(thread).body
-            assert body is not None
-            body.close()
+            if (body := self._cache.drop_found(thread).body) is not None:
+                body.close()
 
     async def scanned(self, who: Who, caller: Caller, node: Node) -> AttrReply | None:
         """Return a file's attributes if the thread asks for those of its directory in order.
@@ -199,34 +211,28 @@ class Lookups:
 
     # ------------------------------------------------------------ files and directories
 
-    async def open(
-        self, who: Who, caller: Caller, node: Node, *, is_open: bool
-    ) -> tuple[OpenBody | None, int | None]:
-        """Return the contents of the file that the kernel opens, and `Found.access`.
+    async def open(self, who: Who, caller: Caller, node: Node, *, is_open: bool) -> Found | None:
+        """Return the file that the kernel opens, with its contents unless it is reserved.
 
-        The contents are None if the file has no name any more, and is open already or was Stale.
+        Return None if the file has no name any more, and is open already or was Stale.
 
         Raises:
             Stale: a name leads elsewhere. The kernel has to look it up again.
         """
         if (found := self._cache.take_found(who, node)) is not None:
             self._timers.pop(who.pid).cancel()
-            self._retries.pop(who.pid, None)
-            return found.body, found.access
+            self.call_ended(who.pid)
+            return found
         is_retry = self._is_retry(who.pid)
         names = [] if is_retry else self._names(node)
-        if who.uid and len(names) == 1:
-            body, access = await self._open_as(caller, node, names[0])
-            if body is not None:
-                return body, access
+        if who.uid and len(names) == 1 and (found := await self._open_as(caller, node, names[0])):
+            return found
         body = await self._checked(who.pid, node, names)
         if body is None and not is_open and not is_retry:
             raise self.stale(who.pid)
-        return body, None
+        return None if body is None else Found(body.attr, body=body)
 
-    async def _open_as(
-        self, caller: Caller, node: Node, at: At
-    ) -> tuple[OpenBody | None, int | None]:
+    async def _open_as(self, caller: Caller, node: Node, at: At) -> Found | None:
         """Open a file with a lookup, which also returns the permissions of an ordinary user.
 
         Return None for all that other reads have to find out. The user may be unable to search a
@@ -236,10 +242,10 @@ class Lookups:
         with suppress(OSError):
             reply, body = await self._requests.look_up(directory, at.path[-1], None, caller)
             if body is not None and node.is_of(reply.attr):
-                return body, reply.access
+                return Found(reply.attr, reply.hole_bytes, body, reply.access)
             if body is not None:
                 body.close()
-        return None, None
+        return None
 
     async def _checked(self, thread: int, node: Node, names: list[At]) -> OpenBody | None:
         for at in names[1:]:
@@ -337,14 +343,29 @@ class Lookups:
         use this one until it expires.
         """
         remember(self._retries, thread, time.monotonic() + RETRY_S)
+        self.expect_repeat(thread)
         return Stale("the name leads to another file now")
 
+    def expect_repeat(self, thread: int) -> None:
+        """Note that a request gets ESTALE, so that the lookups of its thread reserve their file."""
+        remember(self._repeats, thread, time.monotonic() + RETRY_S)
+
+    def is_repeating(self, thread: int) -> bool:
+        """Return whether a further ESTALE would probably reach the program."""
+        return thread in self._repeats and time.monotonic() < self._repeats[thread]
+
+    def call_ended(self, thread: int) -> None:
+        """Forget that a thread got ESTALE."""
+        self._retries.pop(thread, None)
+        self._repeats.pop(thread, None)
+
     def is_retrying(self, thread: int) -> bool:
-        """Return whether a thread repeats a call that got ESTALE."""
+        """Return whether a thread repeats a call that got the error of `stale`."""
         return time.monotonic() < self._retries.get(thread, 0.0)
 
     def _is_retry(self, thread: int) -> bool:
         """Return whether a thread repeats a call that got ESTALE, and forget it."""
+        self._repeats.pop(thread, None)
         return time.monotonic() < self._retries.pop(thread, 0.0)
 
 

@@ -108,6 +108,8 @@ class Node(Struct, eq=False, gc=False):
     page_starts: list[tuple[int, bytes]] | None = None
     """The position of each page of a directory in a snapshot, and the name before it. So a listing
     continues without a handle, also if its pages have left the memory."""
+    removed_s: float = 0.0
+    """When this mount last removed a name of the file (monotonic); infinite during the command."""
 
     # Only `Cache` writes the following fields.
 

@@ -43,6 +43,7 @@ from nokv_fuse.files.file import File
 from nokv_fuse.files.handles import Handle
 from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.files.publishing import AGAIN_S, SYNCED, may_repeat
+from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import FAILURES, Reported, io_error
 from nokv_fuse.writeback.batch import Batch, Body
 from nokv_fuse.writeback.fallbacks import MustWait, NeedsCluster
@@ -177,6 +178,11 @@ class Journal:
         elif not self._session.valid:  # another client may have revoked it
             raise MustWait(self.drain)
         return self.overlay
+
+    def need_named(self, node: Node | None) -> None:
+        """Raise MustWait if a direct change may have removed a file that the overlay still has."""
+        if self._direct_changes and node is not None and node.removed_s > 0:
+            raise MustWait(self._wait_for_direct_changes)
 
     def changeable(self, n_bytes: int = 0) -> Overlay:
         """Return the overlay if it can accept a change of this size. Call `note_change` next."""

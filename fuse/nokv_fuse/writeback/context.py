@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from nokv.types.values import Caller
+from nokv.types.values import Attr, Caller
+from nokv_fuse.files.file import File
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import Entry, Who
@@ -60,6 +61,13 @@ class OverlayContext:
             return True
         is_behind = inode.attr.generation > file.contents.attr.generation
         return not (is_behind or file.contents.unnamed or file.has_stale_end)
+
+    def file(self, node: Node, attr: Attr, hole_bytes: int) -> File:
+        """Return the open file of a node. The caller gives it a handle next."""
+        if (file := self.table.files.get(node.id)) is None:
+            file = self.table.add(node, attr)
+            file.contents.count((attr.generation, hole_bytes))
+        return file
 
     def caller(self, who: Who, node: Node, gid: int | None = None) -> Caller:
         """Return the caller with its groups."""

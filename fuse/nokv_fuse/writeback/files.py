@@ -11,8 +11,7 @@ from stat import S_IFREG
 from typing import Final
 
 from nokv.objects.interface import Data
-from nokv.types.values import ACCESS_LIST, Attr
-from nokv_fuse.files.file import File
+from nokv.types.values import ACCESS_LIST
 from nokv_fuse.live.open_create import ACCESS
 from nokv_fuse.metadata.nodes import Node
 from nokv_fuse.values import UNCHANGED, Changes, Entry, Opened, Who, os_error
@@ -36,6 +35,7 @@ class OverlayFiles(OverlayReads):
         found = self.delegated(node) if truncates else self.nodes.get(node)
         overlay = self.journal.changeable() if truncates else self.overlay(found)
         inode = self.inode(overlay, found)
+        self.journal.need_named(found)
         attr = inode.attr
         is_unseen = node not in self.table.files and attr.generation > found.holes[0]
         if attr.flags or not attr.nlink or is_unseen:  # the kernel may have an old size
@@ -48,18 +48,12 @@ class OverlayFiles(OverlayReads):
             self._truncate(overlay, found, inode, 0, clear_set_id=who.uid != 0)
         writes = flags & os.O_ACCMODE != os.O_RDONLY
         opened = self.table.open(
-            self._file(found, inode.attr, inode.hole_bytes), flags, writes=writes
+            self.file(found, inode.attr, inode.hole_bytes), flags, writes=writes
         )
         if truncates:
             self.journal.note_change()
+        self.live.lookups.call_ended(who.pid)
         return opened
-
-    def _file(self, node: Node, attr: Attr, hole_bytes: int) -> File:
-        """Return the open file of a node. The caller gives it a handle next."""
-        if (file := self.table.files.get(node.id)) is None:
-            file = self.table.add(node, attr)
-            file.contents.count((attr.generation, hole_bytes))
-        return file
 
     # ------------------------------------------------------------ contents
 
@@ -99,7 +93,7 @@ class OverlayFiles(OverlayReads):
     ) -> None:
         before = inode.attr
         self._written(overlay, inode, size, clear_set_id=clear_set_id)
-        file = self._file(node, before, inode.hole_bytes)
+        file = self.file(node, before, inode.hole_bytes)
         self.journal.attach(inode, file)
         file.cut(size, clear_set_id=False)
         self.journal.batch.write(inode, file.contents, 0, 0)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from nokv.mounts import PATH_XATTR
 from nokv.objects.interface import Data
 from nokv.types.values import At
+from nokv_fuse.files.file import File
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata.listing import PAGE
@@ -57,7 +58,10 @@ class WriteBackFilesystem(Filesystem):
     # ------------------------------------------------------------ names
 
     async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
-        return await self._read(self._reads.lookup, self._lookup_live, who, parent, name)
+        entry = await self._read(self._reads.lookup, self._lookup_live, who, parent, name)
+        if self.live.reservations.has(who.pid, entry.node):
+            await _keep_readable(self.live.table.files[entry.node])
+        return entry
 
     async def readlink(self, who: Who, node: int) -> bytes:
         return await self._read(self._reads.readlink, self.live.readlink, who, node)
@@ -156,14 +160,14 @@ class WriteBackFilesystem(Filesystem):
     # ------------------------------------------------------------ files
 
     async def open(self, who: Who, node: int, flags: int) -> Opened:
-        if flags & os.O_TRUNC:
-            opened = await self._change(self._files.open, self.live.open, who, node, flags)
-        else:
-            opened = await self._read(self._files.open, self.live.open, who, node, flags)
+        with self.live.reservations.opening(who.pid, node):
+            if flags & os.O_TRUNC:
+                opened = await self._change(self._files.open, self.live.open, who, node, flags)
+            else:
+                opened = await self._read(self._files.open, self.live.open, who, node, flags)
         handle, file = self.live.table.get(opened.handle)
-        if handle.reads and not file.is_current():  # others may remove it after the delegation
-            await asyncio.sleep(0)
-            await file.keep_readable()
+        if handle.reads:
+            await _keep_readable(file)
         return opened
 
     async def create(
@@ -398,6 +402,13 @@ class WriteBackFilesystem(Filesystem):
         """Raise EIO for a file of the view if the journal has lost changes."""
         if self.journal.failure and self.live.table.get(handle)[1].at.view == self.journal.view:
             self.journal.check()
+
+
+async def _keep_readable(file: File) -> None:
+    """Read the map of a file, because others may remove it after the delegation."""
+    if not file.is_current():
+        await asyncio.sleep(0)
+        await file.keep_readable()
 
 
 def _at_once(

@@ -157,6 +157,7 @@ class OverlayNames(OverlayContext):
             return
         self.cache.outdated(node)
         attr = inode.attr
+        node.removed_s = time.monotonic()
         node.former = place if attr.nlink else None
         if inode.is_directory:
             self.cache.removed(node, attr, time.monotonic_ns())
