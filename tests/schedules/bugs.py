@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from msgspec.structs import replace
 from tests.machine.bugs import Bug, Replacement
+from tests.schedules.cases import KNOWN, READ, REPLACE_TWICE, THREE
 from tests.schedules.explore import Case
 
 from nokv.client.cluster.command_stream import CommandStream
@@ -46,6 +48,31 @@ def stale_name(original: Any, *arguments: Any) -> Any:
 
 
 @plant(
+    "a repeated lookup does not reserve its file",
+    (Lookups, "is_repeating"),
+    ("A", REPLACE_TWICE),
+    ("A", READ),
+    files=THREE,
+    valid_s=0.0,
+)
+def no_reservation(original: Any, *arguments: Any) -> bool:
+    del original, arguments
+    return False
+
+
+@plant(
+    "a removal does not wait for the map of an open file",
+    (OpenFiles, "removing"),
+    ("A", "open f; write aa; sync; read; close"),
+    ("A", "unlink f"),
+    before=KNOWN,
+)
+def removal_without_map(original: Any, *arguments: Any) -> Any:
+    del original, arguments
+    return nullcontext()
+
+
+@plant(
     "open keeps the pages of an older generation",
     (OpenFiles, "open"),
     ("A", "open f; write aa; close"),
@@ -64,8 +91,8 @@ def old_pages(original: Any, *arguments: Any, **named: Any) -> Any:
     ("B", "open f; count; count"),
     faults=("end", "expire"),
 )
-def publish_without_lock(original: Any, *arguments: Any, synced: bool) -> Any:
-    return original(*arguments[:4], synced=synced)
+def publish_without_lock(original: Any, *arguments: Any, **named: Any) -> Any:
+    return original(*arguments[:4], **named)
 
 
 @plant("a lock is granted without a look at the file", (File, "renew"), ("A", COUNT), ("B", COUNT))

@@ -7,6 +7,22 @@ import random
 from tests.schedules.explore import Case
 
 TWO = (("f", "ff"), ("g", "gg"))
+THREE = (*TWO, ("h", "hh"))
+
+KNOWN = (("A", "stat f"),)
+"""The kernel looks up a name before it removes it."""
+
+READ = "open f; read"
+REPLACE_TWICE = "rename g f; rename h f"
+
+
+def saved(steps: str) -> tuple[tuple[str, str], ...]:
+    """Return programs that create the files of THREE, with these steps before each close."""
+    return tuple(("A", f"open {name} create; write {word}; {steps}; close") for name, word in THREE)
+
+
+INLINE = saved("fill")
+LARGE_MAPS = saved("fill; sync; fill; sync")
 
 CASES = {
     "append to a file while it is emptied": Case(
@@ -42,6 +58,27 @@ CASES = {
     ),
 }
 
+READERS = {
+    "delete a file while it is published": Case(
+        (("A", "open f; write aa; sync; read; close"), ("A", "unlink f")), before=KNOWN
+    ),
+}
+"""No program may get ESTALE."""
+
+for reader in "AB":
+    twice = ("A", REPLACE_TWICE), (reader, READ)
+    once = ("A", "rename g f"), (reader, READ)
+    READERS |= {
+        f"replace an inline file twice while {reader} reads": Case(twice, (), INLINE),
+        f"replace a large map twice while {reader} reads": Case(twice, (), LARGE_MAPS),
+        f"replace a file twice while {reader} reads uncached": Case(twice, THREE, valid_s=0.0),
+        f"move inline bytes while {reader} reads": Case((*once, ("A", "move")), (), INLINE[:2]),
+        f"compact while {reader} reads": Case((*once, ("B", "compact f")), (), INLINE[:2]),
+        f"rewrite a pack while {reader} reads": Case(
+            (*once, ("B", "repack f")), TWO, is_packed=True
+        ),
+    }
+
 APPENDS = ("append", "append", "read", "sync", "later", "truncate", "lock")
 WRITES = ("write", "write", "read", "sync", "later", "lock")
 NAMES = ("rename g f", "unlink f", "rename f h; rename g f", "rename f h; open f create; append zz")
@@ -62,4 +99,4 @@ def random_case(rng: random.Random) -> Case:
     faults = rng.choice(((), (), ("lose",), ("end", "expire"), ("die", "expire")))
     if rng.random() < 0.3 and "die" not in faults:
         programs[rng.randrange(3)] = rng.choice("AB"), rng.choice(NAMES)
-    return Case(tuple(programs), TWO, (("B", "open f; read; close"),), faults)
+    return Case(tuple(programs), TWO, (*KNOWN, ("B", "open f; read; close")), faults)

@@ -16,9 +16,13 @@ from itertools import islice, pairwise
 from typing import NamedTuple
 
 from tests.schedules.cluster import MemoryCluster, Moment, Request, run
+from tests.schedules.moves import write_packed
 from tests.schedules.programs import Change, History, Kernel, Program
 from tests.schedules.promises import check
+from tests.unit.client.loopback import VOLUME
 
+from nokv.client import AsyncClient
+from nokv.objects.volume_marker import claim_volume
 from nokv.wire.rpc import Propose, Query
 
 WAIT_S = 1060.0
@@ -55,6 +59,10 @@ class Case:
     faults: tuple[str, ...] = ()
     """Each happens at most once, in this order. `lose`: an answer to a command is lost. `end`: the
     session ends for the mount, `expire`: and in the cluster. `die`: the mount ends."""
+    valid_s: float = 1.0
+    """0 as with `--uncached`: the kernel then sends GETATTR between LOOKUP and OPEN."""
+    is_packed: bool = False
+    """Whether `files` lie in packs."""
 
     @property
     def errors(self) -> set[int]:
@@ -62,7 +70,11 @@ class Case:
         text = " ".join(steps for _, steps in self.programs)
         errors = {0, errno.EIO} if self.faults else {0}
         if "unlink" in text or "rename" in text:
-            errors |= {errno.ENOENT, errno.ESTALE}
+            errors.add(errno.ENOENT)
+            is_changed = any(verb in text for verb in ("write", "append", "truncate"))
+            is_shared = len({mount for mount, _ in self.programs}) > 1
+            if self.faults or "lock" in text or (is_changed and is_shared):
+                errors.add(errno.ESTALE)
         return errors
 
 
@@ -125,9 +137,11 @@ class Schedule:
             raise Broken(self.names, error) from error
 
     async def _main(self) -> None:
-        self._kernels = kernels = [Kernel(self._cluster) for _ in range(3)]
+        await claim_volume(self._cluster.state.store.inner, VOLUME)
+        self._kernels = kernels = [Kernel(self._cluster, self._case.valid_s) for _ in range(3)]
+        write = write_packed if self._case.is_packed else AsyncClient.write_bytes
         for name, text in self._case.files:
-            await kernels[2].client.write_bytes(f"/{name}", text.encode())
+            await write(kernels[2].client, f"/{name}", text.encode())
             inode = kernels[2].inode_at(name)
             for of, put in ((name, inode), (inode, text)):
                 change = Change(of, 2, START, put, done=START, stored=START)

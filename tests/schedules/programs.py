@@ -2,6 +2,7 @@
 
 A program is a text such as `open f append; append aa; close`. Files consist of words of two equal
 letters, or are a number. `write` replaces the first word, so it is for files that have no other.
+`fill` adds filler behind that word, which reads leave out.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from tests.schedules import moves
 from tests.schedules.cluster import MemoryCluster, Moment
 
 from nokv.errors import NotFound, Stale
@@ -25,6 +27,8 @@ from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Changes, Lock, W
 
 NEVER = Moment(1 << 60, 1 << 60)
 FLAGS = {"append": os.O_APPEND, "truncate": os.O_TRUNC, "create": os.O_CREAT, "": 0}
+FILLER = b"." * 20_000
+"""close(2) publishes this much inline. Twice as much does not fit the reply to a lookup."""
 
 
 @dataclass
@@ -90,10 +94,12 @@ class History:
 class Kernel:
     """The kernel in front of one mount, with the names and pages that it keeps."""
 
-    def __init__(self, cluster: MemoryCluster) -> None:
+    def __init__(self, cluster: MemoryCluster, valid_s: float) -> None:
         self._cluster = cluster
         self.client = cluster.client()
-        self.fs = LiveFilesystem(self.client, kernel=Notifications(self._invalidate))
+        self.fs = LiveFilesystem(
+            self.client, valid_s=valid_s, kernel=Notifications(self._invalidate)
+        )
         self._names: dict[str, tuple[int, float]] = {}
         self._pages: dict[int, bytes] = {}
         self._locks: dict[int, asyncio.Lock] = {}
@@ -131,6 +137,8 @@ class Kernel:
             try:
                 if end_s <= time.monotonic():
                     node = await self.look_up(who, name)
+                if not self.fs.cache.valid_s:  # to check the permissions
+                    await self.fs.getattr(who, node, None)
                 opened = await self.fs.open(who, node, flags)
             except Stale:
                 self._names.pop(name, None)
@@ -239,9 +247,9 @@ class Program:
     async def read(self) -> str:
         look = Look(self._inode, self._mount, self._since)
         data = await self._kernel.read(self._node, self._handle, self._flags)
-        look.saw = data.decode()
+        look.saw = text = data.decode().rstrip(".")
         self._saw(look)
-        return data.decode()
+        return text
 
     async def write(self, word: str, *, append: bool = False) -> None:
         change = self._begin(self._inode, word, clears=not append)
@@ -250,6 +258,11 @@ class Program:
 
     async def append(self, word: str) -> None:
         await self.write(word, append=True)
+
+    async def fill(self) -> None:
+        fs = self._kernel.fs
+        end = fs.table.get(self._handle)[1].contents.size
+        await fs.write(self._handle, end, FILLER, append=False, clear_set_id=False)
 
     async def truncate(self) -> None:
         cut = self._begin(self._inode, "")
@@ -300,6 +313,19 @@ class Program:
         await self._kernel.fs.unlink(self._who, 1, name.encode())
         self._kernel.forget(name)
         gone.done = gone.stored = self._history.now()
+
+    async def move(self) -> None:
+        """Let the mount move the files that it has published inline to the store."""
+        inline = self._kernel.fs.table.shared.inline
+        assert inline.is_moving
+        await inline.finish()
+        assert not inline._files
+
+    async def compact(self, name: str) -> None:
+        await moves.compact(self._kernel.client, f"/{name}")
+
+    async def repack(self, name: str) -> None:
+        await moves.repack(self._kernel.client, f"/{name}")
 
     async def later(self) -> None:
         """Some seconds have passed: the mount publishes by itself."""

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from tests.schedules.bugs import BUGS
-from tests.schedules.cases import CASES, random_case
+from tests.schedules.cases import CASES, READERS, random_case
 from tests.schedules.explore import Broken, Schedule, explore
 
 pytestmark = pytest.mark.allow_logs("session .* has ended", "changes of .* were lost")
@@ -19,6 +19,12 @@ SAMPLES = 10
 @pytest.mark.parametrize("name", CASES)
 def test_every_schedule(name: str) -> None:
     assert explore(CASES[name]) > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", READERS)
+def test_no_schedule_disturbs_a_reader(name: str) -> None:
+    assert explore(READERS[name]) > 1
 
 
 @pytest.mark.planted("mount", "name")
