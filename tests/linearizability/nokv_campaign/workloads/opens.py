@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final, TypeVar
+from zlib import crc32
 
 from nokv.errors import NokvError, NotFound
 from nokv.mounts import STATS_XATTR
@@ -26,7 +27,8 @@ LEAVES: Final = ("x", "y")
 ABSENT: Final = "absent"
 FIRST: Final = {"inline": "first", "object": "first", "new": ABSENT}
 """The names in each directory, and their values in the snapshot of its group."""
-OBJECT_BYTES: Final = 20_000
+OBJECT_BYTES: Final = range(16_000, 21_001)
+"""The sizes of `object`. A mount publishes such a file inline, and then moves it to the store."""
 
 CHANGING: Final = 0.003
 """The share of steps on a mount that change a file."""
@@ -167,7 +169,8 @@ def _files(directory: str, values: dict[str, str]) -> dict[str, bytes]:
 
 def _body(path: str, value: str) -> bytes:
     line = f"{value} {path}\n".encode()
-    return line * (OBJECT_BYTES // len(line) if path.endswith("object") else 1)
+    size = OBJECT_BYTES[crc32(line) % len(OBJECT_BYTES)]
+    return line * (size // len(line) if path.endswith("object") else 1)
 
 
 def _value(path: str, data: bytes) -> str:
