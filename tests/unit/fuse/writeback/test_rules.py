@@ -683,7 +683,7 @@ RULES = {
         test_a_crowded_chunk_is_compacted,
     ),
     "a crossed map": Rule(
-        File.refresh, "and self._shared.journal", "and False", test_a_read_that_a_batch_crosses
+        File.read_map, "and self._shared.journal", "and False", test_a_read_that_a_batch_crosses
     ),
     "the map before the last name": Rule(
         OverlayNames._keep_readable,
