@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from nokv_campaign import environments, faked_time, runs
+from nokv_campaign.cluster import ON_CONNECTIONS
 from nokv_campaign.powercut.disk import why_unusable
 from nokv_campaign.runs import Options, Outcome, Verdict
 
@@ -22,15 +23,27 @@ OsDisk.fdatasync = lambda self, handle: None
 """
 """A node acknowledges log entries that it has not synced."""
 
+FORGETS_RESULTS = """
+import sys
+
+if "nokv.server.shard" in " ".join(sys.orig_argv):
+    from nokv.state import machine, series
+
+    machine.find_result = series.find_result = lambda *_: None
+"""
+"""A node applies a retry as if it were a new command."""
+
 on_fuse = pytest.mark.skipif(bool(why_unusable()), reason=why_unusable())
 
 
-def campaign(folder: Path, bug: str, workload: str, nemesis: str, time_s: int) -> Verdict:
+def campaign(
+    folder: Path, bug: str, workload: str, nemesis: str, time_s: int, *more: str
+) -> Verdict:
     """Run a campaign with a bug in all its processes."""
     (folder / "sitecustomize.py").write_text(bug)
     command = [sys.executable, "-m", "nokv_campaign.main", "--dir", str(folder), "run"]
     command += ["--hosts", "processes", "--shards", "1", "--seed", "1", "--time", str(time_s)]
-    command += ["--workload", workload, "--nemesis", nemesis]
+    command += ["--workload", workload, "--nemesis", nemesis, *more]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(folder)}, check=False)
     run = runs.all_runs(folder)[-1]
     assert {fault.name for fault in run.faults} == set(nemesis.split(","))
@@ -56,6 +69,21 @@ def test_only_a_power_cut_exposes_a_missing_sync(tmp_path: Path) -> None:
 def test_a_cluster_survives_what_operators_and_machines_do(tmp_path: Path) -> None:
     nemesis = "upgrade,members,power,clock,mount-crash,mount-reload"
     assert campaign(tmp_path, "", "locks", nemesis, 25).outcome == Outcome.HELD
+
+
+@pytest.mark.cluster
+@pytest.mark.timeout(900)
+@pytest.mark.planted("campaign", "retries")
+def test_broken_connections_expose_a_command_that_is_applied_twice(tmp_path: Path) -> None:
+    assert campaign(tmp_path, FORGETS_RESULTS, "retries", "reorder,reset", 45).findings
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.timeout(900)
+def test_a_cluster_with_tls_survives_broken_connections(tmp_path: Path) -> None:
+    nemesis = ",".join([*sorted(ON_CONNECTIONS), "transfer", "kill", "pause"])
+    assert campaign(tmp_path, "", "retries", nemesis, 30, "--tls").outcome == Outcome.HELD
 
 
 def test_only_the_wall_clock_of_a_process_jumps(tmp_path: Path) -> None:

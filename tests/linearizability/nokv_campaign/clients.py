@@ -231,6 +231,8 @@ async def _work(spec: Spec) -> None:
             mount = Path(spec.mount) if spec.mount else None
             client = Client(spec.name, spec.cluster, fs, random.Random(spec.seed), recorder, mount)
             await use(WORKLOADS[spec.workload](), client, stop)
+            # A client that has not recovered from the faults hangs here, which `play` reports.
+            await fs.within(2 * STOP_S).stat(WORKLOADS[spec.workload].top)
 
 
 def _die_with_parent() -> None:

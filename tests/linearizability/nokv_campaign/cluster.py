@@ -1,7 +1,8 @@
 """The cluster of a campaign, and ways to harm it.
 
 Nemeses use only the methods here. Each pair of nodes is connected through proxies, one for each
-direction in which a connection can be made.
+direction in which a connection can be made. If a run harms single connections, clients also reach
+each node through a proxy.
 
 A node runs at a *place*, which has the addresses and proxies. If members are replaced, there is one
 place more than nodes, and each new node takes the free one.
@@ -37,7 +38,7 @@ from nokv_campaign.clients import Clients
 from nokv_campaign.disks import NEED_DISKS, SmallDisk, move_to_disk
 from nokv_campaign.mounts import Mount
 from nokv_campaign.powercut.disk import PowerCutDisk
-from nokv_campaign.proxy import Proxies
+from nokv_campaign.proxy import Link, Proxies
 from nokv_campaign.runs import Run
 
 SETTINGS: Final = {
@@ -56,17 +57,19 @@ ADMIN_S: Final = 10.0
 """After this time, the operator repeats a request."""
 CALL: Final = "import pickle, sys; pickle.load(sys.stdin.buffer)()"
 UPLOADS: Final = ".uploads"
+ON_CONNECTIONS: Final = frozenset({"refuse", "reset", "truncate", "reorder", "stall", "lag"})
+"""The nemeses that need proxies for clients. Other runs save their CPU time."""
 
 
 class Cluster:
-    """A cluster. All methods block, and may be called from any thread.
+    """A cluster. Methods block, and may be called from any thread.
 
     Args:
         run: the run that it belongs to.
         local: its nodes, which are not started yet.
         places: the addresses of each place.
         proxies: between the places.
-        reached: the address of each proxy.
+        reached: the address of each proxy between two places.
         settings: for the `node.toml` of a new member.
     """
 
@@ -92,6 +95,7 @@ class Cluster:
         self._proxies: Final = proxies
         self._reached = reached
         self._settings = settings
+        self.network_rng: Final = random.Random(run.options.seed)
         self._tearing = random.Random(run.options.seed)
         self._released = set(local.nodes if "upgrade" in run.options.nemesis else ())
         """The nodes that run the released build."""
@@ -106,6 +110,7 @@ class Cluster:
     @contextmanager
     def started(self) -> Iterator[None]:
         """Start the nodes, and end them after the block."""
+        os.environ.update(self.local.folder.environment)  # For the certificate of the clients.
         try:
             for node in self.nodes:
                 self._install(node)
@@ -211,6 +216,11 @@ class Cluster:
 
     # ------------------------------------------------------------ members
 
+    async def transfer(self) -> int:
+        """Transfer the leadership as an operator does, and return the new leader."""
+        async with self.local.admin(ADMIN_S) as admin:
+            return await admin.transfer()
+
     def replace_oldest(self) -> list[int]:
         """Add a new node, and remove the oldest one. Return the voters that the leader reports."""
         old, folder = self.nodes[0], self.local.folder
@@ -259,9 +269,23 @@ class Cluster:
             if self._place(node) in pair:
                 self._proxies.delay(name, delay_s)
 
+    def refuse(self, node: int) -> None:
+        """Cut all connections of a node, and refuse new ones until `heal`."""
+        for name in self._proxies_of(node):
+            self._proxies.isolate(name)
+
+    def harm_connections(self, node: int, harm: Callable[[Link], None]) -> int:
+        """Harm some connections of a node until `heal`, and return how many."""
+        return self._proxies.harm_some(self._proxies_of(node), self.network_rng, harm)
+
+    def _proxies_of(self, node: int) -> list[str]:
+        place = self._place(node)
+        peers = [name for name, pair in name_pairs(self._places).items() if place in pair]
+        return [*peers, place.rpc_address]
+
     def heal(self) -> None:
-        """Let all nodes reach each other again."""
-        for name in self._reached:
+        """End all faults of the network."""
+        for name in (*self._reached, *(one.rpc_address for one in self._places if one.rpc_proxy)):
             self._proxies.heal(name)
 
     # ------------------------------------------------------------ object store
@@ -294,17 +318,20 @@ def _link_uploads(store: Path, target: str) -> None:
 def running(run: Run) -> Iterator[Cluster]:
     """Start the nodes of a run as processes, and end them after the block."""
     count = run.options.places
-    ports = free_ports(3 * count + count * (count - 1), random.Random())
-    places = [NodePorts(n + 1, *ports[3 * n : 3 * n + 3]) for n in range(count)]
-    with_first_build(
-        run, partial(create, run.cluster, places[: run.options.nodes], settings=SETTINGS)
-    )
-    pairs = zip(name_pairs(places), ports[3 * count :], strict=True)
-    listens = {name: f"{HOST}:{port}" for name, port in pairs}
+    ports = free_ports(4 * count + count * (count - 1), random.Random())
+    free = iter(ports)
+    places = [NodePorts(n + 1, next(free), next(free), next(free)) for n in range(count)]
+    listens = {name: f"{HOST}:{next(free)}" for name in name_pairs(places)}
+    addresses = between(places, listens)
+    if ON_CONNECTIONS.intersection(run.options.nemesis):
+        places = [one._replace(rpc_proxy=next(free)) for one in places]
+        addresses |= {one.rpc_address: (one.rpc_address, f"{HOST}:{one.rpc}") for one in places}
+    first, tls = places[: run.options.nodes], run.options.tls
+    with_first_build(run, partial(create, run.cluster, first, settings=SETTINGS, tls=tls))
     (run.cluster / "store" / UPLOADS).mkdir(parents=True)
     _link_uploads(run.cluster / "store", UPLOADS)
     try:
-        with Proxies(between(places, listens)) as proxies:
+        with Proxies(addresses) as proxies:
             local = LocalCluster(ClusterFolder(run.cluster))
             cluster = Cluster(run, local, places, proxies, listens, SETTINGS)
             with cluster.started():

@@ -30,6 +30,7 @@ from testcontainers.core.docker_client import DockerClient
 from testcontainers.core.network import Network
 
 from nokv.errors import ConfigError, Unavailable
+from nokv_campaign.create import CAMPAIGN
 from nokv_campaign.disks import NEED_DISKS
 from nokv_campaign.runs import Run
 
@@ -38,7 +39,6 @@ testcontainers_config.ryuk_disabled = True
 
 LABEL: Final = "nokv-campaign"
 """Of everything that a run makes in the engine; its value is the run's name."""
-CAMPAIGN: Final = "campaign"
 STORE: Final = "store"
 S3: Final = 8333
 """The port of the store."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,8 @@ PEER, RPC, HTTP = 7201, 7101, 7301
 """Ports, the same in each container."""
 LISTENS: Final = {"peer.listen": f"0.0.0.0:{PEER}", "rpc.listen": f"0.0.0.0:{RPC}"}
 BUCKET: Final = "nokv"
+CAMPAIGN: Final = "campaign"
+"""The container of a campaign, which has all proxies."""
 
 
 class Member(NodePorts):
@@ -35,12 +37,13 @@ class Member(NodePorts):
     @property
     def rpc_address(self) -> str:
         """Address for clients."""
-        return f"node-{self.node}:{self.rpc}"
+        return f"{CAMPAIGN}:{self.rpc_proxy}" if self.rpc_proxy else f"node-{self.node}:{self.rpc}"
 
 
-def create(path: Path, nodes: int, endpoint: str, settings: Mapping[str, str | int | bool]) -> None:
+def create(
+    path: Path, members: Sequence[Member], endpoint: str, settings: Mapping[str, str | int | bool]
+) -> None:
     """Create the files of a cluster with TLS, whose S3 server is at `endpoint`."""
-    members = [Member(number, PEER, RPC, HTTP) for number in range(1, nodes + 1)]
     store = Store("s3", BUCKET, endpoint)
     folder.create(path, members, store=store, settings={**LISTENS, **settings}, tls=True)
 
@@ -51,7 +54,7 @@ def main() -> None:
     if not path.exists():
         unfinished = path.with_name(f"{path.name}.new")
         shutil.rmtree(unfinished, ignore_errors=True)
-        create(unfinished, 3, endpoint, {})
+        create(unfinished, [Member(node, PEER, RPC, HTTP) for node in (1, 2, 3)], endpoint, {})
         unfinished.rename(path)
 
 

@@ -22,16 +22,8 @@ from nokv.local.cluster import PROBE_S, ROUND_PROBE_S, LocalCluster
 from nokv.local.folder import ClusterFolder
 from nokv_campaign import cluster
 from nokv_campaign.campaign import harm_cluster
-from nokv_campaign.containers import (
-    CAMPAIGN,
-    EMPTY,
-    S3,
-    STORE,
-    connect,
-    describe,
-    remove_containers,
-)
-from nokv_campaign.create import HTTP, LISTENS, PEER, RPC, Member, create
+from nokv_campaign.containers import EMPTY, S3, STORE, connect, describe, remove_containers
+from nokv_campaign.create import CAMPAIGN, HTTP, LISTENS, PEER, RPC, Member, create
 from nokv_campaign.proxy import Proxies
 from nokv_campaign.runs import Run
 
@@ -178,17 +170,20 @@ class ContainerCluster(cluster.Cluster):
 def running(run: Run) -> Iterator[ContainerCluster]:
     """Start the nodes of a run in containers, and end them after the block."""
     endpoint = f"http://{CAMPAIGN}:{S3}"
-    count = run.options.nodes
     settings: dict[str, str | int] = {**LISTENS, **cluster.SETTINGS}
-    cluster.with_first_build(run, partial(create, run.cluster, count, endpoint, cluster.SETTINGS))
     places = [Member(number + 1, PEER, RPC, HTTP) for number in range(run.options.places)]
-    folder = ClusterFolder(run.cluster)
-    folder.members = tuple(places[:count])
     ports = {name: PROXIES + number for number, name in enumerate(cluster.name_pairs(places))}
     reached = {one: f"{CAMPAIGN}:{port}" for one, port in ports.items()}
     listens = {one: f"0.0.0.0:{port}" for one, port in ports.items()}
     addresses = {**cluster.between(places, listens), STORE: (f"0.0.0.0:{S3}", f"{STORE}:{S3}")}
-    os.environ.update(folder.environment)  # For the certificate of the clients.
+    if cluster.ON_CONNECTIONS.intersection(run.options.nemesis):
+        places = [one._replace(rpc_proxy=RPC + one.node) for one in places]
+        for one in places:
+            addresses[one.rpc_address] = f"0.0.0.0:{one.rpc_proxy}", f"node-{one.node}:{RPC}"
+    first = places[: run.options.nodes]
+    cluster.with_first_build(run, partial(create, run.cluster, first, endpoint, cluster.SETTINGS))
+    folder = ClusterFolder(run.cluster)
+    folder.members = tuple(first)
     with Proxies(addresses) as proxies:
         nodes = ContainerCluster(
             run, ContainerNodes(run, folder), places, proxies, reached, settings

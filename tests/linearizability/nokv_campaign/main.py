@@ -90,6 +90,7 @@ def _parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--image", default="", help="run this image, not the NoKV that is installed here"
     )
+    run.add_argument("--tls", action="store_true", help="let processes use TLS, as containers do")
     listing = commands.add_parser("list", help="list the runs, and what a run can do")
     listing.set_defaults(run=_list)
     matrix = commands.add_parser("matrix", help="print runs that cover everything, as JSON for CI")
@@ -162,6 +163,7 @@ def _run_one(given: argparse.Namespace) -> int:
         given.hosts,
         given.image,
         given.shards or random.Random(seed).choice(shards),
+        given.tls,
     )
     run = runs.create(given.dir, options)
     print(f"{run.name}\nagain: {options.command}", flush=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import signal
 import time
@@ -9,9 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar, Final, NamedTuple
 
-from nokv.errors import ConfigError
+from nokv.errors import ConfigError, NokvError
 from nokv_campaign import environments
 from nokv_campaign.cluster import Cluster
+from nokv_campaign.proxy import Link
 from nokv_campaign.workloads import WORKLOADS
 
 FIRST_S: Final = 2.0
@@ -160,6 +162,23 @@ class PowerCut(Nemesis):
         self.cluster.start(*self.cluster.nodes)
 
 
+class Transfer(Nemesis):
+    """Transfer the leadership to another node, as an operator does."""
+
+    group = "leader"
+    lasts_s = (0.0, 4.0)
+    harms = "the leader"
+
+    def begin(self) -> None:
+        try:
+            self.effect = f"node {asyncio.run(self.cluster.transfer())} leads"
+        except NokvError:
+            self.has_acted = False
+
+    def end(self) -> None:
+        pass
+
+
 class JumpClocks(Nemesis):
     """Let the clocks of nodes, clients and mounts drift, and jump by up to eleven days."""
 
@@ -223,6 +242,58 @@ class SlowLink(Partition):
 
     def begin(self) -> None:
         self.cluster.slow(self.node, 0.1)
+
+
+class Refuse(Partition):
+    """Cut all connections of a node with nodes and clients, and refuse new ones."""
+
+    lasts_s = (0.1, 2.0)
+
+    def begin(self) -> None:
+        self.cluster.refuse(self.node)
+
+
+class Reset(Partition):
+    """Cut some connections of a node with nodes and clients."""
+
+    lasts_s = (0.1, 0.3)
+
+    def begin(self) -> None:
+        count = self.cluster.harm_connections(self.node, self._harm)
+        self.has_acted, self.effect = count > 0, f"{count} of its connections"
+
+    def _harm(self, link: Link) -> None:
+        link.cut()
+
+
+class Truncate(Reset):
+    """End some connections of a node in the middle of a message."""
+
+    def _harm(self, link: Link) -> None:
+        link.truncate = self.cluster.network_rng
+
+
+class Reorder(Reset):
+    """End some connections of a node, and deliver their last bytes after those of newer ones."""
+
+    def _harm(self, link: Link) -> None:
+        link.hold()
+
+
+class Stall(Reset):
+    """Deliver nothing in one direction on some connections of a node."""
+
+    lasts_s = (0.1, 2.5)
+
+    def _harm(self, link: Link) -> None:
+        link.stop(self.cluster.network_rng.choice(("up", "down")))
+
+
+class Lag(Stall):
+    """Delay some connections of a node by up to 300 ms."""
+
+    def _harm(self, link: Link) -> None:
+        link.delay_s = self.cluster.network_rng.choice((0.005, 0.05, 0.3))
 
 
 class StoreOutage(Nemesis):
@@ -383,6 +454,13 @@ NEMESES: Final[dict[str, type[Nemesis]]] = {
     "partition": Partition,
     "one-way": OneWay,
     "slow": SlowLink,
+    "refuse": Refuse,
+    "reset": Reset,
+    "truncate": Truncate,
+    "reorder": Reorder,
+    "stall": Stall,
+    "lag": Lag,
+    "transfer": Transfer,
     "store-errors": StoreErrors,
     "store-outage": StoreOutage,
     "store-minute": LongOutage,

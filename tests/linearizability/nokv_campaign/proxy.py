@@ -105,19 +105,17 @@ class Link:
         self._gates[way].clear()
 
     def go(self) -> None:
-        """Deliver again, at full speed."""
-        self.delay_s = 0.0
+        """End all faults. If bytes are held, make the client reconnect before they arrive."""
+        self.delay_s, self.truncate = 0.0, None
+        if self.held is not None:
+            self._ends["down"][1].transport.abort()
         for gate in self._gates.values():
             gate.set()
 
     def hold(self) -> None:
-        """Keep what the client sends from now on."""
+        """Keep what the client sends until `go`."""
         if self.held is None:
             self.held = bytearray()
-
-    def drop_client(self) -> None:
-        """End the connection to the client alone; what is held comes later."""
-        self._ends["down"][1].transport.abort()
 
 
 class Proxy:
@@ -134,7 +132,6 @@ class Proxy:
         self.delay_s = 0.0
         """Of every piece on connections that are made later."""
         self._server: asyncio.Server | None = None
-        self._moved = asyncio.Event()
 
     async def start(self) -> None:
         self._server = await asyncio.start_server(self._accept, *parse_address(self.listen))
@@ -180,7 +177,6 @@ class Proxies:
     def __init__(self, addresses: dict[str, tuple[str, str]]) -> None:
         """Start a proxy for each name: (where it listens, where it connects to)."""
         self._proxies = {name: Proxy(*pair) for name, pair in addresses.items()}
-        self.names: Final = tuple(addresses)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxies", daemon=True)
 
@@ -214,20 +210,6 @@ class Proxies:
 
         return asyncio.run_coroutine_threadsafe(run(), self._loop).result()
 
-    def _on_links(self, name: str, rng: random.Random, work: Callable[[Link], None]) -> int:
-        """Do something to a random half of a proxy's connections, at least one; return how many."""
-
-        def run() -> int:
-            links: Sequence[Link] = self._proxies[name].links
-            if not links:
-                return 0
-            chosen = rng.sample(links, max(1, rng.randint(0, len(links))))
-            for link in chosen:
-                work(link)
-            return len(chosen)
-
-        return self._call(run)
-
     # ------------------------------------------------------------ faults
 
     def block(self, name: str, way: Way) -> None:
@@ -252,46 +234,28 @@ class Proxies:
 
         self._call(run)
 
-    def cut(self, name: str, rng: random.Random) -> int:
-        """Cut some connections."""
-        return self._on_links(name, rng, Link.cut)
-
-    def isolate(self, name: str) -> int:
+    def isolate(self, name: str) -> None:
         """Cut all connections and let none be made until `heal`."""
 
-        def run() -> int:
+        def run() -> None:
             proxy = self._proxies[name]
             proxy.refusing = True
             for link in list(proxy.links):
                 link.cut()
-            return 1
 
-        return self._call(run)
+        self._call(run)
 
-    def slow(self, name: str, rng: random.Random, delay_s: float) -> int:
-        """Delay every piece of some connections until `heal`."""
-        return self._on_links(name, rng, lambda link: setattr(link, "delay_s", delay_s))
-
-    def stop(self, name: str, rng: random.Random, way: Way) -> int:
-        """Deliver nothing one way on some connections until `heal`."""
-        return self._on_links(name, rng, lambda link: link.stop(way))
-
-    def truncate(self, name: str, rng: random.Random) -> int:
-        """End some connections in the middle of their next piece."""
-        return self._on_links(name, rng, lambda link: setattr(link, "truncate", rng))
-
-    def hold(self, name: str, rng: random.Random) -> int:
-        """Keep what clients send on some connections, until `reorder`."""
-        return self._on_links(name, rng, Link.hold)
-
-    def reorder(self, name: str) -> int:
-        """Let held connections' clients connect anew; what was held comes after that."""
+    def harm_some(
+        self, names: Sequence[str], rng: random.Random, harm: Callable[[Link], None]
+    ) -> int:
+        """Harm some open connections of these proxies, and return how many."""
 
         def run() -> int:
-            held = [link for link in self._proxies[name].links if link.held is not None]
-            for link in held:
-                link.drop_client()
-            return len(held)
+            links = [link for name in names for link in self._proxies[name].links]
+            chosen = rng.sample(links, rng.randint(1, len(links))) if links else []
+            for link in chosen:
+                harm(link)
+            return len(chosen)
 
         return self._call(run)
 

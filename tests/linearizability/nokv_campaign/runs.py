@@ -50,6 +50,8 @@ class Options(msgspec.Struct, frozen=True):
     """The image that nodes and clients run; empty: the NoKV of this machine."""
     shards: int = 1
     """With 2, all that clients use lies on the second shard."""
+    tls: bool = False
+    """Whether processes use TLS. Containers always do."""
 
     @property
     def places(self) -> int:
@@ -61,8 +63,9 @@ class Options(msgspec.Struct, frozen=True):
         """The command that repeats the run."""
         nemesis = f" --nemesis {','.join(self.nemesis)}" if self.nemesis else ""
         image = f" --image {shlex.quote(self.image)}" if self.image else ""
+        tls = " --tls" if self.tls else ""
         return (
-            f"nokv-campaign run --hosts {self.hosts}{image} --nodes {self.nodes}"
+            f"nokv-campaign run --hosts {self.hosts}{image}{tls} --nodes {self.nodes}"
             f" --shards {self.shards} --workload {self.workload}{nemesis}"
             f" --time {self.time_s:g} --seed {self.seed}"
         )

@@ -15,6 +15,7 @@ from nokv_campaign.workloads.opens import Opens
 from nokv_campaign.workloads.publish import Publish
 from nokv_campaign.workloads.registers import Registers
 from nokv_campaign.workloads.restore import Restore
+from nokv_campaign.workloads.retries import Retries
 from nokv_campaign.workloads.snapshots import Snapshots
 from nokv_campaign.workloads.tokens import Tokens
 from nokv_campaign.workloads.watches import Watches
@@ -23,6 +24,7 @@ from nokv_campaign.workloads.write_back import WriteBack
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     "registers": Registers,
+    "retries": Retries,
     "publish": Publish,
     "bank": Bank,
     "snapshots": Snapshots,
