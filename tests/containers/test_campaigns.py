@@ -98,6 +98,18 @@ def test_every_nemesis_acts_in_containers(docker: Engine, tmp_path: Path) -> Non
 
 @pytest.mark.images
 @pytest.mark.timeout(900)
+def test_a_lost_cluster_is_restored_from_s3(docker: Engine, tmp_path: Path) -> None:
+    harm = ["--workload", "restore", "--nemesis", "kill,partition"]
+    with campaign(docker, tmp_path, *harm, "--time", f"{SECONDS}", "--seed", f"{SEED}") as process:
+        told, _ = process.communicate()
+    assert process.returncode == 0, told
+    (run,) = runs.all_runs(tmp_path)
+    assert {fault.name for fault in run.faults} == {"kill", "partition", "drill", "loss"}
+    assert not left(docker)
+
+
+@pytest.mark.images
+@pytest.mark.timeout(900)
 def test_the_workflow_for_pull_requests(docker: Engine, tmp_path: Path) -> None:
     """Its commands install a fresh clone, and harm a cluster in containers."""
     job = yaml.safe_load(WORKFLOW.read_text())["jobs"]["quick"]

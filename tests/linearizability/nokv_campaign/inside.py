@@ -162,7 +162,10 @@ class ContainerCluster(cluster.Cluster):
         """Let the object store work again."""
         self._proxies.heal(STORE)
 
-    refuse_uploads = take_store
+    def refuse_uploads(self) -> None:
+        """Let each upload fail until `accept_uploads`. Reads and deletions continue to work."""
+        self._proxies.refuse_requests(STORE, b"PUT ")
+
     accept_uploads = give_store
 
 

@@ -71,6 +71,8 @@ class Link:
                 if self.delay_s:
                     await asyncio.sleep(self.delay_s)
                 await self._gates[way].wait()
+                if way == "up" and data.startswith(self._proxy.refused_requests):
+                    return
                 if way == "up" and self.held is not None:
                     self.held += data
                     if len(self.held) > HELD_BYTES_MAX:
@@ -127,6 +129,7 @@ class Proxy:
         self.links: list[Link] = []
         """Open ones, the oldest first."""
         self.refusing = False
+        self.refused_requests: tuple[bytes, ...] = ()
         self.blocked: set[Way] = set()
         """Also on connections that are made later."""
         self.delay_s = 0.0
@@ -245,6 +248,10 @@ class Proxies:
 
         self._call(run)
 
+    def refuse_requests(self, name: str, *beginnings: bytes) -> None:
+        """End each connection on which an unencrypted request begins like this, until `heal`."""
+        self._proxies[name].refused_requests = beginnings
+
     def harm_some(
         self, names: Sequence[str], rng: random.Random, harm: Callable[[Link], None]
     ) -> int:
@@ -264,7 +271,7 @@ class Proxies:
 
         def run() -> None:
             proxy = self._proxies[name]
-            proxy.refusing = False
+            proxy.refusing, proxy.refused_requests = False, ()
             proxy.blocked.clear()
             proxy.delay_s = 0.0
             for link in proxy.links:
