@@ -1,11 +1,12 @@
 """Replays of streams that are written by hand."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from tests.unit.server.local import VOLUME, LocalShard
 
-from nokv.backup.streams.catalog import Stream
+from nokv.backup.streams.catalog import Stream, listings
 from nokv.backup.streams.layout import LAST, encode_segment, list_stream, part_name, segment_name
 from nokv.backup.streams.replay import Replay
 from nokv.errors import BackupDamaged, NotSupported
@@ -106,3 +107,14 @@ def test_an_image_that_lacks_a_part_does_not_count(shard, part):
     assert asyncio.run(list_stream(shard.store, FOLDER)).end() is None
     with pytest.raises(BackupDamaged):
         shard.replay(accept_damage=True)
+
+
+def test_one_request_lists_all_shards():
+    store = MemoryStore()
+    names = {n: segment_name(STREAM.folder(n), 2, 3, 0, 0) for n in (0, 1, 17)}
+    for name in (*names.values(), f"{STREAM.prefix}other"):
+        asyncio.run(store.put(name, b"x"))
+    with patch.object(store, "list", wraps=store.list) as requests:
+        found = asyncio.run(listings(store, STREAM))
+    assert {n: one.segments[0].name for n, one in found.items()} == names
+    assert requests.call_count == 1

@@ -7,8 +7,10 @@ counts. So a late PUT of a deposed leader cannot revive a stream that was turned
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -17,9 +19,10 @@ import msgspec
 from nokv.backup.format import place_of
 from nokv.backup.lost_clusters import stated, unadopted
 from nokv.backup.manage import delete_all, marks_of, names_of
-from nokv.backup.streams.layout import Listing, list_stream
+from nokv.backup.streams.layout import Listing, parse_listing
 from nokv.errors import BackupDamaged, BackupGone, ObjectMissing, UsageError
-from nokv.objects.interface import ObjectStore
+from nokv.objects.interface import ObjectInfo, ObjectStore
+from nokv.paging import Pages
 from nokv.types.values import Volume
 
 LATEST: Final = "bucket:latest"
@@ -111,14 +114,13 @@ async def choose(store: ObjectStore, source: str) -> Stream:
 
 
 async def listings(store: ObjectStore, stream: Stream) -> dict[int, Listing]:
-    """List the objects of each shard."""
-    found, after = {}, ""
-    while objects := (await store.list(stream.prefix, after, 1)).objects:
-        after = objects[0].name
-        if match := _OBJECT.match(after):
-            found[int(match[3], 16)] = await list_stream(store, match[0])
-            after = max(after, f"{match[0]}z")
-    return found
+    """List the objects of each shard in one pass, because S3 stores cannot skip names here."""
+    folders = defaultdict[int, list[ObjectInfo]](list)
+    async for page in Pages(partial(store.list, stream.prefix), ""):
+        for info in page.objects:
+            if match := _OBJECT.match(info.name):
+                folders[int(match[3], 16)].append(info)
+    return {shard: parse_listing(stream.folder(shard), own) for shard, own in folders.items()}
 
 
 async def copies_of(store: ObjectStore, volume: str, cluster: str) -> tuple[str, ...]:

@@ -113,16 +113,21 @@ def part_name(folder: str, image: ImageOpened, taken_ns: int, number: int) -> st
 
 async def list_stream(store: ObjectStore, folder: str) -> Listing:
     """List the folder of a stream, and ignore other files. Raises ObjectStoreError."""
+    pages = Pages(partial(store.list, folder), "")
+    return parse_listing(folder, [info async for page in pages for info in page.objects])
+
+
+def parse_listing(folder: str, objects: list[ObjectInfo]) -> Listing:
+    """Return the images and segments among the objects of a folder."""
     found = Listing([], [], [])
     images: dict[tuple[int, ...], dict[int, ObjectInfo]] = defaultdict(dict)
-    async for page in Pages(partial(store.list, folder), ""):
-        for info in page.objects:
-            if match := _SEGMENT.fullmatch(info.name, len(folder)):
-                numbers = [int(one, 16) for one in match.groups()]
-                found.segments.append(Segment._make([*numbers, info.name, info.length]))
-            elif match := _PART.fullmatch(info.name, len(folder)):
-                *numbers, part = (int(one, 16) for one in match.groups())
-                images[tuple(numbers)][part] = info
+    for info in objects:
+        if match := _SEGMENT.fullmatch(info.name, len(folder)):
+            numbers = [int(one, 16) for one in match.groups()]
+            found.segments.append(Segment._make([*numbers, info.name, info.length]))
+        elif match := _PART.fullmatch(info.name, len(folder)):
+            *numbers, part = (int(one, 16) for one in match.groups())
+            images[tuple(numbers)][part] = info
     for key, parts in images.items():
         names = tuple(one.name for one in parts.values())
         image = Image._make([*key, names, sum(one.length for one in parts.values())])
