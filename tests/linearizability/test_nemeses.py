@@ -75,7 +75,7 @@ def test_a_cluster_survives_what_operators_and_machines_do(tmp_path: Path) -> No
 @pytest.mark.timeout(900)
 @pytest.mark.planted("campaign", "retries")
 def test_broken_connections_expose_a_command_that_is_applied_twice(tmp_path: Path) -> None:
-    assert campaign(tmp_path, FORGETS_RESULTS, "retries", "reorder,reset", 45).findings
+    assert campaign(tmp_path, FORGETS_RESULTS, "retries", "reorder,reset", 90).findings
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
 """Clients replace many files, and the events show how often each command was applied.
 
-The files are stored in the metadata. So the log grows quickly, and a node that was away needs a
-state image of some megabytes.
+The files are stored in the metadata, and large attributes make the log grow quickly. So a node that
+was away often needs a state image of some megabytes.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from nokv.errors import NokvError
 from nokv.paging import Pages
 from nokv.types.events import EventKind
 from nokv.types.limits import INLINE_BYTES_MAX
@@ -19,6 +21,7 @@ from nokv_campaign.record import Client
 from nokv_campaign.workloads.workload import Workload
 
 FILES: Final = 2048
+BALLAST: Final = bytes(60_000)
 EVENTS: Final = "events"
 ONCE: Final = "one for each write"
 
@@ -36,6 +39,9 @@ class Retries(Workload):
         name, value = str(client.rng.randrange(FILES)), client.new_value()
         work = client.fs.write_bytes(f"{self.top}/{name}", value.encode().ljust(INLINE_BYTES_MAX))
         await client.do("write", value, work, key=name)
+        if client.rng.random() < 0.5:
+            with suppress(NokvError):
+                await client.fs.setxattr(self.top, "user.ballast", BALLAST)
 
     async def finish(self, client: Client) -> None:
         for name in client.recorder.written():
