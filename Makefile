@@ -302,7 +302,8 @@ campaign: test-long
 		--hypothesis-profile campaign --seeds $(SEEDS) --first-seed $(FIRST_SEED)
 	@$(BIN)/python -m tests.cluster.image_memory --mib 2048
 	@$(BIN)/python -m tests.cluster.image_transfer --mib 2048
-	@$(BIN)/python tests/cluster/chaos.py --rounds 60
+	@$(BIN)/nokv-campaign run --hosts processes --tls --workload retries --time 600 \
+		--nemesis kill,pause,transfer,refuse,reset,truncate,reorder,stall,lag
 	@$(BIN)/python -m tests.exhaustive --core --depth 5
 	@$(BIN)/python -m tests.exhaustive --reduce --depth 4
 

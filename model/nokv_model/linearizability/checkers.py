@@ -559,13 +559,3 @@ def text(state: Any, operation: Operation) -> Hashable | None:  # noqa: ANN401  
             return state + value  # type: ignore[no-any-return]
     message = f"no operation of a string: {operation.argument}"
     raise AssertionError(message)
-
-
-def by_key(
-    operations: Iterable[Operation], key: Callable[[Operation], Hashable]
-) -> list[list[Operation]]:
-    """Split a history into independent parts by key."""
-    parts: dict[Hashable, list[Operation]] = {}
-    for operation in operations:
-        parts.setdefault(key(operation), []).append(operation)
-    return list(parts.values())

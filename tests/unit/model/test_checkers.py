@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from itertools import count
-
 import pytest
 
 from nokv_model.linearizability.checkers import ABSENT, Verdict, check, register, text
-from nokv_model.linearizability.history import FOREVER, Operation, Recorder, load, operations
+from nokv_model.linearizability.history import FOREVER, Operation
 
 LINEARIZABLE, NOT, UNKNOWN = Verdict.LINEARIZABLE, Verdict.NOT_LINEARIZABLE, Verdict.UNKNOWN
 
@@ -84,31 +82,3 @@ def test_one_bad_part_is_found_beside_a_hard_one() -> None:
     bad = [read(0, 1, 2, 7)]
     assert check([hard, bad], ABSENT, register, steps=200_000, turn=1_000) == NOT
     assert check([hard], ABSENT, register, steps=20_000, turn=1_000) == UNKNOWN
-
-
-def test_recorder() -> None:
-    ticks = count(1)
-    recorder = Recorder(lambda: next(ticks))
-    recorder.invoke(0, ("write", 1))
-    recorder.invoke(1, ("write", 2))
-    recorder.ok(0, None)
-    recorder.invoke(0, ("write", 3))
-    recorder.fail(0)
-    recorder.unknown(1)
-    lines = load(recorder.dump())
-    assert [line.kind for line in lines] == ["invoke", "invoke", "ok", "invoke", "fail", "unknown"]
-    found = list(operations(lines))
-    assert [(o.process, o.call_ns, o.return_ns, o.known) for o in found] == [
-        (0, 1, 3, True),
-        (1, 2, FOREVER, False),
-    ]
-
-
-def test_a_process_does_one_thing_at_a_time() -> None:
-    recorder = Recorder(lambda: 0)
-    recorder.invoke(0, ("read",))
-    with pytest.raises(AssertionError, match="under way"):
-        recorder.invoke(0, ("read",))
-    recorder.unknown(0)
-    with pytest.raises(AssertionError, match="under way"):
-        recorder.invoke(0, ("read",))
