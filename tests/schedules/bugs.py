@@ -51,7 +51,7 @@ def stale_name(original: Any, *arguments: Any) -> Any:
     "a repeated lookup does not reserve its file",
     (Lookups, "is_repeating"),
     ("A", REPLACE_TWICE),
-    ("A", READ),
+    ("B", READ),
     files=THREE,
     valid_s=0.0,
 )

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from itertools import count
-from math import inf
 from typing import Final
 
 from nokv.client.inner import OpenBody
@@ -22,6 +21,16 @@ from nokv_fuse.values import FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, Opened, lost_in_
 IGNORED_S: Final = 1.0
 """A program that renames a file so soon after a failed close(2) has ignored the error, as Rust's
 `File` does."""
+
+
+@dataclass
+class Hold:
+    """A handle that the mount has opened for itself."""
+
+    handle: Handle
+    file: File
+    is_pinned: bool = True
+    """Whether it counts as a lookup, so that the node outlasts the kernel's FORGET."""
 
 
 class OpenFiles:
@@ -101,6 +110,32 @@ class OpenFiles:
             self.cache.closed(file.node, contents.attr.version, contents.ctimes, contents.holes)
             file.close()
 
+    def hold(self, file: File) -> Hold:
+        """Keep a file open for reading until `release`."""
+        handle = Handle(0, file.node.id, 0, reads=True, writes=False)
+        file.handles.add(handle)
+        file.node.lookups += 1
+        return Hold(handle, file)
+
+    def unpin(self, hold: Hold) -> None:
+        """Let the node of a held file be forgotten."""
+        if hold.is_pinned:
+            hold.is_pinned = False
+            self.shared.nodes.forget(hold.handle.node, 1)
+
+    def release(self, hold: Hold) -> None:
+        """Close a hold, after a publish of the attributes that waited for the last close."""
+        file = hold.file
+
+        def close(_: object = None) -> None:
+            self.remove(hold.handle, file)
+            self.unpin(hold)
+
+        if len(file.handles) == 1 and file.contents.changes and not file.contents.unnamed:
+            self.shared.start(file).add_done_callback(close)
+        else:
+            close()
+
     def seen(self, attr: Attr) -> None:
         """Pass attributes to an open file, whose node they may retire before the kernel gets it."""
         node = self.shared.nodes.of(attr) if self.files else None
@@ -137,14 +172,11 @@ class OpenFiles:
             yield
             return
         async with self.shared.exchange(node):
-            file, node.removed_s = self.files.get(node.id), inf
-            try:
-                if file is not None and not file.contents.unnamed:
-                    with suppress(OSError):
-                        await file.read_map()
-                yield
-            finally:
-                node.removed_s = time.monotonic()
+            file, node.may_be_removed = self.files.get(node.id), True
+            if file is not None and not file.contents.unnamed:
+                with suppress(OSError):
+                    await file.read_map()
+            yield
 
     async def close(self) -> None:
         """Publish what is pending, and close all files."""

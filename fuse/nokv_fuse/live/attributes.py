@@ -39,6 +39,7 @@ class Attributes(Context):
                 reply = await self.requests.attributes(found.at)
             except Stale:
                 if node not in files:
+                    await self.removals.before_stale(found)
                     self.lookups.expect_repeat(who.pid)
                     raise
                 files[node].lose_name()

@@ -13,6 +13,7 @@ from nokv_fuse.files.file import Shared
 from nokv_fuse.files.memory import Memory
 from nokv_fuse.files.open_files import OpenFiles
 from nokv_fuse.files.quotas import Quotas
+from nokv_fuse.files.removals import Removals
 from nokv_fuse.files.reservations import Reservations
 from nokv_fuse.kernel.notifications import Notifications
 from nokv_fuse.live.cache_invalidation import CacheInvalidator
@@ -90,6 +91,7 @@ class Context:
         self.tree = tree = Tree(requests, nodes, cache, top, cover)
         self.lookups = Lookups(requests, nodes, cache)
         self.reservations = Reservations(table)
+        self.removals = Removals(table)
         self.locking = Locking(requests, memory)
         self.quotas = Quotas(requests, memory)
         self.entries = Entries(nodes, cache, table, tree.snapshot, owner)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from nokv.client.inner import expect
-from nokv.types.commands import Link, Mkdir, Mknod, Op, Symlink
+from nokv.types.commands import Link, Mkdir, Mknod, Op, Predicate, Symlink
 from nokv.types.limits import NAME_BYTES_MAX
 from nokv.types.results import Done, Made, Result
 from nokv.types.values import At, Attr
@@ -30,10 +30,15 @@ class Names(Attributes):
         if tree.is_covered(parent, name):
             return await self._private_copy(parent, name)
         caller = self.permissions.caller(who, directory)
-        is_repeated = self.lookups.is_repeating(who.pid)
+        is_repeated, before = self.lookups.is_repeating(who.pid), self.nodes.named(parent, name)
         found = await self.lookups.look_up(who, caller, directory, name)
         if tree.is_original(found.attr):
             return await self._private_copy(parent, name)
+        known = self.nodes.named(parent, name)
+        may_be_late = known is not before or self.table.shared.journal is not None
+        if may_be_late and known is not None and not known.is_of(found.attr):
+            # A rename may have overtaken the reply, so the next removal cannot trust `nodes`.
+            self.removals.contend((parent, name))
         entry = self.entries.named(found.attr, parent, name, found.hole_bytes)
         node = self.nodes.get(entry.node)
         if is_repeated and found.body is not None and (found.access or 0) & os.R_OK:
@@ -122,7 +127,14 @@ class Names(Attributes):
         return expect(result.value, Made).attr
 
     async def _change_names(
-        self, who: Who, op: Op, parents: list[Node], moved: Sequence[Node] = (), links: int = 0
+        self,
+        who: Who,
+        op: Op,
+        parents: list[Node],
+        moved: Sequence[Node] = (),
+        predicates: tuple[Predicate, ...] = (),
+        *,
+        links: int = 0,
     ) -> Result:
         """Run a command that changes names in directories, which get `links` more links.
 
@@ -131,7 +143,7 @@ class Names(Attributes):
         for one in parents:
             self.lookups.check_parent(who, one)
         before = [self.cache.ask(one, time.monotonic_ns()) for one in parents]
-        result = await self.permissions.change(who, op, *parents, *moved)
+        result = await self.permissions.change(who, op, *parents, *moved, predicates=predicates)
         value = result.value
         time_ns = value.time_ns if isinstance(value, Done) else expect(value, Made).attr.ctime_ns
         if time_ns and not any(one.is_directory for one in moved):

@@ -34,6 +34,14 @@ class Opening(Names, Closing):
                 but only once, so the thread's next call succeeds.
         """
         with self.reservations.opening(who.pid, node):
+            try:
+                return await self._open(who, node, flags)
+            except Stale:
+                found = self.nodes.get(node)
+                await self.removals.before_stale(found)
+                if not self.removals.has(found):
+                    raise
+            self.lookups.call_ended(who.pid)  # so that its remaining names are checked
             return await self._open(who, node, flags)
 
     async def _open(self, who: Who, node: int, flags: int) -> Opened:
@@ -45,7 +53,8 @@ class Opening(Names, Closing):
         is_retry = self.lookups.is_retrying(who.pid)
         file, known = await self._find_file(who, found, flags, is_retry=is_retry)
         # A late reply about a removed file also retires its node, as if it had left the trash.
-        is_retired = file.is_retired if self.reservations.has(who.pid, node) else found.is_retired
+        is_held = self.removals.has(found) or self.reservations.has(who.pid, node)
+        is_retired = file.is_retired if is_held else found.is_retired
         # Threads outside of this PID namespace share the number 0, and so each other's retries.
         if is_retired and (writes or truncates or not is_retry or not who.pid):
             raise self.lookups.stale(who.pid)
@@ -71,7 +80,8 @@ class Opening(Names, Closing):
         self, who: Who, node: Node, flags: int, *, is_retry: bool
     ) -> tuple[File, int]:
         """Return the current file of a node, and the newest version that was known before."""
-        found = await self._check_names(who, node)
+        caller = self.permissions.caller(who, node)
+        found = await self.lookups.open(who, caller, node, is_open=node.id in self.table.files)
         body = None if found is None else found.body
         if found is not None:
             try:
@@ -87,6 +97,7 @@ class Opening(Names, Closing):
                 raise Stale if is_retry else self.lookups.stale(who.pid)
             if found is None:
                 file.lose_name()
+                self._check_removed(who, node, flags)
             return file, known
         if file is None and node.is_retired:
             if not is_retry:
@@ -95,24 +106,18 @@ class Opening(Names, Closing):
             self.nodes.revive(node)
         return self.table.adopt(node, body), known
 
-    async def _check_names(self, who: Who, node: Node) -> Found | None:
-        """Return what `Lookups.open` does. A reserved file may lose its name through this mount."""
-        caller, begun_s = self.permissions.caller(who, node), time.monotonic()
-        try:
-            return await self.lookups.open(who, caller, node, is_open=node.id in self.table.files)
-        except Stale:
-            if node.removed_s < begun_s or not self.reservations.has(who.pid, node.id):
-                raise
-        return await self.lookups.open(who, caller, node, is_open=True)  # it checks no names now
-
     async def _check_access(self, who: Who, node: Node, flags: int, found: Found) -> None:
         check_flags(found.attr, flags)
         try:
             await self.permissions.check(who, node, ACCESS[flags & os.O_ACCMODE], found.access)
-        except Stale:  # the caller may read a reserved file, and its writes are never stored now
-            if not self.reservations.has(who.pid, node.id):
-                self.lookups.expect_repeat(who.pid)
-                raise
+        except Stale:
+            self._check_removed(who, node, flags)
+
+    def _check_removed(self, who: Who, node: Node, flags: int) -> None:
+        file, mask = self.table.files.get(node.id), ACCESS[flags & os.O_ACCMODE]
+        if file is None or not self.permissions.check_removed(who, file, mask):
+            self.lookups.expect_repeat(who.pid)
+            raise Stale
 
     async def create(
         self, who: Who, parent: int, name: bytes, mode: int, umask: int, flags: int

@@ -9,17 +9,18 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from nokv.errors import Immutable, PermissionDenied
-from nokv.types.commands import Op, SetAttr
+from nokv.types.commands import Op, Predicate, SetAttr
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.reads import Access
 from nokv.types.results import Result
 from nokv.types.values import Attr, Caller, InodeFlag
 from nokv_fuse.cluster import Requests
+from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
-from nokv_fuse.kernel.callers import Callers
+from nokv_fuse.kernel.callers import Callers, acl_allows
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node, Nodes
-from nokv_fuse.values import Who
+from nokv_fuse.values import Who, access_of
 
 
 @dataclass
@@ -47,11 +48,13 @@ class Permissions:
             yield node.gid
             yield from node.acl_groups
 
-    async def change(self, who: Who, op: Op, *nodes: Node) -> Result:
+    async def change(
+        self, who: Who, op: Op, *nodes: Node, predicates: tuple[Predicate, ...] = ()
+    ) -> Result:
         """Run a command that changes these inodes."""
         gid = op.gid if isinstance(op, SetAttr) else None
         with self.cache.changing(*nodes):
-            return await self.requests.do(op, self.caller(who, *nodes, gid=gid))
+            return await self.requests.do(op, self.caller(who, *nodes, gid=gid), None, predicates)
 
     async def check(self, who: Who, node: Node, mask: int, known: int | None = None) -> None:
         """Raise unless the caller has these permissions. `known` has those from the last lookup."""
@@ -70,6 +73,21 @@ class Permissions:
         if known is not None and len(caller.groups) < GROUPS_MAX:
             raise PermissionDenied
         await self.requests.read(Access(node.at, mask), object, caller)
+
+    def check_removed(self, who: Who, file: File, mask: int) -> bool:
+        """Do `check` for a file that the cluster has deleted. Return False if its ACL is lost."""
+        if not who.uid:
+            return True
+        caller, attr = self.caller(who, file.node), file.contents.shown()
+        if (access := access_of(attr, caller)) is not None:
+            is_allowed = not mask & ~access
+        elif file.acl is not None:
+            is_allowed = acl_allows(file.acl, attr.gid, caller, mask)
+        else:
+            return not who.is_squashed  # for other callers, the kernel has checked its copy
+        if not is_allowed:
+            raise PermissionDenied
+        return True
 
 
 def check_flags(attr: Attr, flags: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 from nokv.errors import CrossesShard, NotFound, Stale
@@ -40,10 +40,11 @@ class RenameUnlink(Names):
         if self._leaving:
             await self._await_copy(place)
         op = Unlink(directory.at, name)
-        async with self.table.removing(self.nodes.named(*place)):
-            await self._change_names(who, op, [directory], self._known(place))
-        await self._note_hard_links(place)
-        self.nodes.drop(parent, name)
+        command = partial(self._change_names, who, op, [directory], self._known(place))
+        async with self.removals.lock(place):
+            await self.removals.remove(place, command)
+            await self._note_hard_links(place)
+            self.nodes.drop(parent, name)
 
     async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
         """Remove an empty directory. Programs that work in it can still ask for its attributes."""
@@ -75,18 +76,19 @@ class RenameUnlink(Names):
         self.cache.making(target, new_name)
         op = Rename(source.at, name, target.at, new_name, flags)
         parents = [source] if source is target else [source, target]
-        try:
-            async with self.table.removing(self.nodes.named(*new)):
-                await self._change_names(who, op, parents, self._known(old, new))
-        except CrossesShard:
-            if len(self._leaving) >= LEAVING_MAX:
-                del self._leaving[next(iter(self._leaving))]
-            self._leaving[old] = target.at
-            raise
+        command = partial(self._change_names, who, op, parents, self._known(old, new))
         exchange = bool(flags & RenameFlag.EXCHANGE)
-        if not exchange:
-            await self._note_hard_links(new)
-        self.nodes.move(old, new, exchange=exchange, now_ns=time.monotonic_ns())
+        async with self.removals.lock(new):
+            try:
+                await (command() if exchange else self.removals.remove(new, command))
+            except CrossesShard:
+                if len(self._leaving) >= LEAVING_MAX:
+                    del self._leaving[next(iter(self._leaving))]
+                self._leaving[old] = target.at
+                raise
+            if not exchange:
+                await self._note_hard_links(new)
+            self.nodes.move(old, new, exchange=exchange, now_ns=time.monotonic_ns())
 
     async def _note_hard_links(self, removed: Name) -> None:
         """Remember the removed name of a written file if it has another, for `Replacements`."""

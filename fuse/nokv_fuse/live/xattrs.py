@@ -41,10 +41,16 @@ class Xattrs(Context):
             self.cache.lacked(found, name, now_ns)
             raise
         except Stale:
-            if node in self.table.files and name in ACL_BITS and not found.acls & ACL_BITS[name]:
-                raise NoAttribute from None  # the kernel checks the permissions of a removed file
-            self.lookups.expect_repeat(who.pid)
-            raise
+            file = self.table.files.get(node)  # the kernel checks the permissions of a removed file
+            if file is not None and name == ACCESS_LIST and file.acl is not None:
+                data = file.acl
+            elif file is not None and name in ACL_BITS and not found.acls & ACL_BITS[name]:
+                raise NoAttribute from None
+            else:
+                if name == ACCESS_LIST:
+                    await self.removals.before_stale(found)
+                self.lookups.expect_repeat(who.pid)
+                raise
         if name == ACCESS_LIST:
             found.acl_groups = groups_in(data)
         return data

@@ -12,7 +12,7 @@ that, one read is enough:
 
 If a name leads elsewhere, ESTALE makes the kernel look the path up again. It does that only once.
 So the thread's next open succeeds with whatever its lookup found, even if that has been removed:
-see `files/reservations.py`.
+see `files/removals.py` and `files/reservations.py`.
 """
 
 from __future__ import annotations

@@ -108,8 +108,10 @@ class Node(Struct, eq=False, gc=False):
     page_starts: list[tuple[int, bytes]] | None = None
     """The position of each page of a directory in a snapshot, and the name before it. So a listing
     continues without a handle, also if its pages have left the memory."""
-    removed_s: float = 0.0
-    """When this mount last removed a name of the file (monotonic); infinite during the command."""
+    may_be_removed: bool = False
+    """Whether this mount has begun a command that removes a name of the file."""
+    unbound: Name | None = None
+    """The name that it lost last. A running system call may have found it by that name."""
 
     # Only `Cache` writes the following fields.
 
@@ -160,6 +162,7 @@ class Node(Struct, eq=False, gc=False):
 
     def unbind(self, name: Name) -> None:
         """Forget a name."""
+        self.unbound = name
         if name != self.name:
             if self.links is not None:
                 self.links.pop(name, None)
@@ -197,6 +200,8 @@ class Nodes:
 
     def __init__(self, top: At = VOLUME, tree: int = 0, touch: Touch = UNRECORDED) -> None:
         self.touch: Final = touch
+        self.on_forget: Callable[[Node], None] = lambda _: None
+        """Receives each node that has left the table."""
         self.root: Final = Node(tree << TREE_BITS | ROOT_NODE, top.view, top.inode)
         self.root.is_directory = self.root.is_top = True
         self._nodes: dict[int, Node] = {self.root.id: self.root}
@@ -331,6 +336,7 @@ class Nodes:
                 self.drop(*name)
             del self._nodes[number]
             self.retire(node)
+            self.on_forget(node)
 
     def drop(self, parent: int, name: bytes) -> None:
         """Forget a name, because it was removed or leads elsewhere."""

@@ -181,7 +181,7 @@ class Journal:
 
     def need_named(self, node: Node | None) -> None:
         """Raise MustWait if a direct change may have removed a file that the overlay still has."""
-        if self._direct_changes and node is not None and node.removed_s > 0:
+        if self._direct_changes and node is not None and node.may_be_removed:
             raise MustWait(self._wait_for_direct_changes)
 
     def changeable(self, n_bytes: int = 0) -> Overlay:

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from nokv.mounts import PATH_XATTR
 from nokv.objects.interface import Data
 from nokv.types.values import At
-from nokv_fuse.files.file import File
 from nokv_fuse.filesystem import Filesystem
 from nokv_fuse.live.filesystem import LiveFilesystem
 from nokv_fuse.metadata.listing import PAGE
@@ -58,10 +57,7 @@ class WriteBackFilesystem(Filesystem):
     # ------------------------------------------------------------ names
 
     async def lookup(self, who: Who, parent: int, name: bytes) -> Entry:
-        entry = await self._read(self._reads.lookup, self._lookup_live, who, parent, name)
-        if self.live.reservations.has(who.pid, entry.node):
-            await _keep_readable(self.live.table.files[entry.node])
-        return entry
+        return await self._read(self._reads.lookup, self._lookup_live, who, parent, name)
 
     async def readlink(self, who: Who, node: int) -> bytes:
         return await self._read(self._reads.readlink, self.live.readlink, who, node)
@@ -84,7 +80,10 @@ class WriteBackFilesystem(Filesystem):
         return await self._change(self._names.link, self.live.link, who, node, parent, name)
 
     async def unlink(self, who: Who, parent: int, name: bytes) -> None:
-        return await self._change(self._names.unlink, self.live.unlink, who, parent, name)
+        try:
+            await self._change(self._names.unlink, self.live.unlink, who, parent, name)
+        finally:
+            self.live.removals.abandon((parent, name))
 
     async def rmdir(self, who: Who, parent: int, name: bytes) -> None:
         return await self._change(self._names.rmdir, self.live.rmdir, who, parent, name)
@@ -93,7 +92,10 @@ class WriteBackFilesystem(Filesystem):
         self, who: Who, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
     ) -> None:
         args = who, parent, name, new_parent, new_name, flags
-        return await self._change(self._names.rename, self.live.rename, *args)
+        try:
+            await self._change(self._names.rename, self.live.rename, *args)
+        finally:
+            self.live.removals.abandon((new_parent, new_name))
 
     # ------------------------------------------------------------ attributes
 
@@ -166,8 +168,9 @@ class WriteBackFilesystem(Filesystem):
             else:
                 opened = await self._read(self._files.open, self.live.open, who, node, flags)
         handle, file = self.live.table.get(opened.handle)
-        if handle.reads:
-            await _keep_readable(file)
+        if handle.reads and not file.is_current():  # others may remove it after the delegation
+            await asyncio.sleep(0)
+            await file.keep_readable()
         return opened
 
     async def create(
@@ -402,13 +405,6 @@ class WriteBackFilesystem(Filesystem):
         """Raise EIO for a file of the view if the journal has lost changes."""
         if self.journal.failure and self.live.table.get(handle)[1].at.view == self.journal.view:
             self.journal.check()
-
-
-async def _keep_readable(file: File) -> None:
-    """Read the map of a file, because others may remove it after the delegation."""
-    if not file.is_current():
-        await asyncio.sleep(0)
-        await file.keep_readable()
 
 
 def _at_once(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from functools import partial
-from stat import S_IFDIR, S_IFLNK, S_IFREG
+from stat import S_IFDIR, S_IFLNK, S_IFREG, S_ISREG
 
 from msgspec.structs import replace
 
@@ -98,7 +98,7 @@ class OverlayNames(OverlayContext):
         inode = overlay.removable(self.caller(who, node), directory, name)
         if inode.is_directory != (op is Rmdir):
             raise NeedsCluster
-        removed = self._keep_readable(inode)
+        removed = self._keep_readable(inode, (parent, name))
         overlay.remove(directory, name, inode, now)
         journal.batch.name(now, op(node.at, name), inode)
         self.nodes.drop(parent, name)
@@ -125,7 +125,7 @@ class OverlayNames(OverlayContext):
             overlay.move(old, new, inode, now)
             journal.batch.name(now, op, inode)
         else:
-            removed = self._keep_readable(replaced)
+            removed = self._keep_readable(replaced, (new_parent, new_name))
             overlay.remove(*new, replaced, now)
             overlay.move(old, new, inode, now)
             journal.batch.name(now, op, inode, replaced)
@@ -143,9 +143,13 @@ class OverlayNames(OverlayContext):
         self.cache.outdated(directory)
         self.journal.note_change()
 
-    def _keep_readable(self, inode: Inode) -> Node | None:
+    def _keep_readable(self, inode: Inode, place: Name) -> Node | None:
         """Return the node of an inode that may lose its last name, once its map is in memory."""
         node = self.need_current(inode)
+        if node and self.live.removals.is_contended(place) and S_ISREG(inode.attr.mode):
+            if inode.attr.acls:
+                raise NeedsCluster
+            self.live.removals.prepare(place, self.file(node, inode.attr, inode.hole_bytes))
         file = node and self.table.files.get(node.id)
         if file and _is_used(file) and inode.attr.nlink == 1 and not file.is_current():
             raise MustWait(partial(_read_map, file))
@@ -157,7 +161,6 @@ class OverlayNames(OverlayContext):
             return
         self.cache.outdated(node)
         attr = inode.attr
-        node.removed_s = time.monotonic()
         node.former = place if attr.nlink else None
         if inode.is_directory:
             self.cache.removed(node, attr, time.monotonic_ns())
@@ -170,6 +173,7 @@ class OverlayNames(OverlayContext):
                 shown = {name: getattr(attr, name) for name in names}
                 file.contents.attr = replace(file.contents.attr, **shown)
             self.journal.detach(inode)
+        self.live.removals.retain(place, is_last=not attr.nlink)
 
 
 def _is_used(file: File) -> bool:

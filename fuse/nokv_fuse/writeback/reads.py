@@ -7,7 +7,6 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
-from stat import S_ISREG
 
 from nokv.errors import NoAttribute, NotFound
 from nokv.types.reads import DirEntry, DirPage
@@ -15,7 +14,7 @@ from nokv_fuse.live.readdir import dots
 from nokv_fuse.live.xattrs import is_stored
 from nokv_fuse.metadata.listing import Listing
 from nokv_fuse.metadata.nodes import Node, st_ino
-from nokv_fuse.values import ACL_BITS, CAPABILITY, ROOT_NODE, Entry, Listed, Opened, Who, access_of
+from nokv_fuse.values import ACL_BITS, CAPABILITY, ROOT_NODE, Entry, Listed, Opened, Who
 from nokv_fuse.writeback.context import OverlayContext
 from nokv_fuse.writeback.fallbacks import NeedsCluster, NotDelegated
 from nokv_fuse.writeback.overlay import Inode, NotLoaded, Part, need
@@ -37,12 +36,7 @@ class OverlayReads(OverlayContext):
         if inode is None:
             raise NotFound
         self.journal.need_named(self.need_current(inode))
-        entry, attr = self.named(inode, parent, name), inode.attr
-        is_repeated = self.live.lookups.is_repeating(who.pid) and S_ISREG(attr.mode)
-        if is_repeated and (access_of(attr, self.caller(who, node)) or 0) & os.R_OK:
-            file = self.file(self.nodes.get(entry.node), attr, inode.hole_bytes)
-            self.live.reservations.add(who.pid, file)
-        return entry
+        return self.named(inode, parent, name)
 
     def known_absent_s(self, parent: int, name: bytes) -> float:
         """Return 0, because `lookup` answers from the overlay."""

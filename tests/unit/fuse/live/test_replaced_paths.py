@@ -92,7 +92,7 @@ class Race:
 def on_mounts(
     mode: str, mounts: int, test: Callable[[AsyncClient, Program, Program], Awaitable[None]]
 ) -> None:
-    """Run a test with a client, a writer and a reader. It must leave no file open."""
+    """Run a test with a client, a writer and a reader. No file may be open after FORGET."""
 
     async def main() -> None:
         async with client(1) as (cluster, fs), cluster.connect() as other:
@@ -103,6 +103,8 @@ def on_mounts(
             ):
                 await test(other, reader if mounts == 1 else second, reader)
                 await reader.sync()
+                for node in list(reader.live.nodes):
+                    reader.fs.forget(node.id, node.lookups)
                 assert not reader.live.table.files
 
     asyncio.run(main())
@@ -250,7 +252,7 @@ def test_an_open_after_a_repeated_stat_still_checks_its_name() -> None:
 def test_a_repeated_open_needs_the_permission() -> None:
     async def test(_: Cluster, other: AsyncClient, fs: LiveFilesystem) -> None:
         node = await repeated_lookup(other, fs, 0o600)
-        await fs.unlink(ROOT, 1, b"f")
+        await other.unlink("/f")
         assert not fs.table.files
         with pytest.raises(PermissionDenied):
             await fs.open(READER, node, os.O_RDONLY)
