@@ -24,7 +24,7 @@ from nokv_fuse.values import Changes, Who
 
 POD = Who(1000, 1000, 0, is_squashed=True)
 KINDS = ["public", "private", "acl allows", "acl denies", "hard link", "synced"]
-QUICK = {("uncached", "acl allows"), ("plain", "private"), ("write-back", "public")}
+QUICK = {("uncached", "acl allows"), ("write-back", "public")}
 
 
 @pytest.fixture(autouse=True)
@@ -173,6 +173,30 @@ def test_a_rename_overtakes_the_check_of_the_name(links: int) -> None:
         before_next(program, "look_up", lambda: program.rename("h", "f"))
         handle = (await program.fs.open(POD, node, os.O_RDONLY)).handle
         assert await program.read(handle) == b"g"
+        await program.close(handle)
+
+    on_mounts("plain", 1, test)
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_a_rename_overtakes_the_reply_to_a_lookup(*, is_contended: bool) -> None:
+    async def test(_: AsyncClient, program: Program, __: Program) -> None:
+        await (contended if is_contended else replaced)(program)
+        fs, requests, new = program.fs, program.live.requests, await program.find("h")
+
+        async def late_reply(*args: Any, **named: Any) -> Any:
+            del requests.look_up
+            reply = await requests.look_up(*args, **named)
+            await program.rename("h", "f")
+            return reply
+
+        requests.look_up = late_reply
+        node = await program.find("f")
+        if not is_contended:  # the kernel has `new` under the name, but the mount has `node`
+            node = new
+            await fs.unlink(program.who, 1, b"f")
+        handle = (await fs.open(POD, node, os.O_RDONLY)).handle
+        assert await program.read(handle) == (b"g" if is_contended else b"h")
         await program.close(handle)
 
     on_mounts("plain", 1, test)
