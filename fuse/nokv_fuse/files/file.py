@@ -169,8 +169,8 @@ class File:
         """False after a failed publish, until `complete` has reported that."""
         self.is_retired = False
         """Whether its readers keep the old contents after a publish has replaced them."""
-        self.acl: bytes | None = None
-        """Its access ACL, if this mount read that in order to remove the file."""
+        self.xattrs: dict[bytes, bytes] | None = None
+        """Its extended attributes and ACL, if this mount read them in order to remove the file."""
         self.is_journaled = False
         """Whether the journal of write-back has its changes, and commits them."""
         self._is_due = False

@@ -15,13 +15,12 @@ from weakref import WeakValueDictionary
 
 from nokv.errors import PredicateFailed
 from nokv.types.commands import GenerationIs, Predicate
-from nokv.types.reads import BytesReply, GetXattr
-from nokv.types.values import ACCESS_LIST, At
+from nokv.types.reads import BytesReply, GetXattr, ListXattr, NamesReply
+from nokv.types.values import At
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import Hold, OpenFiles
 from nokv_fuse.metadata.cache import remember
 from nokv_fuse.metadata.nodes import Name, Node
-from nokv_fuse.values import ACL_BITS
 
 ATTEMPTS: Final = 2
 """If a file changes this often between its read and its removal, it is not retained."""
@@ -90,7 +89,7 @@ class Removals:
             await command(())
 
     async def _read(self, name: Name, directory: Node) -> File | None:
-        """Prepare the file that has a name now, with its map and ACL, if the kernel knows it."""
+        """Prepare the file that has a name now, with map and xattrs, if the kernel knows it."""
         requests = self._table.shared.requests
         with suppress(OSError):  # the command finds out what that means
             body = await requests.body(_below(self._nodes.path(directory) or directory.at, name))
@@ -99,8 +98,10 @@ class Removals:
                 return None
             file = self._table.adopt(node, body)
             self.prepare(name, file)
-            if body.attr.acls & ACL_BITS[ACCESS_LIST]:
-                file.acl = (await requests.read(GetXattr(node.at, ACCESS_LIST), BytesReply)).data
+            file.xattrs = {
+                one: (await requests.read(GetXattr(node.at, one), BytesReply)).data
+                for one in (await requests.read(ListXattr(node.at), NamesReply)).names
+            }
             return file
         return None
 
@@ -113,7 +114,7 @@ class Removals:
     def abandon(self, name: Name) -> None:
         """Release the prepared file of a name, if there is one."""
         if (hold := self._prepared.pop(name, None)) is not None:
-            hold.file.acl = None
+            hold.file.xattrs = None
             self._table.release(hold)
 
     def retain(self, name: Name, *, is_last: bool) -> None:

@@ -13,7 +13,7 @@ from nokv.types.commands import Op, Predicate, SetAttr
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.reads import Access
 from nokv.types.results import Result
-from nokv.types.values import Attr, Caller, InodeFlag
+from nokv.types.values import ACCESS_LIST, Attr, Caller, InodeFlag
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
@@ -81,8 +81,8 @@ class Permissions:
         caller, attr = self.caller(who, file.node), file.contents.shown()
         if (access := access_of(attr, caller)) is not None:
             is_allowed = not mask & ~access
-        elif file.acl is not None:
-            is_allowed = acl_allows(file.acl, attr.gid, caller, mask)
+        elif acl := (file.xattrs or {}).get(ACCESS_LIST):
+            is_allowed = acl_allows(acl, attr.gid, caller, mask)
         else:
             return not who.is_squashed  # for other callers, the kernel has checked its copy
         if not is_allowed:

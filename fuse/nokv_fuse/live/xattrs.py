@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from typing import Final
 
@@ -17,6 +18,7 @@ from nokv_fuse.live.context import Context
 from nokv_fuse.metadata.nodes import NOWHERE, Node
 from nokv_fuse.values import ACL_BITS, Who
 
+_USER: Final = b"user."
 _LABEL: Final = b"security.selinux"
 _OWN: Final = frozenset({_LABEL, PATH_XATTR.encode(), REFRESH_XATTR.encode()})
 
@@ -42,13 +44,16 @@ class Xattrs(Context):
             raise
         except Stale:
             file = self.table.files.get(node)  # the kernel checks the permissions of a removed file
-            if file is not None and name == ACCESS_LIST and file.acl is not None:
-                data = file.acl
+            if file is not None and file.xattrs is not None:
+                if name.startswith(_USER):
+                    self.permissions.check_removed(who, file, os.R_OK)
+                if name not in _visible(who, file.xattrs):
+                    raise NoAttribute from None
+                data = file.xattrs[name]
             elif file is not None and name in ACL_BITS and not found.acls & ACL_BITS[name]:
                 raise NoAttribute from None
             else:
-                if name == ACCESS_LIST:
-                    await self.removals.before_stale(found)
+                await self.removals.before_stale(found)
                 self.lookups.expect_repeat(who.pid)
                 raise
         if name == ACCESS_LIST:
@@ -79,7 +84,13 @@ class Xattrs(Context):
         if found.view == NOWHERE:
             return ()
         caller = self.permissions.caller(who, found)
-        return (await self.requests.read(ListXattr(found.at), NamesReply, caller)).names
+        try:
+            return (await self.requests.read(ListXattr(found.at), NamesReply, caller)).names
+        except Stale:
+            if (file := self.table.files.get(node)) is not None and file.xattrs is not None:
+                return _visible(who, file.xattrs)
+            await self.removals.before_stale(found)
+            raise
 
     async def setxattr(self, who: Who, node: int, name: bytes, value: bytes, flags: int) -> None:
         """Set an extended attribute, or an ACL."""
@@ -105,6 +116,11 @@ class Xattrs(Context):
 def is_stored(name: bytes) -> bool:
     """Return False for the names that the mount answers itself."""
     return name not in _OWN
+
+
+def _visible(who: Who, xattrs: dict[bytes, bytes]) -> tuple[bytes, ...]:
+    """Return the names that the cluster would have shown to a caller before the file's removal."""
+    return tuple(one for one in xattrs if not who.uid or one.startswith(_USER) or one in ACL_BITS)
 
 
 def _refuse_label(name: bytes) -> None:

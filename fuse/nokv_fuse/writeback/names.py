@@ -147,9 +147,11 @@ class OverlayNames(OverlayContext):
         """Return the node of an inode that may lose its last name, once its map is in memory."""
         node = self.need_current(inode)
         if node and self.live.removals.is_contended(place) and S_ISREG(inode.attr.mode):
-            if inode.attr.acls:
+            if inode.attr.acls or not inode.has_no_xattrs:
                 raise NeedsCluster
-            self.live.removals.prepare(place, self.file(node, inode.attr, inode.hole_bytes))
+            kept = self.file(node, inode.attr, inode.hole_bytes)
+            self.live.removals.prepare(place, kept)
+            kept.xattrs = {}
         file = node and self.table.files.get(node.id)
         if file and _is_used(file) and inode.attr.nlink == 1 and not file.is_current():
             raise MustWait(partial(_read_map, file))

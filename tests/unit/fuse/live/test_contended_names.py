@@ -241,3 +241,38 @@ def test_the_mount_evaluates_an_acl_as_the_cluster_does() -> None:
     for bits, caller, mask in product(product((2, 4, 6), repeat=5), callers, (4, 6)):
         case = acl(*bits), 5, caller, mask
         assert acl_allows(*case) == allows(*case)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("names", [(b"user.a",), ()])
+def test_a_repeated_call_reads_the_extended_attributes(mode: str, names: tuple[bytes]) -> None:
+    """`cp -a` and `shutil.copy2` read them by path."""
+
+    async def test(_: AsyncClient, program: Program, __: Program) -> None:
+        async def replace() -> None:
+            await program.put("new", b"")
+            for name in (*names, b"trusted.a") if names else ():
+                await program.setxattr("new", name, b"value")
+            await program.rename("new", "f")
+            await program.sync()
+            program.forget()
+
+        async def attempt() -> None:
+            node = (await program.fs.lookup(POD, 1, b"f")).node
+            try:
+                await replace()
+                assert await program.fs.listxattr(POD, node) == names
+                for name in names:
+                    assert await program.fs.getxattr(POD, node, name) == b"value"
+                with pytest.raises(NoAttribute):
+                    await program.fs.getxattr(POD, node, b"trusted.a")
+            finally:
+                program.fs.forget(node, 1)
+
+        await replace()
+        with suppress(Stale):
+            await attempt()
+        await attempt()
+
+    on_mounts(mode, 1, test)
