@@ -21,7 +21,7 @@ from nokv.default_cluster import default_folder
 from nokv.local.folder import ClusterFolder, NodePorts, create
 from nokv.local.ports import free_ports
 from nokv.server.config import load
-from nokv.server.datadir import read_identity
+from nokv.server.datadir import lock, read_identity
 
 CLIENT_COMMANDS = ["ls", "stat /a", "tree", "du", "cat /a", "get /a b", "put - /a", "mkdir /a"]
 CLIENT_COMMANDS += ["rm /a", "mv /a /b", "ln /a /b", "chmod 644 /a", "publish . /a", "status"]
@@ -64,6 +64,14 @@ def test_down_names_the_objects_that_remain(tmp_path: Path, capsys) -> None:
         said = capsys.readouterr().out
         assert not folder.exists()
         assert ("objects remain" in said, place in said) == (bool(place), True)
+
+
+def test_down_removes_nothing_while_another_program_serves_a_node(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.cli.admin.up_down.ENDING_S", 0.0)
+    data = create(tmp_path, [NodePorts(1, *free_ports(3))]).node_path(1) / "data"
+    with open(lock(data), "rb"):
+        assert main(["down", "--dir", str(tmp_path), "--remove"]) != 0
+    assert (data / "node.json").exists()
 
 
 def program(*arguments: str, flags: tuple[str, ...] = ()) -> list[str]:

@@ -26,7 +26,7 @@ from nokv.cli import output
 from nokv.cli.arguments import add_flag
 from nokv.cli.error_output import complain
 from nokv.cli.mount_paths import mounts_of
-from nokv.default_cluster import default_folder, find
+from nokv.default_cluster import default_folder, find, is_locked
 from nokv.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -56,6 +56,8 @@ SLOW_S: Final = 30.0
 """After this time `up` says what it waits for."""
 EXITED_S: Final = 10.0
 """How long to wait for another node to report that an exited one was removed."""
+ENDING_S: Final = 2.0
+"""How long the last process of a stopped node may still hold its data directory."""
 SHIP_S: Final = 10.0
 """How long `down` waits for continuous backup."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -696,6 +698,7 @@ def _is_other_named(folder: ClusterFolder) -> bool:
 
 def _down(options: argparse.Namespace) -> int:
     from nokv.local.folder import ClusterFolder
+    from nokv.server.datadir import LOCK_FILE, lock
 
     folder = ClusterFolder(options.dir or default_folder())
     if not options.dir and _is_other_named(folder):
@@ -708,6 +711,9 @@ def _down(options: argparse.Namespace) -> int:
     stopped = folder.stop()
     for member in folder.members:
         _reap(folder, member.node)
+    for data in folder.path.glob("node-*/data") if options.remove else ():
+        if is_locked(data / LOCK_FILE):  # `nokv serve` has started it; or it is ending
+            os.close(lock(data, ENDING_S))
     print(_stopped(len(stopped), len(folder.members), folder.path))
     for directory in mounts_of(folder.addresses):
         hint = f"unmount it: nokv umount {quoted(directory)}" if options.remove else ""
