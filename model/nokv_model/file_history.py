@@ -42,7 +42,7 @@ def _past(state: State, number: int, until: float) -> Iterator[tuple[int, float]
     view = state.views[number]
     is_replacement = view.identity != (number, view.root)
     for origin, version in view.origins[:1]:
-        yield from _past(state, origin, inf if is_replacement else version)
+        yield from _past(state, origin, version)
     if is_replacement:
         same = (n for n, one in state.views.items() if n < number and one.identity == view.identity)
         yield from _past(state, max(same, default=view.identity[0]), inf)

@@ -36,14 +36,19 @@ def compare_diff(world: World, caller: Caller, request: Diff, rows) -> None:
 def compare_history(world: World, caller: Caller, request: History, rows) -> None:
     """Compare all pages with the model's rows. The first of those is the present generation.
 
-    Two things are open: how much of its origins a view still knows once views have been flattened
-    or removed, and which name of a file with hard links counts.
+    Two things are open: how much of its origins a view still knows once views have been flattened,
+    removed or skipped, and which name of a file with hard links counts.
     """
     state = world.model.state
 
     def plain(row):
         ctime_ns = 0 if row.inode in state.loosened else row.ctime_ns
         return replace(row, ctime_ns=ctime_ns, session=0, wall_ns=0)
+
+    def may_be_skipped(row):
+        """A copy of an unchanged clone reads from that clone's origin."""
+        view = state.views[row.view]
+        return view.origins and row.ctime_ns <= view.created_wall_ns
 
     rows = [plain(row) for row in rows]
     have = {
@@ -58,7 +63,7 @@ def compare_history(world: World, caller: Caller, request: History, rows) -> Non
     must = {
         one
         for one in rows
-        if (one.view == now.view or knows_origins)
+        if (one.view == now.view or (knows_origins and not may_be_skipped(one)))
         and (one.inode == now.inode or now.inode not in state.linked)
     }
     assert must <= have, f"missing generations for {request}: {must - have}"

@@ -15,6 +15,7 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
+from nokv.types.diffs import History
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
 from nokv.types.results import Made, Result
@@ -293,3 +294,17 @@ def test_a_schedule_notices_that_the_reaper_lowered_a_link_count(shard: Shard) -
     for _ in range(2):
         shard.world.settle()
         assert snapshots_after_a_run() == 2
+
+
+@pytest.mark.parametrize("name", [b"c", b"d"])
+def test_the_history_of_a_copy_of_an_unchanged_clone(shard: Shard, name: bytes) -> None:
+    """The copy reads directly from the clone's origin, whose later versions are another file."""
+    shard.world.apply([internal(c.RaiseFormat(STATE_FORMAT))])
+    shard.do(c.Mkdir(At(), b"a", 0o777), c.Create(at(b"a"), b"f", 0o666))
+    shard.do(Clone(at(b"a"), At(), b"c"), SnapshotCreate(at(b"c"), "clone", b"/c"))
+    shard.do(c.SetAttr(at(b"a", b"f"), size=7), SnapshotCreate(at(b"a"), "later", b"/a"))
+    if name == b"c":
+        shard.do(Rollback(At(), b"c", "clone", b"/c", 10**12))
+    else:
+        shard.do(Clone(at(b"c"), At(), b"d"))
+    shard.world.read(Caller(), History(at(name, b"f")))

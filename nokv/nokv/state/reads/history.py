@@ -109,8 +109,7 @@ def _lineage(txn: Txn, view: int) -> dict[int, int]:
             continue
         is_rollback = record.identity not in ((0, 0), (number, record.root))
         if record.origin is not None:
-            last = PRESENT if is_rollback else min(until, record.origin_version)
-            todo.append((record.origin, last))
+            todo.append((record.origin, min(until, record.origin_version)))
         if is_rollback and number > latest.get(record.identity, 0):
             latest[record.identity] = number
             todo.append((record.identity[0], PRESENT))
