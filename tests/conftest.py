@@ -76,7 +76,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--target", action="append", choices=TARGETS, help="run what this target runs")
     group.addoption("--times", action="store_true", help="print the time by folder")
     group.addoption("--times-file", type=Path, help="with --times: write each test's time there")
-    group.addoption("--late-file", type=Path, help="create it if all failures are missed deadlines")
+    group.addoption("--failures-in", type=Path, help="a folder for `make proof`")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -299,7 +299,7 @@ def pytest_runtest_makereport(
             text = path.read_bytes()[start:].decode(errors="replace") if path.exists() else ""
             lines += [f"{path.name}: {line}" for line in loud_lines(text)]
     allowed = item.stash.get(_ALLOWED, None) or []
-    undeclared = _undeclared(lines, allowed)
+    undeclared = report.undeclared = _undeclared(lines, allowed)
     if undeclared and report.passed:
         report.outcome = "failed"
         report.longrepr = "\n".join(["log lines that the test did not declare:", *undeclared])
@@ -366,8 +366,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Targets(config.getoption("--target")))
     if config.getoption("--times"):
         config.pluginmanager.register(Times(config.getoption("--times-file")))
-    if config.getoption("--late-file"):
-        config.pluginmanager.register(Deadlines(config.getoption("--late-file")))
+    if config.getoption("--failures-in"):
+        config.pluginmanager.register(Deadlines(config.getoption("--failures-in")))
     # Without credentials, botocore asks the metadata service of the machine's cloud for some.
     os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

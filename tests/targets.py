@@ -33,7 +33,7 @@ With `keep=N`, N evenly spaced cases of the test remain, the first one among the
 
 TARGETS = ("test", *dict.fromkeys(MARKERS.values()))
 
-NO_SKIPS = {"test-console", "test-libraries", "test-kernels"}
+NO_SKIPS = {"test-console", "test-jobs", "test-libraries", "test-kernels"}
 """These targets install what their tests need, so a skip is a failure."""
 
 

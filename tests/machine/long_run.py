@@ -5,6 +5,8 @@ import itertools
 import time
 
 from hypothesis import HealthCheck
+from hypothesis.internal.conjecture.providers import HypothesisProvider
+from hypothesis.internal.constants_ast import Constants
 from tests.machine.operating import OperatorMachine
 from tests.machine.stateful import drive
 
@@ -16,6 +18,8 @@ if __name__ == "__main__":
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     given = parser.parse_args()
+    # Otherwise it draws constants of the source, and any edit changes the programs of a seed.
+    HypothesisProvider._local_constants = Constants()
     end_s = time.monotonic() + 60 * given.minutes
     patient = {"deadline": None, "database": None, "suppress_health_check": [HealthCheck.too_slow]}
     for seed in itertools.count(given.start):

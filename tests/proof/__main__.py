@@ -32,8 +32,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--spent", type=float, default=0, help="seconds that count as used")
     given = parser.parse_args()
     for name in given.only:
-        if name not in NAMES and not Path(name).is_file():
-            parser.error(f"{name} is neither a test file nor one of: {', '.join(NAMES)}")
+        if name not in NAMES and not (Path(name).is_file() and steps.long_files(name)):
+            parser.error(f"{name} is neither a file with long tests nor one of: {', '.join(NAMES)}")
     return given
 
 

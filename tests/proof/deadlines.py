@@ -1,4 +1,4 @@
-"""`pytest --late-file PATH`: create that file if every failure is a missed deadline."""
+"""`pytest --failures-in FOLDER`: create the file `late` or `wrong` there for each failure."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from nokv.errors import DeadlineExceeded
 
 def is_missed_deadline(error: BaseException) -> bool:
     """Return whether a test gave up waiting, as opposed to seeing a wrong result."""
+    earlier = error
+    while earlier := earlier.__context__:  # the cleanup after a failed assertion may time out
+        if isinstance(earlier, AssertionError) and not is_missed_deadline(earlier):
+            return False
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_missed_deadline, error.exceptions))
     frames = traceback.extract_tb(error.__traceback__)
@@ -25,11 +29,10 @@ def is_missed_deadline(error: BaseException) -> bool:
 
 
 class Deadlines:
-    """Judges in the process that runs a test, and writes in the one that prints."""
+    """Writes at once, because the cleanup after a failure may hang."""
 
-    def __init__(self, file: Path) -> None:
-        self.file = file
-        self.are_late: list[bool] = []
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(
@@ -40,9 +43,6 @@ class Deadlines:
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.failed:
-            self.are_late.append(getattr(report, "is_late", False))  # not if its worker crashed
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if set(self.are_late) == {True} and not hasattr(session.config, "workerinput"):
-            self.file.touch()
+        if report.failed:  # The report of a crashed worker has neither attribute.
+            is_late = getattr(report, "is_late", False) and not getattr(report, "undeclared", ())
+            (self.folder / ("late" if is_late else "wrong")).touch()

@@ -41,7 +41,10 @@ class Step:
 
     name: str
     command: Callable[[Path], Sequence[object]]
-    """Returns the command of one run, which may keep files in the given folder."""
+    """Returns the command of one run, which may keep files in the given folder.
+
+    A file `wrong` there fails the step, even if the command then hangs or misses a deadline.
+    """
     limit_s: float
     judge: Callable[[int, Path], Outcome] = by_exit_code
     is_required: bool = True
@@ -135,6 +138,8 @@ class Runner:
         return Outcome.ENDED if self.now_s() >= self.end_s else None
 
     def _finish(self, run: _Run, outcome: Outcome) -> None:
+        if (run.folder / "wrong").exists():
+            outcome = Outcome.WRONG
         run.stop()
         step, took_s = run.step, self.now_s() - run.begun_s
         step.outcomes.append(outcome)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from tests.containers.engine import engine, missing
 from tests.proof.running import Outcome, Step
 
@@ -76,16 +77,18 @@ def long_tests(file: str, *, is_required: bool = False) -> Step:
     return Step(file, lambda to: [*LONG, *_judged(to), file], LIMIT_S, by_pytest, is_required)
 
 
-def long_files() -> set[str]:
+def long_files(*among: str) -> set[str]:
     """Return the files that have tests of `make test-long`, `make bugs` or `make test-mount`."""
-    done = subprocess.run([*LONG, "--collect-only"], stdout=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
+    done = subprocess.run(
+        [*LONG, "--collect-only", *among], stdout=subprocess.PIPE, text=True, check=False
+    )
+    if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         sys.exit(done.stdout[-5000:])
     return {line.partition("::")[0] for line in done.stdout.splitlines() if ".py::" in line}
 
 
 def _judged(folder: Path) -> list[str]:
-    return ["--exitfirst", f"--late-file={folder / 'late'}"]
+    return ["--exitfirst", f"--failures-in={folder}"]
 
 
 def by_pytest(code: int, folder: Path) -> Outcome:

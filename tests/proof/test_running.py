@@ -73,6 +73,12 @@ def test_nothing_starts_or_runs_after_its_time(runner, script, outcome, is_requi
     assert is_proved(planned) != is_required
 
 
+@pytest.mark.parametrize("end", ["exit 2", f"{spend(70)}; {HANG}"])
+def test_no_delay_hides_a_wrong_result(runner, end):
+    runner.run([wrong := step("a", f"touch a-1/wrong; {end}", is_required=False)])
+    assert wrong.outcomes == [WRONG]
+
+
 def test_a_late_step_fails_if_no_time_remains_to_repeat_it(runner):
     runner.run([late := step("a", f"{spend(70)}; {HANG}", limit_s=70, is_required=False)])
     assert not is_proved([late])
@@ -102,6 +108,7 @@ def test_a_campaign_is_judged_by_its_verdict(verdict, only_deadlines, outcome, t
         ("timeout_sigalrm(request.node, get_env_settings(request.config))", LATE),
         ("raise ExceptionGroup('', [TimeoutError(), KeyError()])", WRONG),
         ("assert 1 == 2", WRONG),
+        ("error = TimeoutError(); error.__context__ = AssertionError(); raise error", WRONG),
         ("pytest.fail('Timeout')", WRONG),
     ],
 )
@@ -115,11 +122,10 @@ def test_a_file_is_late_only_if_all_its_failures_are(body, outcome, pytester, mo
         def test_second(request):
             {body}
     """)
-    done = pytester.inline_run(
-        "-ppytest_timeout", "--tb=no", plugins=[Deadlines(pytester.path / "late")]
-    )
+    done = pytester.inline_run("-ppytest_timeout", "--tb=no", plugins=[Deadlines(pytester.path)])
     done.assertoutcome(failed=2)
-    assert steps.by_pytest(done.ret, pytester.path) == outcome
+    assert steps.by_pytest(done.ret, pytester.path) == LATE
+    assert (pytester.path / "wrong").exists() == (outcome == WRONG)
 
 
 def test_changed_subjects_come_first_and_the_others_in_turn():
