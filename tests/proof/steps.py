@@ -83,7 +83,8 @@ def long_files(*among: str) -> set[str]:
         [*LONG, "--collect-only", *among], stdout=subprocess.PIPE, text=True, check=False
     )
     if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
-        sys.exit(done.stdout[-5000:])
+        errors = done.stdout.partition("\n\n")[2]  # after the list of tests
+        sys.exit(f"{errors}\nagain: {shlex.join(done.args)}")
     return {line.partition("::")[0] for line in done.stdout.splitlines() if ".py::" in line}
 
 
