@@ -144,7 +144,7 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
             )
         case History():
             access.check_at(read.at)
-            file = resolver_for(state, caller, state.forest, r.PRESENT).resolve(read.at)
+            file = Resolver(state.forest, caller).resolve(read.at)
             return HistoryReply(
                 tuple(generations(state, cluster_ns, caller, file)), more=False, after=b""
             )
@@ -170,7 +170,9 @@ def run(state: State, version: int, cluster_ns: int, caller: Caller, read: r.Rea
 def _diff(state: State, cluster_ns: int, caller: Caller, read: Diff) -> tuple[DiffRow, ...]:
     def side(at: At, version: int) -> Side:
         forest = forest_at(state, cluster_ns, at.view, version)
-        top = resolver_for(state, caller, forest, version).resolve(at)
+        resolver = resolver_for(state, caller, forest, version)
+        resolver.trash = None
+        top = resolver.resolve(at)
         reserved = top.entries[RESERVED] if _has_reserved(state, top) else None
         return Side(forest, top, caller, reserved)
 

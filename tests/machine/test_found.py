@@ -15,9 +15,10 @@ from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.types import commands as c
 from nokv.types.copies import SetQuota
-from nokv.types.diffs import History
+from nokv.types.diffs import Diff, History
 from nokv.types.formats import STATE_FORMAT
 from nokv.types.locks import SetLock
+from nokv.types.reads import GetAttr
 from nokv.types.results import Made, Result
 from nokv.types.schedules import PERIODS_NS, ListSchedules, RunSchedule, SetSchedule
 from nokv.types.trash import RestoreTrash, Trash
@@ -308,3 +309,11 @@ def test_the_history_of_a_copy_of_an_unchanged_clone(shard: Shard, name: bytes) 
     else:
         shard.do(Clone(at(b"c"), At(), b"d"))
     shard.world.read(Caller(), History(at(name, b"f")))
+
+
+def test_history_and_diff_do_not_reach_the_trash(shard: Shard) -> None:
+    shard.do(c.Mkdir(At(), b"a", 0o777))
+    entry = At(0, 0, (b"%016x" % shard.do(Trash(At(), b"a")).version,))
+    assert not shard.world.read(Caller(), GetAttr(entry))
+    for request in (History(entry), Diff(entry, entry)):
+        assert shard.world.read(Caller(), request) == Stale.code
