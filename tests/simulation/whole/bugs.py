@@ -24,8 +24,8 @@ def _forget_result(find_result: Callable[..., bytes | None]) -> Callable[..., No
     return find
 
 
-def _without_floor(read_guards: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda source: msgspec.structs.replace(read_guards(source), floor=2**63 - 1)
+def _without(read_guards: Callable[..., Any], **guard: object) -> Callable[..., Any]:
+    return lambda source: msgspec.structs.replace(read_guards(source), **guard)
 
 
 def _forget_published(_: object, first: int, end: int) -> Iterator[tuple[int, int]]:
@@ -51,7 +51,12 @@ BUGS: dict[str, tuple[Any, str, Any]] = {
     "no floors": (
         nokv.state.ops.gc.collect_objects,
         "read_guards",
-        _without_floor(nokv.state.ops.gc.collect_objects.read_guards),
+        _without(nokv.state.ops.gc.collect_objects.read_guards, floor=2**63 - 1),
+    ),
+    "no pins": (
+        nokv.state.ops.gc.collect_objects,
+        "read_guards",
+        _without(nokv.state.ops.gc.collect_objects.read_guards, pins=lambda _view: ()),
     ),
     "lock for two": (nokv.state.ops.set_lock, "is_free", lambda _table, _request: True),
     "watch with a gap": (Watch, "_open_at", _skip_a_version(Watch._open_at)),

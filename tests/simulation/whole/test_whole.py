@@ -16,6 +16,7 @@ HUNT = {
     "lost dedupe": "registers",
     "published uploads swept": "collector",
     "no floors": "collector",
+    "no pins": "snapshots",
     "lock for two": "counter",
     "watch with a gap": "registers",
 }

@@ -9,6 +9,8 @@ from nokv_campaign.record import Client
 from nokv_campaign.workloads.workload import Workload
 
 FILES: Final = ("a", "b", "c")
+SIZES: Final = {"a": 20_000}
+"""This file is an object, so a snapshot or clone must keep it from the collector."""
 LIVE: Final = "/snapshots/live"
 CLONES: Final = "/snapshots/clones"
 MOST: Final = 6
@@ -42,8 +44,8 @@ class Snapshots(Workload):
         elif kind == "compare" and made:
             await self._compare(client, made[int(place * len(made))])
         else:
-            work = client.fs.read_bytes(f"{LIVE}/{name}")
-            await client.do("read", None, work, key=name, shown=bytes.decode)
+            work = client.fs.read_text(f"{LIVE}/{name}")
+            await client.do("read", None, work, key=name, shown=str.rstrip)
 
     async def finish(self, client: Client) -> None:
         for key in client.recorder.written():
@@ -52,7 +54,7 @@ class Snapshots(Workload):
 
     async def _write(self, client: Client, name: str) -> None:
         value = client.new_value()
-        work = client.fs.write_bytes(f"{LIVE}/{name}", value.encode())
+        work = client.fs.write_bytes(f"{LIVE}/{name}", value.encode().ljust(SIZES.get(name, 0)))
         await client.do("write", value, work, key=name)
 
     async def _snapshot(self, client: Client, name: str, made: list[str]) -> None:
@@ -87,7 +89,7 @@ class Snapshots(Workload):
 
 
 async def _contents(fs: ReadHandle, path: str) -> dict[str, str]:
-    return {name: (await fs.read_bytes(f"{path}/{name}")).decode() for name in FILES}
+    return {name: (await fs.read_text(f"{path}/{name}")).rstrip() for name in FILES}
 
 
 def _text(contents: dict[str, str]) -> str:
