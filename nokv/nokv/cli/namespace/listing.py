@@ -14,7 +14,6 @@ from nokv.cli.connection import Reading, with_reader
 from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.paths import READ, add_path
-from nokv.client.entries import attr_of
 from nokv.errors import (
     NameTooLong,
     NokvError,
@@ -274,6 +273,8 @@ async def _branches(
     fs: ReadHandle, options: argparse.Namespace, root: str, counts: dict[bool, int]
 ) -> int:
     """Show everything below a directory. Report errors and continue; return the exit code."""
+    from nokv.client.entries import attr_of
+
     code = 0
 
     def level(path: str, indent: str) -> _Level:
