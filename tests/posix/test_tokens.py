@@ -162,7 +162,8 @@ def test_a_run_names_the_place_of_its_copy_after_a_renewal(namespace, top, opera
     (first,) = (one for one in operator.tokens.list() if one.name == top[1:])
     script = shlex.quote(f"{renewing(top, operator, nokv_cluster)}; echo 1 > new")
     run = f"{COMMAND} run --from {top}/results --on $M --name kept -- sh -ec {script} 2>&1"
-    assert first.scopes[-1].place in namespace.shell(run)
+    label = first.scopes[-1].place.removeprefix("/.nokv/token-")
+    assert f"{label}/kept" in namespace.shell(run)
     assert operator.read(f"{first.scopes[-1].place}/run-{UID}/kept/new") == b"1\n"
 
 
