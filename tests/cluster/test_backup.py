@@ -278,6 +278,7 @@ class Beside:
         await self.adopt()
 
 
+@pytest.mark.long
 def test_restore_beside_the_original(tmp_path: Path) -> None:
     with LocalCluster.start(1, settings=SETTINGS) as cluster:
         beside = Beside(cluster, tmp_path, cluster.folder.path / "store", placed=True)
@@ -418,7 +419,6 @@ def test_a_replica_that_dies_costs_an_attempt(
 # ---------------------------------------------------------------- members of a restored cluster
 
 
-@pytest.mark.long
 def test_a_member_joins_a_restored_cluster(tmp_path: Path) -> None:
     """It has to take an image: the log begins behind the backup."""
     first, second = RestoredNode(tmp_path), RestoredNode(tmp_path, "second")

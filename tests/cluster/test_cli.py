@@ -68,6 +68,7 @@ def describe(root: Path) -> dict[str, object]:
     return found
 
 
+@pytest.mark.long
 def test_put_get_cat(nokv: Nokv, base: str, tmp_path: Path) -> None:
     source = tree(tmp_path / "source")
     assert nokv("put", source / "small", f"{base}/a") == (0, "", "")
@@ -265,6 +266,7 @@ def test_paths_that_are_none(nokv: Nokv, base: str) -> None:
         assert "hint: " in done.err
 
 
+@pytest.mark.long
 def test_standard_streams(nokv_cluster: LocalCluster, base: str) -> None:
     environment = os.environ | {"NOKV_CLUSTER": nokv_cluster.addresses}
     data = os.urandom(6 * 1024 * 1024)
@@ -387,6 +389,7 @@ def test_a_damaged_object_gives_no_bytes(
 # ---------------------------------------------------------------- clusters of their own
 
 
+@pytest.mark.long
 def test_up_and_down(nokv: Nokv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "local"
     up = ("up", "--dir", folder, "--free-ports", "--nodes", "1")

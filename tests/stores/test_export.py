@@ -196,6 +196,7 @@ async def check_other_writers(fs: AsyncClient, bucket: Bucket) -> None:
     assert bucket.files() == theirs | dict.fromkeys(("changed", "lost", "gone"), b"ours")
 
 
+@pytest.mark.long
 @with_client
 async def test_objects_of_other_writers_remain(fs: AsyncClient, bucket: Bucket) -> None:
     await check_other_writers(fs, bucket)
