@@ -47,6 +47,9 @@ else:
 def pytest_itemcollected(item: pytest.Item) -> None:
     item.add_marker(pytest.mark.libraries)
     item.add_marker(pytest.mark.filterwarnings("ignore"))  # theirs
+    if not item.get_closest_marker("cluster"):
+        # It runs after the shared cluster has stopped, and libraries may still hold its clients.
+        item.add_marker(pytest.mark.allow_logs(r"nokv.client: session \w+ has ended"))
 
 
 @pytest.fixture
