@@ -22,6 +22,7 @@ RUNTIME_LOCK := requirements/server.lock
 LOCK := requirements/dev.lock
 FUSE_LOCK := requirements/fuse.lock
 LIBRARIES_LOCK := requirements/libraries.lock
+OLDEST_TORCH_LOCK := requirements/oldest-torch.lock
 LOWEST_LOCK := requirements/lowest.lock
 SITE_LOCK := requirements/site.lock
 RUNTIME := $(VENV)/.runtime
@@ -117,8 +118,8 @@ proof: venv
 
 ## make test-jobs    the whole work of users, with real programs and the recipes of the manual
 .PHONY: test-jobs
-test-jobs: venv
-	@$(BIN)/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
+test-jobs: $(VENV)/libraries/.installed
+	@$(<D)/bin/python -m pytest --target test-jobs --durations 10 tests/jobs $(ARGS)
 
 ## make test-long    the slow tests and further seeds that `make test` leaves out
 .PHONY: test-long
@@ -187,6 +188,9 @@ endef
 
 $(VENV)/libraries/.installed: $(LOCK) $(LIBRARIES_LOCK) pyproject.toml | $(STAMP)
 	$(call environment,$(BIN)/python,$(LOCK) $(LIBRARIES_LOCK))
+
+$(VENV)/oldest-torch/.installed: $(LOCK) $(OLDEST_TORCH_LOCK) pyproject.toml | $(STAMP)
+	$(call environment,$(BIN)/python,$(LOCK) $(OLDEST_TORCH_LOCK))
 
 ## make test-libraries  the tests with torch, pandas and other libraries, which it installs; as root
 .PHONY: test-libraries
@@ -347,6 +351,7 @@ lock: venv
 	@$(UV_COMPILE) --constraints $(LOCK) --extra fuse --output-file $(FUSE_LOCK) pyproject.toml
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(BUILD_LOCK) requirements/build.in
 	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(LIBRARIES_LOCK) requirements/libraries.in
+	@$(UV_COMPILE) --constraints $(LOCK) --output-file $(OLDEST_TORCH_LOCK) requirements/oldest-torch.in
 	@$(UV_COMPILE) --output-file $(SITE_LOCK) requirements/site.in
 
 # The version of grpcio-tools sets the lower bound of protobuf in the extra `csi`.

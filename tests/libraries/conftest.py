@@ -29,12 +29,11 @@ def _skip():
     pytest.skip("torch is not installed: run make test-libraries")
 
 
-if find_spec("torch") is None:
+def pytest_pycollect_makemodule(module_path, parent):
+    return None if find_spec("torch") else _NotImported.from_parent(parent, path=module_path)
 
-    def pytest_pycollect_makemodule(module_path, parent):
-        return _NotImported.from_parent(parent, path=module_path)
 
-else:
+if find_spec("torch"):
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo",
         HF_HUB_DISABLE_TELEMETRY="1",
