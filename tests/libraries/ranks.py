@@ -17,7 +17,7 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def on_ranks(count, work, *, before=lambda _: None):
+def on_ranks(count, work, *, before=lambda _: None, timeout=None):
     """Return the result or error of `work(rank)` in each process, or KILLED.
 
     All processes remain until the last one is done, so none notices a failure by another's exit.
@@ -30,7 +30,7 @@ def on_ranks(count, work, *, before=lambda _: None):
             if count > 1:
                 os.environ.update({name: str(value) for name, value in place.items()})
                 os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
-                dist.init_process_group("gloo", f"file://{folder}/g", rank=rank, world_size=count)
+                dist.init_process_group("gloo", f"file://{folder}/g", timeout, count, rank)
             pipe.send(work(rank))
         except BaseException as error:  # noqa: BLE001 - the test judges it
             traceback.print_exc()

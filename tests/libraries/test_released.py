@@ -1,9 +1,17 @@
 """The checkpoints and programs of released versions of `nokv.torch` keep working."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 import torch
+from tests.cluster.builds import unpack_released
 from tests.cluster.test_upgrade import node_of
 from tests.fixtures import data_directory, features_22, training
+from tests.libraries import old_recipes
+from tests.libraries.ranks import on_ranks
+from tests.libraries.states import net
 from tests.unit.frame.test_interface import changes_since
 
 import nokv.torch
@@ -42,3 +50,11 @@ def test_a_released_run_is_loaded_and_continued(kept, tmp_path):
         run.save(load(2, second), 3)
         assert stored_bytes() - before < training.FROZEN.nbytes < before
         load(3, second)
+
+
+@pytest.mark.cluster
+def test_the_jobs_of_the_released_manual_resume(top, tmp_path):
+    nokv.torch.Checkpoints(f"{top}/main").save({"model": net(0), "keys": {1: {}}}, 1)
+    released = os.environ | unpack_released(tmp_path, features_22.FORMAT)
+    subprocess.run([sys.executable, "-m", old_recipes.__name__, top], env=released, check=True)
+    assert on_ranks(2, lambda rank: old_recipes.resume(top, rank)) == [None, None]

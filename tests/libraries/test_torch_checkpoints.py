@@ -18,8 +18,8 @@ from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 import nokv
 from nokv.errors import InvalidArgument, NotEmpty, NotFound, PermissionDenied, QuotaExceeded, Stale
 from nokv.objects.transfer.upload import UploadAttempt
-from nokv.torch import Checkpoints, StorageReader, StorageWriter
-from nokv.torch.in_place import load_in_place
+from nokv.torch import Checkpoints, StorageReader, StorageWriter, saving
+from nokv.torch.files.in_place import load_in_place
 
 pytestmark = pytest.mark.cluster
 
@@ -120,19 +120,20 @@ def test_nested_objects_and_plain_values_return_exactly(top):
         run.save({}, 9)
 
 
-def test_a_save_that_outlives_its_group_commits_no_part(top):
+def test_a_save_that_outlives_its_group_commits_all_or_nothing(top):
     def work(rank):
-        saver, ended = dcp.state_dict_saver, threading.Event()
-        save = saver.save
-        saver.save = lambda *args, **how: ended.wait() and save(*args, **how)
-        saving = Checkpoints(top).async_save({f"w{rank}": torch.ones(2)}, 1)
-        dist.barrier()
+        ended, state = threading.Event(), {f"w{rank}": torch.ones(2)}
+        save, writer = saving.save, StorageWriter(f"{top}/step-2")
+        saving.save = lambda *args: ended.wait() and save(*args)
+        background = Checkpoints(top).async_save(state, 1)
         dist.destroy_process_group()
         ended.set()
-        return type(saving.exception())
+        with pytest.raises((InvalidArgument, dcp.CheckpointException)):
+            dcp.save(state, storage_writer=writer)
+        return background.exception()
 
-    assert on_ranks(2, work) == [InvalidArgument] * 2
-    assert Checkpoints(top).steps() == []
+    assert on_ranks(2, work) == [None] * 2
+    assert Checkpoints(top).load({"w0": None, "w1": None}) == 1
 
 
 def test_steps_and_retention(fs, top):
@@ -303,8 +304,9 @@ def test_the_writer_and_reader_work_with_torchs_functions(fs, top):
     dcp.load(state, storage_reader=reader)
     assert_equal(state, weights(1))
     assert failure(lambda: dcp.load(state, storage_reader=reader, planner=Overtaken())) is Stale
-    with pytest.raises(nokv.errors.NotSupported):
-        save(3, use_collectives=False)
+    if torch.__version__ >= "2.9":
+        with pytest.raises(nokv.errors.NotSupported):
+            save(3, use_collectives=False)
     fs.write_text(f"{top}/last/notes", "keep this")
     assert failure(lambda: save(3)) is NotEmpty
     dcp.load(state, storage_reader=reader)

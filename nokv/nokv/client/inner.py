@@ -69,7 +69,7 @@ from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import Watch
 
 # Without `await`.
-from nokv.client.sync import Client, Connection, run_with
+from nokv.client.sync import Client, Connection, SyncReadHandle, run_with
 from nokv.client.sync_files import READ_BUFFER_BYTES, BufferedFile, ReaderFile, open_file
 from nokv.client.sync_files import PublishingFile, TextWriterFile, WriterFile
 
@@ -77,7 +77,7 @@ from nokv.client.sync_files import PublishingFile, TextWriterFile, WriterFile
 from nokv.client.arguments import Fields
 from nokv.client.fields import decode_fields, encode_fields
 from nokv.client.pieces.read import Piece, read_pieces
-from nokv.client.pieces.write import write_pieces
+from nokv.client.pieces.write import SHARED_BYTES_MIN, write_pieces
 from nokv.client.sync import own_client
 from nokv.client.training import leases
 from nokv.client.training.checkpoints import check_retention, step_path

@@ -18,7 +18,17 @@ if find_spec("torch") is None:
 
 from nokv.torch.checkpoints import Checkpoints
 from nokv.torch.dataset import Dataset, Sample
+from nokv.torch.randomness import RandomState
 from nokv.torch.reader import StorageReader
+from nokv.torch.states.values import PerRank
 from nokv.torch.writer import StorageWriter
 
-__all__ = ["Checkpoints", "Dataset", "Sample", "StorageReader", "StorageWriter"]
+__all__ = [
+    "Checkpoints",
+    "Dataset",
+    "PerRank",
+    "RandomState",
+    "Sample",
+    "StorageReader",
+    "StorageWriter",
+]

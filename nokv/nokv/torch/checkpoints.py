@@ -2,29 +2,38 @@
 
 from __future__ import annotations
 
-import logging
 import warnings
+from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 
 from nokv.client import Draft
-from nokv.client.inner import AnyPath, Client, Fields, check_retention, own_client, step_path
+from nokv.client.inner import (
+    AnyPath,
+    Client,
+    Fields,
+    check_retention,
+    decode_fields,
+    encode_fields,
+    own_client,
+    step_path,
+)
 from nokv.errors import InvalidArgument
+from nokv.torch import saving
+from nokv.torch.background import Background
+from nokv.torch.files.host import Stager, Value
+from nokv.torch.files.read import Targets
 from nokv.torch.names import METADATA, path_of
 from nokv.torch.ranks import Ranks, ranks_of
 from nokv.torch.reader import StorageReader
-from nokv.torch.states import KEYS, Keys, Loading, expand
-from nokv.torch.writer import StorageWriter
-
-log = logging.getLogger("nokv.torch")
-
-# A single process is a normal use here. `catch_warnings` would not cover a background save.
-warnings.filterwarnings("ignore", "torch.distributed is .*assuming the intent is to (save|load)")
+from nokv.torch.states.describe import describe
+from nokv.torch.states.load import Loading
+from nokv.torch.states.models import Models, choose_named
+from nokv.torch.states.values import Path, name_of
 
 
 class Checkpoints:
@@ -39,6 +48,7 @@ class Checkpoints:
         maximize: the highest value of that field is the best, instead of the lowest.
         fs: a client of `nokv.connect_sync`; None: connect to the default cluster.
         group: the process group of the ranks that take part; None: all ranks.
+        timeout_s: how long a rank waits for the others; None: the timeout of that group.
     """
 
     def __init__(
@@ -50,6 +60,7 @@ class Checkpoints:
         maximize: bool = False,
         fs: Client | None = None,
         group: dist.ProcessGroup | None = None,
+        timeout_s: float | None = None,
     ) -> None:
         check_retention(keep, keep_best, maximize=maximize)
         self.path = path_of(path)
@@ -57,8 +68,10 @@ class Checkpoints:
         self.keep_best = keep_best
         self.maximize = maximize
         self.fs = fs or own_client()
-        self._ranks = ranks_of(self.path) if group is None else Ranks(group)
-        self._saving: _Outcome | None = None
+        self._ranks = partial(ranks_of, group, timeout_s)
+        self._saving: Background | None = None
+        self._stager = Stager()
+        self._warned: set[Path] = set()
 
     def steps(self) -> list[int]:
         """Return the saved steps in ascending order."""
@@ -96,17 +109,15 @@ class Checkpoints:
         """Save a step and remove old ones, in one atomic change. Return the step's directory.
 
         Args:
-            state: tensors, other values, and objects with a `state_dict`, such as a model. Of a
-                name that several ranks have, one rank's value is saved, unless it is sharded.
+            state: tensors, other values, and objects with a `state_dict`, such as a model. Wrap
+                those that differ between ranks in `PerRank`.
             step: its number. A checkpoint with the same number is replaced.
             fields: values for `best` and `nokv find`. Those of rank 0 count.
             discard_later: remove the steps after this one, instead of raising InvalidArgument.
             reuse: share unchanged tensors with the latest step, instead of uploading them.
         """
-        writer, state = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
-        with writer, self._ranks.failing_together():
-            dcp.save(state, storage_writer=writer, process_group=self._ranks.group)
-        return writer.path
+        to = partial(self._destination, step, fields, discard_later=discard_later, reuse=reuse)
+        return self._prepare(self._ranks(), state, to, list)()
 
     def async_save(
         self,
@@ -120,47 +131,77 @@ class Checkpoints:
         """Copy the state in memory, and `save` the copy in the background.
 
         The future has the outcome. The next `wait`, save or load waits for it too, and raises an
-        error that you have not taken from the future.
+        error that you have not taken from the future. Without any of them, the process waits when
+        it ends, and exits with 1 if the save has failed.
         """
-        writer, state = self._prepare(state, step, fields, discard_later=discard_later, reuse=reuse)
-        with self._ranks.failing_together():
-            saving = dcp.async_save(state, storage_writer=writer, process_group=self._ranks.group)
-        outcome = self._saving = self._ranks.background = _Outcome()
-        outcome.set_running_or_notify_cancel()
-        saving.add_done_callback(partial(self._finish, writer, outcome))
-        return outcome
+        ranks = self._ranks()
+        to = partial(self._destination, step, fields, discard_later=discard_later, reuse=reuse)
+        work = self._prepare(ranks, state, to, self._stager.stage)
+        self._saving = ranks.background = Background(step_path(self.path, step), work)
+        return self._saving
 
     def _prepare(
-        self, state: object, step: int, fields: Fields | None, *, discard_later: bool, reuse: bool
-    ) -> tuple[_StepWriter, dict[str, Any]]:
-        """Check the arguments of a save on all ranks. Return its writer and what it writes."""
+        self,
+        ranks: Ranks,
+        state: dict[str, Any],
+        destination: Callable[[], saving.Destination],
+        copy: Callable[[list[Value]], list[Value]],
+    ) -> Callable[[], str]:
+        """Do the part of a save that needs the state, and return the rest."""
+        ranks.on_each(self.wait)
+        to, models = ranks.on_each(destination), _models_of(state, ranks)
 
-        def make() -> _StepWriter:
-            self.wait()
-            return _StepWriter(self, step, fields, discard_later=discard_later, reuse=reuse)
+        def take() -> Callable[[], str]:
+            part, values = describe(state, models, ranks.rank)
+            return partial(saving.save, self.fs, ranks, to, part, copy(values))
 
-        writer = self._ranks.on_each(make)
-        expanded, keys = self._ranks.on_each(lambda: expand(state))
-        writer.keys = self._ranks.on_all(lambda: keys)
-        return writer, expanded
+        return ranks.on_each(take)
 
-    def _finish(self, writer: _StepWriter, outcome: Future[str], saving: Future[object]) -> None:
-        try:
-            with writer, self._ranks.failing_together():
-                saving.result()
-        except BaseException as error:  # noqa: BLE001 - the future has it
-            log.error("the save of %s failed: %s", writer.path, error)  # the job may never wait
-            outcome.set_exception(error)
-        else:
-            outcome.set_result(writer.path)
+    def _destination(
+        self, step: int, fields: Fields | None, *, discard_later: bool, reuse: bool
+    ) -> saving.Destination:
+        # Copies, because the training may change a tensor during a background save.
+        path, step = step_path(self.path, step), int(step)
+        fields = None if fields is None else decode_fields(encode_fields(fields))
+
+        def begin(size_bytes: int) -> tuple[Draft, str | None]:
+            if self.keep_best and fields and self.keep_best not in fields:
+                text = f"keep_best is {self.keep_best!r}, but the fields are {list(fields)}"
+                warnings.warn(text, stacklevel=1)
+            last = step_path(self.path, self.latest() or 0) if reuse else None
+            draft = self.fs.checkpoints.begin(
+                self.path, step, discard_later=discard_later, size_bytes=size_bytes
+            )
+            return draft, last
+
+        def commit(draft: Draft, differing: list[Path]) -> None:
+            self._warn(differing)
+            self.fs.checkpoints.commit(
+                draft,
+                fields=fields,
+                keep=self.keep,
+                keep_best=self.keep_best,
+                maximize=self.maximize,
+                discard_later=discard_later,
+            )
+
+        return saving.Destination(path, begin, commit)
+
+    def _warn(self, differing: list[Path]) -> None:
+        """Warn once about each entry of the state, with its first path that differs."""
+        if new := {one[:1]: one for one in differing[::-1] if one[:1] not in self._warned}:
+            names = ", ".join(sorted(map(name_of, new.values()))[:10])
+            text = f"the ranks have different values for {names}, and only one rank's are saved"
+            warnings.warn(f"{text}; wrap them in nokv.torch.PerRank to save all", stacklevel=1)
+            self._warned |= new.keys()
 
     def wait(self) -> None:
         """Wait for the last `async_save`, and raise its error unless its future has done that."""
-        if (saving := self._saving) is not None:
-            futures.wait([saving])  # after an interrupt, the next call must wait again
+        if (last := self._saving) is not None:
+            futures.wait([last])  # after an interrupt, the next call must wait again
             self._saving = None
-            if not saving.has_raised:
-                saving.result()
+            if not last.has_raised:
+                last.result()
 
     def load(self, state: dict[str, Any], step: int | None = None) -> int | None:
         """Load a step into `state`, in place, and return its number; None for an empty run.
@@ -174,76 +215,28 @@ class Checkpoints:
         Raises:
             NotFound: the run does not have this step.
         """
-        self._ranks.on_each(self.wait)
-        steps = self._ranks.on_all(lambda: step)
+        ranks = self._ranks()
+        ranks.on_each(self.wait)
+        steps = ranks.on_all(lambda: step)
         if any(one != steps[0] for one in steps):
             raise InvalidArgument("the ranks load different steps of {}", self.path)
-        with self._ranks.holding(self.fs, self.path, step) as held:
+        with ranks.holding(self.fs, self.path, step) as held:
             if held is None:
                 if self.fs.exists(f"{self.path}/{METADATA}"):
                     hint = "give its parent and load(step=), or use StorageReader"
                     raise InvalidArgument("{} is one checkpoint, not a run", self.path, hint=hint)
                 return None
+            models, view = _models_of(state, ranks), self.fs.at(held.snapshot)
             reader = StorageReader(held.path, at=held.snapshot, fs=self.fs)
-            loading = self._ranks.on_each(lambda: Loading(state, reader.read_metadata()))
-            with self._ranks.failing_together():
-                dcp.load(loading.targets, storage_reader=reader, process_group=self._ranks.group)
-            self._ranks.on_each(loading.finish)
+            metadata = ranks.on_each(reader.read_metadata)
+            fill = partial(Targets.read, fs=view, path=held.path, metadata=metadata)
+            loading = Loading(metadata, fill, models, ranks.rank, len(ranks.members))
+            ranks.on_each(lambda: loading.read(state))
+            ranks.on_each(loading.finish)
             return held.step
 
 
-class _Outcome(Future[str]):
-    """The future of a background save."""
-
-    has_raised = False
-
-    def result(self, timeout: float | None = None) -> str:
-        self.has_raised = self.exception(timeout) is not None
-        return super().result()
-
-
-class _StepWriter(StorageWriter):
-    """Writes one step of a run."""
-
-    def __init__(
-        self,
-        run: Checkpoints,
-        step: int,
-        fields: Fields | None,
-        *,
-        discard_later: bool,
-        reuse: bool,
-    ) -> None:
-        super().__init__(step_path(run.path, step), fs=run.fs, fields=fields, reuse=reuse)
-        self._run = run
-        self._step = int(step)
-        self._discard_later = discard_later
-        self.keys: list[Keys] = []
-        """Those of each rank."""
-
-    def finish(self, metadata: dcp.Metadata, results: list[Any]) -> None:
-        assert len(results) == len(self.keys), "a rank is missing"
-        setattr(metadata, KEYS, {path: key for one in self.keys for path, key in one.items()})
-        super().finish(metadata, results)
-
-    def _begin(self, size_bytes: int) -> tuple[Draft, str]:
-        run = self._run
-        if run.keep_best and self._fields and run.keep_best not in self._fields:
-            text = f"keep_best is {run.keep_best!r}, but the fields are {list(self._fields)}"
-            warnings.warn(text, stacklevel=1)
-        last = step_path(run.path, run.latest() or 0)
-        draft = self._fs.checkpoints.begin(
-            run.path, self._step, discard_later=self._discard_later, size_bytes=size_bytes
-        )
-        return draft, last
-
-    def _commit(self, draft: Draft) -> None:
-        run = self._run
-        self._fs.checkpoints.commit(
-            draft,
-            fields=self._fields,
-            keep=run.keep,
-            keep_best=run.keep_best,
-            maximize=run.maximize,
-            discard_later=self._discard_later,
-        )
+def _models_of(state: object, ranks: Ranks) -> Models:
+    models = ranks.on_each(lambda: Models(state, ranks.rank))
+    models.named = ranks.exchange(models.outline, lambda found: [choose_named(found)] * len(found))
+    return models

@@ -23,6 +23,6 @@ def is_url(given: AnyPath) -> bool:
     return os.fsdecode(given).startswith(f"{SCHEME}/")
 
 
-def file_of(rank: int) -> str:
+def file_of(rank: int, number: int = 0) -> str:
     """Return the name of a rank's file, as torch's own writer chooses it."""
-    return f"__{rank}_0.distcp"
+    return f"__{rank}_{number}.distcp"

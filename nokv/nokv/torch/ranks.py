@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import functools
 import os
+import pickle
 import traceback
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, TypeVar
+from datetime import timedelta
+from typing import Any, NamedTuple, TypeVar
 
+import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint import CheckpointException
 
 from nokv.client import Held
 from nokv.client.inner import Client
+from nokv.errors import InvalidArgument
 
 T = TypeVar("T")
+A = TypeVar("A")
 
 
 def is_distributed() -> bool:
@@ -25,65 +30,150 @@ def is_distributed() -> bool:
     return bool(dist.is_available() and dist.is_initialized())
 
 
-class Ranks:
-    """The ranks of `group`, or all ranks in a gloo group of their own.
+def ranks_of(group: dist.ProcessGroup | None = None, timeout_s: float | None = None) -> Ranks:
+    """Return the ranks of a group, once their background work is done. Call it for each use.
 
-    That group keeps a background save apart from the collectives of the training.
+    Args:
+        group: None: all ranks, or this process if the job has no group.
+        timeout_s: how long a rank waits for the others; None: the timeout of the group.
+    """
+    if timeout_s is not None and not 0 < timeout_s < 1e9:
+        raise InvalidArgument(f"timeout_s must be between 0 and 1e9, got {timeout_s}")
+    members, timeout = (0,), timedelta()
+    if is_distributed():
+        if dist.get_rank(group) < 0:
+            raise InvalidArgument(f"rank {dist.get_rank()} is not a member of the given group")
+        group = group or dist.group.WORLD
+        members = tuple(dist.get_process_group_ranks(group))
+        timeout = timedelta(seconds=timeout_s) if timeout_s else _timeout_of(group)
+    ranks = _shared(os.getpid(), members)
+    ranks.prepare(timeout)
+    return ranks
+
+
+@functools.cache
+def _shared(_pid: int, members: tuple[int, ...]) -> Ranks:
+    """A forked child must neither use its parent's connections nor close them."""
+    return Ranks(members)
+
+
+def _timeout_of(group: dist.ProcessGroup) -> timedelta:
+    found: timedelta
+    try:
+        found = max(group._get_backend(one).options._timeout for one in group._device_types)  # noqa: SLF001 - they have no public names
+    except (AttributeError, RuntimeError, ValueError):  # a backend without options
+        found = dist.default_pg_timeout
+    return found
+
+
+class _Failure(NamedTuple):
+    error: BaseException
+
+
+class Ranks:
+    """A set of ranks with a gloo group of its own.
+
+    The job's groups do not know this one. So a background save never meets the collectives of the
+    training, and it can finish after `destroy_process_group`.
     """
 
-    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
-        self._given = group
-        self._own: dist.ProcessGroup | None = None
-        self._world: Callable[[], object] = lambda: None
-        """A weak reference to the default group. A new one ends all other groups."""
+    def __init__(self, members: Sequence[int]) -> None:
+        self.members = members
+        """Their numbers in the whole job."""
+        self.rank = 0
+        """The position of this process among them."""
         self.background: Future[Any] | None = None
         """The last work that uses the group in another thread."""
+        self._gloo: dist.ProcessGroupGloo | None = None
+        self._connections = 0
+        self._timeout = timedelta()
+        self._world: Callable[[], object] = lambda: None
+        """A weak reference to the default group. A new one may have other processes."""
 
-    @property
-    def group(self) -> dist.ProcessGroup | None:
-        """The group; None in a single process. The first use needs all ranks."""
-        if self._given is not None or not is_distributed():
-            return self._given
-        if self._own is None or self._world() is not dist.group.WORLD:
-            self._own, self._world = dist.new_group(backend="gloo"), weakref.ref(dist.group.WORLD)
-        return self._own
-
-    @property
-    def rank(self) -> int:
-        """The number of this process in the group."""
-        return int(dist.get_rank(self._given)) if is_distributed() else 0
-
-    def on_all(self, work: Callable[[], T]) -> list[T]:
-        """Return the result of each rank. If one fails, raise its error on all of them."""
+    def prepare(self, timeout: timedelta) -> None:
+        """Wait for the background work, and connect the ranks if they are not connected."""
         if (background := self.background) is not None:
             wait([background])
             self.background = None
-            if self._own is None and self._world() is not None:
-                background.result()  # it has ended the group; a new one would wait for a dead rank
-        if self.group is None:
-            return [work()]
-        outcome: tuple[T | None, Exception | None]
+        if len(self.members) == 1:
+            return
+        if background is not None and self._gloo is None:
+            background.result()  # it has ended the group; a new one would wait for a dead rank
+        self._timeout = timeout
+        if self._world() is not dist.group.WORLD:
+            self._world, self._gloo, self._connections = weakref.ref(dist.group.WORLD), None, 0
+        if self._gloo is None:
+            self._connections += 1
+            self.rank = self.members.index(dist.get_rank())
+            name = f"nokv-{hash(self.members)}-{self._connections}"
+            store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())  # noqa: SLF001 - it has no public name
+            self._gloo = dist.ProcessGroupGloo(store, self.rank, len(self.members), timeout)
+
+    def exchange(self, work: Callable[[], T], answer: Callable[[list[T]], Sequence[A]]) -> A:
+        """Run `work` on each rank. Rank 0 gets all results, and has one answer for each rank.
+
+        If either function fails, this raises its error on all ranks.
+        """
+        count = len(self.members)
         try:
-            outcome = work(), None
-        except Exception as error:  # noqa: BLE001 - raised below
-            outcome = None, error
-        outcomes: list[Any] = [None] * dist.get_world_size(self.group)
-        with self.failing_together():
-            dist.all_gather_object(outcomes, outcome, self.group)
-        for _, failure in (outcome, *outcomes):
-            if failure is not None:
-                raise failure
-        return [result for result, _ in outcomes]
+            own = self._attempt(work)
+            if self.rank:
+                self._send(0, own)
+                reply = self._receive(0)
+            else:
+                results = [own, *map(self._receive, range(1, count))]
+                failure = next((one for one in results if isinstance(one, _Failure)), None)
+                replies = failure or self._attempt(lambda: answer(results))
+                reply, *others = [replies] * count if isinstance(replies, _Failure) else replies
+                for rank, one in zip(range(1, count), others, strict=True):
+                    self._send(rank, one)
+        except BaseException:
+            self._gloo = None  # Ranks that wait for this one notice that its connections close.
+            raise
+        for one in own, reply:
+            if isinstance(one, _Failure):
+                raise one.error
+        found: A = reply
+        return found
+
+    def _attempt(self, work: Callable[[], object]) -> Any:  # noqa: ANN401 - its result or failure
+        try:
+            return work()
+        except CheckpointException as wrapped:  # `except Exception` of a caller would miss it
+            error = wrapped.failures[min(wrapped.failures)][0]
+        except Exception as raised:  # noqa: BLE001 - `exchange` raises it
+            error = raised
+        if len(self.members) > 1:
+            place = "".join(traceback.format_tb(error.__traceback__, -1))
+            error.add_note(f"On rank {self.members[self.rank]}:\n{place}")
+        return _Failure(error)
+
+    def _send(self, rank: int, value: object) -> None:
+        assert self._gloo is not None, "ranks_of connects"
+        data = torch.frombuffer(bytearray(pickle.dumps(value)), dtype=torch.uint8)
+        for tensor in torch.tensor([len(data)], device="cpu"), data:
+            self._gloo.send([tensor], rank, 0).wait(self._timeout)
+
+    def _receive(self, rank: int) -> Any:  # noqa: ANN401 - any value
+        assert self._gloo is not None, "ranks_of connects"
+        self._gloo.recv([size := torch.tensor([0], device="cpu")], rank, 0).wait(self._timeout)
+        data = bytearray(int(size))
+        self._gloo.recv([torch.frombuffer(data, dtype=torch.uint8)], rank, 0).wait(self._timeout)
+        return pickle.loads(data)  # noqa: S301 - from a rank of this job, as in torch's collectives
+
+    def on_all(self, work: Callable[[], T]) -> list[T]:
+        """Return the result of each rank."""
+        return self.exchange(work, lambda results: [results] * len(results))
 
     def on_each(self, work: Callable[[], T]) -> T:
         """Return this rank's result, once all ranks have succeeded."""
         results: list[T] = []
-        self.on_all(lambda: results.append(work()))
+        self.exchange(lambda: results.append(work()), list)
         return results[0]
 
     def on_first(self, work: Callable[[], T]) -> T:
-        """Run `work` on rank 0, and return its result or raise its error on all ranks."""
-        return self.on_all(lambda: [] if self.rank else [work()])[0][0]
+        """Run `work` on rank 0 once all ranks are here, and return its result on all of them."""
+        return self.exchange(lambda: None, lambda results: [work()] * len(results))
 
     @contextmanager
     def sharing(self, take: Callable[[], T], release: Callable[[T], object]) -> Iterator[T]:
@@ -104,34 +194,3 @@ class Ranks:
             lambda: fs.checkpoints.hold(run, step),
             lambda held: held and fs.checkpoints.release(held),
         )
-
-    @contextmanager
-    def failing_together(self) -> Iterator[None]:
-        """Let the other ranks fail too if a block with collectives fails.
-
-        Torch wraps the errors that it has shared in an exception that `except Exception` misses.
-        This raises the first of them instead.
-        """
-        try:
-            yield
-        except CheckpointException as shared:
-            rank, (error, stack) = min(shared.failures.items())
-            error.add_note(f"On rank {rank}:\n{''.join(traceback.format_list(stack[-1:]))}")
-            raise error from None
-        except BaseException as error:
-            # Ranks that wait for this one notice only that the group's connections close. That
-            # happens with its last reference, and the frames of the traceback have some.
-            traceback.clear_frames(error.__traceback__)
-            if self._own is not None and is_distributed():
-                dist.destroy_process_group(self._own)
-            self._own = None
-            raise
-
-
-@functools.cache
-def ranks_of(_run: str) -> Ranks:
-    """Return all ranks, for one run. Its objects share a group, which has threads and sockets."""
-    return Ranks()
-
-
-os.register_at_fork(after_in_child=ranks_of.cache_clear)

@@ -1,19 +1,16 @@
-"""The reader for `torch.distributed.checkpoint`. It fetches ahead while tensors are loaded."""
+"""The reader for `torch.distributed.checkpoint`."""
 
 from __future__ import annotations
 
 import dataclasses
-import io
 import pickle
-from typing import BinaryIO
 
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.planner import LoadItemType
 
-from nokv.client.inner import AnyPath, Client, Piece, own_client, read_pieces
-from nokv.errors import NotSupported, Stale
-from nokv.torch.in_place import load_in_place
+from nokv.client.inner import AnyPath, Client, own_client
+from nokv.errors import Stale
+from nokv.torch.files.read import read_items
 from nokv.torch.names import METADATA, is_url, path_of
 
 
@@ -70,42 +67,11 @@ class StorageReader(dcp.StorageReader):
 
     def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future:
         """Load this rank's items."""
-        wanted: dict[Piece, list[dcp.ReadItem]] = {}
-        for item in plan.items:
-            info = self._metadata.storage_data[item.storage_index]
-            if getattr(info, "transform_descriptors", None):
-                message = "{} was saved with stream extensions, such as compression"
-                raise NotSupported(message, self.path, hint="load it with torch's own reader")
-            piece = Piece(f"{self.path}/{info.relative_path}", info.offset, info.length)
-            wanted.setdefault(piece, []).append(item)
         try:
-            read_pieces(self._fs, wanted, lambda piece, file: _load(planner, wanted[piece], file))
+            read_items(self._fs, self.path, self._metadata, plan.items, planner)
         finally:
             if not plan.storage_data == self._identity == self._identify():
                 raise Stale("{} was replaced during the load", self.path, hint="load it again")
         done = torch.futures.Future()
         done.set_result(None)
         return done
-
-
-def _load(planner: dcp.LoadPlanner, items: list[dcp.ReadItem], file: BinaryIO) -> None:
-    """Load the items that one piece has. Equal values are stored once."""
-    saved = None
-    for item in items:
-        file.seek(0)
-        if item.type == LoadItemType.BYTE_IO:
-            planner.load_bytes(item, io.BytesIO(file.read()))
-            continue
-        target = planner.resolve_tensor(item).detach()
-        if len(items) == 1 and load_in_place(file, target):
-            planner.commit_tensor(item, target)
-            continue
-        if saved is None:
-            file.seek(0)
-            saved = torch.load(file, map_location="cpu", weights_only=True)
-        part = saved
-        for axis, span in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
-            part = part if span[1] == part.size(axis) else part.narrow(axis, *span)
-        assert target.shape == part.shape, f"{item.dest_index.fqn} has another shape"
-        target.copy_(part)
-        planner.commit_tensor(item, target)

@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import dataclasses
-import io
-import math
-import pickle
-from contextlib import suppress
-from functools import partial
-from typing import BinaryIO, Final, NamedTuple, Self
+import warnings
+from typing import Self
 
 import torch
 import torch.distributed.checkpoint as dcp
-import xxhash
-from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.storage import WriteResult
-from torch.utils import serialization
 
 from nokv.client import Draft
 from nokv.client.inner import (
@@ -26,26 +18,15 @@ from nokv.client.inner import (
     decode_fields,
     encode_fields,
     own_client,
-    write_pieces,
 )
-from nokv.errors import InvalidArgument, NotEmpty, NotFound, NotSupported
-from nokv.torch.names import METADATA, file_of, is_url, path_of
+from nokv.errors import InvalidArgument, NotEmpty, NotSupported
+from nokv.torch.files.host import Host
+from nokv.torch.files.write import plan_files, size_of, write_file, write_metadata
+from nokv.torch.names import METADATA, is_url, path_of
 from nokv.torch.ranks import is_distributed
 
-FORMAT_VERSION: Final = "1.0.0"
-"""The version of torch's format that the files have."""
-
-EARLIER_FILES_MAX: Final = 16
-"""Files of the last checkpoint in which a rank looks for its tensors. Torch gives a replicated
-tensor to another rank if the number of ranks changes."""
-
-
-class _Task(NamedTuple):
-    """What rank 0 sends to each rank."""
-
-    directory: str
-    name: str
-    earlier: list[str]
+# A single process is a normal use here. `catch_warnings` would not cover a background save.
+warnings.filterwarnings("ignore", "torch.distributed is .*assuming the intent is to (save|load)")
 
 
 class StorageWriter(dcp.StorageWriter):
@@ -133,91 +114,27 @@ class StorageWriter(dcp.StorageWriter):
         if not any(one.items for one in plans):
             raise InvalidArgument("the state for {} is empty", self.path)
         self.__exit__()
-        self._draft, last = self._begin(sum(_size(item) for one in plans for item in one.items))
-        count = 0
-        if self._reuse:
-            with suppress(NotFound):
-                count = sum(name.endswith(".distcp") for name in self._fs.listdir(last))
-        tasks = []
-        for rank, plan in enumerate(plans):
-            near = range(rank, rank + min(count, EARLIER_FILES_MAX))
-            earlier = [f"{last}/{file_of(one % count)}" for one in near]
-            task = _Task(self._draft.path, file_of(rank), earlier)
-            tasks.append(dataclasses.replace(plan, storage_data=task))
-        return tasks
+        self._draft, last = self._begin(sum(size_of(item) for one in plans for item in one.items))
+        files = plan_files(self._fs, self._draft.path, last if self._reuse else None, len(plans))
+        pairs = zip(plans, files, strict=True)
+        return [dataclasses.replace(plan, storage_data=file) for plan, file in pairs]
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future:
         """Write this rank's file."""
-        task: _Task = plan.storage_data
-        if task is None:
+        if plan.storage_data is None:
             raise NotSupported("this writer needs a planner without enable_plan_caching")
-        keys = [_hash(_on_cpu(planner.resolve_data(item))) for item in plan.items]
-        items = list(zip(keys, plan.items, strict=True))
-        pieces = {key: partial(_write, planner, item) for key, item in items}
-        places = write_pieces(self._fs, f"{task.directory}/{task.name}", pieces, task.earlier)
+        host = Host(lambda number: planner.resolve_data(plan.items[number]))
+        places = write_file(self._fs, plan.storage_data, host, range(len(plan.items)))
         done = torch.futures.Future()
         done.set_result(
-            [
-                WriteResult(item.index, places[key][1], _StorageInfo(task.name, *places[key]))
-                for key, item in items
-            ]
+            [WriteResult(plan.items[at].index, one.length, one) for at, one in places.items()]
         )
         return done
 
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
         """Commit the draft, after all ranks have succeeded."""
         assert self._draft is not None, "only rank 0 finishes"
-        metadata.version = FORMAT_VERSION
         metadata.storage_data = {one.index: one.storage_data for rank in results for one in rank}
-        self._fs.write_bytes(f"{self._draft.path}/{METADATA}", pickle.dumps(metadata))
+        write_metadata(self._fs, self._draft.path, metadata)
         self._commit(self._draft)
         self._draft = None
-
-
-def _size(item: dcp.WriteItem) -> int:
-    """Return the bytes of a tensor's shard; 0 for other values."""
-    data = item.tensor_data
-    return 0 if data is None else int(math.prod(data.chunk.sizes) * data.properties.dtype.itemsize)
-
-
-def _is_plain(data: torch.Tensor) -> bool:
-    """Return whether the type, shape and memory of a value are all that it consists of."""
-    return type(data) is torch.Tensor and data.layout == torch.strided and not data.is_quantized
-
-
-def _on_cpu(data: torch.Tensor | io.BytesIO) -> torch.Tensor | io.BytesIO:
-    """Return a contiguous plain tensor, or else the serialized value."""
-    if isinstance(data, io.BytesIO):
-        return data
-    tensor = data.detach()
-    if _is_plain(tensor):
-        return tensor.resolve_conj().resolve_neg().contiguous().cpu()
-    torch.save(tensor.cpu(), serialized := io.BytesIO())
-    return serialized
-
-
-def _hash(data: torch.Tensor | io.BytesIO) -> str:
-    if isinstance(data, io.BytesIO):
-        kind, memory = "bytes", data.getbuffer()
-    else:
-        kind, memory = f"{data.dtype}{list(data.shape)}", _memory_of(data)
-    digest = xxhash.xxh3_128(f"{kind}\n".encode())
-    digest.update(memory)
-    return str(digest.hexdigest())
-
-
-def _memory_of(tensor: torch.Tensor) -> memoryview:
-    """Return the bytes of a contiguous tensor on the CPU. The caller keeps the tensor alive."""
-    return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()))
-
-
-def _write(planner: dcp.SavePlanner, item: dcp.WriteItem, file: BinaryIO) -> None:
-    data = _on_cpu(planner.resolve_data(item))
-    if isinstance(data, io.BytesIO):
-        file.write(data.getbuffer())
-        return
-    if data.untyped_storage().nbytes() != data.nbytes:
-        data = data.clone()  # torch.save writes the whole storage of a view
-    # Torch never verifies that sum, and each block has its own. The setting is for this thread.
-    with serialization.config.patch({"save.compute_crc32": False}):
-        torch.save(data, file)

@@ -72,7 +72,7 @@ def _rank(cluster: str, rank: int, pipe: Connection, rng: random.Random) -> None
             _perhaps_die(rng)
             unwritten, earlier = _pieces(value, step, rank), f"{step_path(RUN, step - 1)}/{rank}"
             writers = {key: partial(write, unwritten, key) for key in unwritten}
-            places = write_pieces(fs, f"{path}/{rank}", writers, [earlier])
+            places = write_pieces(fs, f"{path}/{rank}", writers.items(), [earlier])
             pipe.send((places, bool(unwritten)))
 
 

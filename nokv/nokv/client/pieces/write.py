@@ -44,7 +44,7 @@ from nokv.objects.transfer.upload_sources import bytes_of
 from nokv.types.commands import PublishMode
 from nokv.types.limits import BLOCK_BYTES, CHUNK_BYTES, EXTENTS_PER_CHUNK_MAX, SUM_BYTES
 from nokv.types.shards import shard_of
-from nokv.types.values import At, Attr
+from nokv.types.values import At
 from nokv.wire.codec import checked
 
 MAGIC: Final = b"nokvpcs1"
@@ -67,34 +67,46 @@ _UNUSABLE: Final = (NotFound, ObjectStoreError, PermissionDenied, PredicateFaile
 
 
 def write_pieces(
-    fs: Client, path: str, pieces: Mapping[str, Write], earlier: Sequence[str]
+    fs: Client, path: str, pieces: Iterable[tuple[str, Write]], earlier: Sequence[str]
 ) -> dict[str, Place]:
     """Create a file, and return where each piece lies. It grows in steps, so put it in a draft.
+
+    A new piece is written before the next one is taken. A piece of an earlier file is written only
+    at the end, and only if it is shorter than SHARED_BYTES_MIN or that file is damaged.
 
     Args:
         fs: the client.
         path: the new file.
-        pieces: how to write each piece, by a hash of its contents.
+        pieces: a hash of each piece's contents, and how to write it.
         earlier: files of this kind. Pieces that they have are shared instead of written.
     """
-    places, known = run_with(fs, lambda client: _share(client, path, pieces, earlier))
-    mtime_ns = time.time_ns()
-    file = _Appender(fs, path, sum(length for _, length in places.values()), mtime_ns)
+    file, opened = _Appender(fs, path), AsyncExitStack()
     try:
-        # Unchanged pieces come first, so that the next file can share them as one range.
-        for key in sorted(pieces, key=lambda key: key not in known):
-            if key not in places:
-                start = file.tell()
-                pieces[key](cast("BinaryIO", file))
-                file.check()
-                places[key] = start, file.tell() - start
-        index = msgspec.json.encode(places)
-        file.write(index + FOOTER.pack(len(index), mtime_ns, MAGIC))
-        file.finish()
-    except BaseException:
+        indexes = run_with(fs, lambda client: _begin(client, path, earlier, opened))
+        unchanged: dict[str, Write] = {}
+        for key, write in pieces:
+            if any(key in index for _, index in indexes):
+                unchanged[key] = write
+            else:
+                file.add(key, write)
+        ranges, shared = _choose(indexes, set(unchanged))
+        for key, write in unchanged.items():  # together, so that the next file can share them
+            if key not in shared:
+                file.add(key, write)
+        if ranges:
+            shift = sum(one.length for one in ranges)
+            places = shared | {key: (shift + at, size) for key, (at, size) in file.places.items()}
+            file.finish(places)
+            if run_with(fs, lambda client: _prepend(client, path, ranges)):
+                return places
+            for key in shared:
+                file.add(key, unchanged[key])
+        file.finish(file.places)
+        return file.places
+    finally:
         file.abort()
-        raise
-    return places
+        with suppress(OSError):
+            run_with(fs, lambda _: opened.aclose())
 
 
 # ---------------------------------------------------------------- shared pieces
@@ -108,26 +120,14 @@ class _Range(NamedTuple):
     length: int
 
 
-async def _share(
-    fs: AsyncClient, path: str, keys: Iterable[str], earlier: Sequence[str]
-) -> tuple[dict[str, Place], set[str]]:
-    """Create the file with shared pieces. Return their places, and all keys of earlier files."""
-    made = await fs.create(path)
-    async with AsyncExitStack() as files:
-        async with all_or_none() as tasks:
-            opening = [tasks.create_task(_open(fs, one, files)) for one in earlier]
-        indexes = [found for task in opening if (found := task.result())]
-        ranges, places = _choose(indexes, set(keys))
-        try:
-            async with all_or_none() as tasks:
-                tasks.create_task(_check_stored(fs.core, ranges))
-                tasks.create_task(_copy_all(fs.core, ranges, made))
-        except (*_UNUSABLE, ResultTooLarge):
-            # A new inode, because a cancelled copy may still arrive at the first one.
-            await fs.unlink(path)
-            await fs.create(path)
-            places = {}
-    return places, {key for _, index in indexes for key in index}
+async def _begin(
+    fs: AsyncClient, path: str, earlier: Sequence[str], files: AsyncExitStack
+) -> list[tuple[OpenBody, dict[str, Place]]]:
+    """Create the empty file. Return the earlier files with their indexes."""
+    async with all_or_none() as tasks:
+        tasks.create_task(fs.create(path))
+        opening = [tasks.create_task(_open(fs, one, files)) for one in earlier]
+    return [found for task in opening if (found := task.result())]
 
 
 async def _open(
@@ -169,22 +169,38 @@ def _choose(
     return ranges, places
 
 
+async def _prepend(fs: AsyncClient, path: str, ranges: Sequence[_Range]) -> bool:
+    """Put the ranges before a file's bytes. Return False if they cannot be shared.
+
+    There they keep their offsets from file to file. Each move would split further extents.
+    """
+
+    async def join() -> None:
+        parts = [*((body.attr, at, size) for body, at, size in ranges), (own, 0, own.size)]
+        sources = (Range(Origin(At(one.view, one.inode), 0, one), *place) for one, *place in parts)
+        send = partial(change, fs.core, fs.core.options)
+        await join_ranges(send, sources, At(made.view, made.inode))
+
+    own, made = await fs.stat(path), await fs.create(joined := f"{path}.joined")
+    try:
+        async with all_or_none() as tasks:
+            tasks.create_task(_check_stored(fs.core, ranges))
+            tasks.create_task(join())
+    except (*_UNUSABLE, ResultTooLarge):
+        await fs.unlink(joined)
+        return False
+    await fs.utime(joined, mtime_ns=own.mtime_ns)
+    await fs.replace(joined, path)
+    return True
+
+
 async def _check_stored(core: Core, ranges: Sequence[_Range]) -> None:
-    if ranges:
-        plans = [
-            plan_read(await body.lookup(offset, length), offset, length)
-            for body, offset, length in ranges
-        ]
-        there = await core.shards.core(shard_of(ranges[0].body.version))
-        await (await there.reader()).check_stored(plans)
-
-
-async def _copy_all(core: Core, ranges: Sequence[_Range], file: Attr) -> None:
-    sources = (
-        Range(Origin(At(body.attr.view, body.attr.inode), 0, body.attr), offset, length)
+    plans = [
+        plan_read(await body.lookup(offset, length), offset, length)
         for body, offset, length in ranges
-    )
-    await join_ranges(partial(change, core, core.options), sources, At(file.view, file.inode))
+    ]
+    there = await core.shards.core(shard_of(ranges[0].body.version))
+    await (await there.reader()).check_stored(plans)
 
 
 # ---------------------------------------------------------------- new pieces
@@ -193,11 +209,12 @@ async def _copy_all(core: Core, ranges: Sequence[_Range], file: Attr) -> None:
 class _Appender(io.RawIOBase):
     """Appends to a file. It copies each byte once, and computes no SHA-256."""
 
-    def __init__(self, fs: Client, path: str, size: int, mtime_ns: int) -> None:
+    def __init__(self, fs: Client, path: str) -> None:
+        self.places: dict[str, Place] = {}
         self._fs = fs
         self._path = path
-        self._size = size
-        self._mtime_ns = mtime_ns
+        self._size = 0
+        self._mtime_ns = time.time_ns()
         self._parts: list[bytes] = []
         self._room = BLOCK_BYTES
         """Bytes that the parts lack to be a block."""
@@ -217,7 +234,7 @@ class _Appender(io.RawIOBase):
             self._parts, self._room = [], BLOCK_BYTES
             try:
                 run_with(self._fs, partial(self._send, block, is_last=False))
-            except BaseException as error:  # noqa: BLE001 - see `check`
+            except BaseException as error:  # noqa: BLE001 - see `_check`
                 self._error = error
         if rest and self._error is None:
             self._parts.append(bytes(rest))
@@ -225,15 +242,26 @@ class _Appender(io.RawIOBase):
         self._size += len(view)
         return len(view)
 
-    def check(self) -> None:
+    def _check(self) -> None:
         """Raise the error of a write. Inside it, `torch.save` would replace that with its own."""
         if self._error is not None:
             raise self._error
 
-    def finish(self) -> None:
-        """Store the rest."""
-        self.check()
+    def add(self, key: str, write: Write) -> None:
+        """Append a piece, unless the file has it."""
+        if key not in self.places:
+            start = self._size
+            write(cast("BinaryIO", self))
+            self._check()
+            self.places[key] = start, self._size - start
+
+    def finish(self, places: Mapping[str, Place]) -> None:
+        """Append an index, and store the rest."""
+        index = msgspec.json.encode(places)
+        self.write(index + FOOTER.pack(len(index), self._mtime_ns, MAGIC))
+        self._check()
         run_with(self._fs, partial(self._send, b"".join(self._parts), is_last=True))
+        self._parts, self._room = [], BLOCK_BYTES
 
     def abort(self) -> None:
         """Discard what is not stored yet."""

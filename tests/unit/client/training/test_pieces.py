@@ -33,7 +33,7 @@ def save(fs, path, pieces, *earlier):
         assert (file.readinto(whole), file.read(), whole[-5:]) == (piece.length, b"", end)
         found[piece[1:]] = whole
 
-    places = write.write_pieces(fs, path, {key: writer(key) for key in pieces}, earlier)
+    places = write.write_pieces(fs, path, [(key, writer(key)) for key in pieces], earlier)
     read_pieces(fs, {Piece(path, *place) for place in places.values()}, decode)
     assert [key for key in pieces if found[places[key]] != pieces[key]] == []
     return written

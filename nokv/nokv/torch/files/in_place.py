@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import io
 import struct
 import sys
@@ -10,6 +9,8 @@ import zipfile
 from typing import BinaryIO, Final, cast
 
 import torch
+
+from nokv.torch.files.host import is_dense, memory_of
 
 BYTES_MIN: Final = 1 << 20
 """A copy of a smaller tensor costs less than the checks."""
@@ -20,25 +21,18 @@ _LOCAL_HEADER: Final = struct.Struct("<26xHH")
 
 def load_in_place(file: BinaryIO, target: torch.Tensor) -> bool:
     """Read the output of `torch.save` into `target`. Return False if their layouts differ."""
-    if not _is_plain(target) or not target.is_cpu or target.nbytes < BYTES_MIN:
+    if not is_dense(target) or not target.is_cpu or target.nbytes < BYTES_MIN:
         return False
     if (offset := _storage_offset(file, target.nbytes)) is None:
         return False
     file.seek(0)
-    saved = torch.load(file, map_location="meta", weights_only=True)
-    if not _is_plain(saved) or (saved.dtype, saved.shape) != (target.dtype, target.shape):
+    saved = torch.load(file, map_location="meta", weights_only=False)
+    if not is_dense(saved) or (saved.dtype, saved.shape) != (target.dtype, target.shape):
         return False
-    memory = (ctypes.c_char * target.nbytes).from_address(target.data_ptr())
+    memory = memory_of(target)
     file.seek(offset)
     torch.autograd.graph.increment_version(target)
     return cast("io.RawIOBase", file).readinto(memory) == len(memory)
-
-
-def _is_plain(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor's memory has exactly its values, in order."""
-    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or tensor.is_quantized:
-        return False
-    return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
 
 
 def _storage_offset(file: BinaryIO, n_bytes: int) -> int | None:

@@ -1,0 +1,1 @@
+"""Move tensors between their memory and the files of a checkpoint."""

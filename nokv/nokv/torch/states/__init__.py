@@ -1,0 +1,1 @@
+"""Convert between the nested state of a job and the flat names that torch stores."""
