@@ -31,7 +31,7 @@ from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, 
 
 from nokv.client.arguments import checked, checked_methods
 from nokv.client.buckets.sources import Sources
-from nokv.client.cluster.core import ClientConfig
+from nokv.client.cluster.core import ClientConfig, own_caller
 from nokv.client.connect import connect, find_cluster
 from nokv.client.fs import AsyncClient
 from nokv.client.paths import AnyPath
@@ -909,11 +909,44 @@ def connect_sync(
     return Client(owner, _itself)
 
 
+class _SharedConnection(Connection):
+    """The connection of all results of `own_client` that have the same settings."""
+
+    key: object
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickling: the copies in another process share one connection too."""
+        return _share, (self.key, self._connecting)
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Accept no further users. Weak references remain valid while the client closes."""
+        if not is_finalizing() and _shared.get(self.key) is self:
+            del _shared[self.key]
+        super().__del__()
+
+
+_shared: Final = weakref.WeakValueDictionary[object, _SharedConnection]()
+
+
+def _share(key: object, connecting: Callable[[], Awaitable[AsyncClient]]) -> Connection:
+    new = _SharedConnection(connecting)
+    new.key = key
+    return _shared.setdefault(key, new)
+
+
+class _SharedClient(Client):
+    def close(self) -> None:
+        """Do nothing, because other objects use the connection. It ends with the last of them."""
+
+
 def own_client() -> Client:
-    """Return a client of the default cluster for an object that nobody closes; see `Connection`."""
-    addresses, cluster_id = find_cluster(None, "")
-    connecting = functools.partial(connect, addresses, cluster_id=cluster_id, token=find_token())
-    return Client(Connection(connecting), _itself)
+    """Return the client of the default cluster that the objects of this process share."""
+    (addresses, cluster_id), token = find_cluster(None, ""), find_token()
+    connecting = functools.partial(connect, addresses, cluster_id=cluster_id, token=token)
+    secret = token if isinstance(token, str) else token.first
+    settings = frozenset(one for one in os.environ.items() if one[0].startswith("NOKV_"))
+    key = addresses, cluster_id, secret, own_caller(), settings
+    return _SharedClient(_share(key, connecting), _itself)
 
 
 __all__ = ["Client", "ReaderFile", "TextWriterFile", "WriterFile", "connect_sync"]
