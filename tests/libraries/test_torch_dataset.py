@@ -1,13 +1,18 @@
 """`nokv.torch.Dataset`."""
 
+import copy
+import json
+import pickle
+
 import pytest
 import torch.distributed as dist
 from tests.libraries.ranks import on_ranks
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, random_split
 
 import nokv
-from nokv.errors import SnapshotGone
+from nokv.errors import InvalidArgument, NotFound, SnapshotGone
 from nokv.torch import Checkpoints, Dataset
+from nokv.torch.dataset import record_datasets, restore_datasets
 
 pytestmark = pytest.mark.cluster
 
@@ -22,6 +27,7 @@ def fs(top):
         found.workspaces.create(top)
         found.publish(top, FILES | {"README": b""}, "merge")
         yield found
+    restore_datasets([])
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn"])
@@ -63,3 +69,87 @@ def test_a_resumed_job_reads_the_same_files_or_raises(fs, top):
     fs.snapshots.delete(first.snapshot)
     with pytest.raises(SnapshotGone):
         run.load({"data": Dataset(top)})
+
+
+def recorded(*_datasets):
+    return json.loads(json.dumps(record_datasets()))
+
+
+def test_hooks_restore_wrapped_copied_and_later_datasets(fs, top):
+    records = recorded(Dataset(top), Dataset(f"{top}/cat"), Dataset(f"{top}/dog"))
+    fs.publish(top, {"cat/0.gif": b"", "dog/0.gif": b""}, "merge")
+    fs.snapshots.create(top, name=top[1:])
+    named, loader = Dataset(top, top[1:]), DataLoader(Dataset(top), shuffle=True)
+    part = copy.deepcopy(Subset(Dataset(f"{top}/cat", loader.dataset.snapshot), [0]))
+    restore_datasets(records)
+    assert (len(named), len(list(loader)), part[0].path) == (13, 11, "0.jpg")
+    restore_datasets(recorded())
+    later = Dataset(f"{top}/dog")
+    assert len(Dataset(f"{top}/dog")) == len(later) == 5
+    recorded(later)
+    assert len(Dataset(f"{top}/dog")) == 6
+
+
+def test_hooks_restore_two_versions_of_a_directory(fs, top):
+    records = recorded(Dataset(top), fs.remove(f"{top}/README"), Dataset(top))
+    both = Dataset(top), Dataset(top)
+    restore_datasets(records)
+    assert list(map(len, both)) == [11, 10]
+
+
+@pytest.mark.parametrize(
+    ("use", "harmless", "harmful"),
+    [
+        (lambda data: random_split(data, [0.5, 0.5]), "cat/1.jpg", "new.jpg"),
+        (lambda data: ConcatDataset([data]), "cat/1.jpg", "new.jpg"),
+        (lambda data: DistributedSampler(data, 2, 0), "cat/1.jpg", "new.jpg"),
+        (lambda data: data.paths, "cat/1.jpg", "new.jpg"),
+        (list, "README", "cat/1.jpg"),
+    ],
+)
+def test_hooks_refuse_if_the_job_has_used_other_files(fs, top, use, harmless, harmful):
+    records = recorded(Dataset(top, pattern="*.jpg"))
+
+    def resume(changed):
+        restore_datasets([])
+        fs.write_text(f"{top}/{changed}", "new")
+        use(data := Dataset(top, pattern="*.jpg"))
+        restore_datasets(records)
+        return dict(list(data))
+
+    assert resume(harmless) == FILES
+    with pytest.raises(InvalidArgument):
+        resume(harmful)
+
+
+@pytest.mark.parametrize("name", ["cat", "lion"])
+@pytest.mark.parametrize("is_hook", [False, True])
+def test_a_renamed_directory_is_restored(fs, top, name, is_hook):
+    state, records = Dataset(f"{top}/cat").state_dict(), recorded(Dataset(f"{top}/cat"))
+    fs.remove(f"{top}/cat/4.jpg")
+    fs.rename(f"{top}/cat", f"{top}/lion")
+    with pytest.raises(NotFound):
+        Dataset(f"{top}/typo")
+    with pytest.raises(NotFound):
+        len(Dataset(f"{top}/cat"))
+    DataLoader(data := Dataset(f"{top}/{name}"), shuffle=True)
+    assert data.state_dict().keys() == state.keys()
+    restore_datasets(records) if is_hook else data.load_state_dict(state)
+    assert data[4] == ("4.jpg", FILES["cat/4.jpg"])
+
+
+@pytest.mark.usefixtures("fs")
+def test_the_objects_of_a_process_share_a_client(top, nokv_cluster, monkeypatch):
+    def sessions(_=0):
+        clients = run.fs, Checkpoints(top).fs, pickle.loads(pickle.dumps(run.fs))
+        return {one.session_id() for one in clients}
+
+    for _ in range(5):  # each finds its predecessor closing
+        assert len(Dataset(top)) == 11
+    run, data = Checkpoints(top), Dataset(top)
+    run.fs.close()
+    assert data[0].path == "README"
+    (parent,), ((child,),) = sessions(), on_ranks(1, sessions)
+    assert parent != child
+    monkeypatch.setenv("NOKV_TOKEN", nokv_cluster.folder.token)
+    assert len(sessions()) == 2

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import hashlib
+import inspect
 import time
 import warnings
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
@@ -12,8 +16,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 import torch
 import torch.distributed as dist
 
-from nokv.client.inner import AnyPath, Client, leases, own_client, run_with
-from nokv.errors import NokvError, Unavailable
+from nokv.client.inner import AnyPath, Client, decode_name, leases, own_client, run_with
+from nokv.errors import InvalidArgument, NokvError, NotFound, SnapshotGone, Unavailable
 from nokv.torch.names import path_of
 from nokv.torch.ranks import is_distributed
 
@@ -22,6 +26,15 @@ CHECK_S: Final = 60.0
 
 _made: Final = Counter[str]()
 """The datasets of this process by path. The nth one of each rank gets the same snapshot."""
+
+_unnamed: Final = weakref.WeakValueDictionary[int, "Dataset"]()
+"""The datasets whose snapshot the program has not named, by `id` in the order of creation."""
+
+_restored: Final[list[dict[str, str]]] = []
+"""The records that apply to new datasets."""
+
+PROBES: Final = frozenset({"has_length", "RandomSampler.__init__"})
+"""Functions of transformers and torch that ask for a length, but do not keep it."""
 
 
 class Sample(NamedTuple):
@@ -57,7 +70,6 @@ class Dataset(torch.utils.data.Dataset):
     ) -> None:
         self.path = path_of(path)
         self.snapshot = ""
-        self.paths: list[str] = []
         self.transform = transform
         self._pattern = pattern
         self._fs = fs or own_client()
@@ -65,16 +77,55 @@ class Dataset(torch.utils.data.Dataset):
         self._checked_s = 0.0
         self._key = ""
         """Where the ranks have yet to agree on the snapshot, in the store of their group."""
-        if snapshot is None:
+        self._paths: list[str] = []
+        self._identity = ""
+        """Identifies the directory after a rename, if the snapshot is its own."""
+        self._facts: dict[str, object] = {}
+        self._used: set[str] = set()
+        """The facts about the files on which the program may depend by now."""
+        self._is_named = bool(snapshot) and all(
+            one.snapshot != snapshot for one in _unnamed.values()
+        )
+        if snapshot:
+            self._open(snapshot)
+        else:
             _made[self.path] += 1
-            self._key = f"nokv-dataset-{_made[self.path]}-{self.path!a}"
-            self._agree()
-        self._open(snapshot or self.snapshot or self._take_snapshot())
+            if not self._saved_in(_restored):
+                self._open_present()
+        if not self._is_named:
+            if saved := self._saved_in(_restored):
+                self._restore(saved[-1])
+            _unnamed[id(self)] = self
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Let the hooks find a copy too, such as that of a spawned rank."""
+        vars(self).update(state)
+        if not self._is_named:
+            _unnamed[id(self)] = self
+
+    @property
+    def paths(self) -> list[str]:
+        """The relative paths of the files."""
+        return self._use("paths")
+
+    @paths.setter
+    def paths(self, paths: list[str]) -> None:
+        self._use("paths")
+        self._paths = paths
+
+    def __bool__(self) -> bool:
+        """Return False if the snapshot has no files."""
+        return bool(self._paths) or not self.snapshot
 
     def __len__(self) -> int:
         """Return the number of files."""
-        self._agree()
-        return len(self.paths)
+        frame = inspect.currentframe()
+        while frame and frame.f_code.co_name in {"__len__", "num_samples"}:  # also of wrappers
+            frame = frame.f_back
+        if frame and frame.f_code.co_qualname in PROBES:
+            self._agree()
+            return len(self._paths) if self.snapshot else 1
+        return len(self._use("length"))
 
     def __getitem__(self, index: int) -> Any:  # noqa: ANN401 - the result of `transform`
         """Return one item."""
@@ -82,9 +133,9 @@ class Dataset(torch.utils.data.Dataset):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Return a batch of items. It reads their files in parallel."""
-        self._agree()
+        paths = self._use("contents")
         self._keep()
-        names = [self.paths[index] for index in indices]
+        names = [paths[index] for index in indices]
         files = self._view.read_many([self._prefix + name for name in names])
         samples = [Sample(name, data) for name, (_, data) in zip(names, files, strict=True)]
         return samples if self.transform is None else list(map(self.transform, samples))
@@ -104,10 +155,49 @@ class Dataset(torch.utils.data.Dataset):
         self._key = ""
         self._open(state["snapshot"])
 
+    def _use(self, fact: str) -> list[str]:
+        self._agree()
+        if not self.snapshot:
+            hint = "correct the path, or load the checkpoint before you use the dataset"
+            raise NotFound("{} no longer exists", self.path, hint=hint)
+        self._used.add(fact)
+        return self._paths
+
+    def _saved_in(self, records: Sequence[dict[str, str]]) -> list[str]:
+        """Return the snapshots that were recorded for this path, or else for this directory."""
+        alike = [one for one in records if one["pattern"] == self._pattern]
+        same = [one for one in alike if one["path"] == self.path]
+        renamed = [one for one in alike if self._identity and one["identity"] == self._identity]
+        return [one["snapshot"] for one in same or renamed]
+
+    def _record(self) -> dict[str, str]:
+        state = Dataset.state_dict(self)  # that of a subclass may not be JSON
+        return state | {"path": self.path, "pattern": self._pattern, "identity": self._identity}
+
+    def _restore(self, snapshot: str) -> None:
+        self._key = ""
+        try:
+            self._open(snapshot, unchanged=sorted(self._used))
+        except SnapshotGone:
+            message = "the checkpoint reads {} in snapshot {}, which has expired or was deleted"
+            hint = "to go on with other files, name their snapshot: Dataset(path, snapshot)"
+            raise SnapshotGone(message, self.path, snapshot, hint=hint) from None
+
+    def _open_present(self) -> None:
+        """Open a new snapshot. If only earlier jobs had the directory, wait for a checkpoint."""
+        self._key = f"nokv-dataset-{_made[self.path]}-{self.path!a}"
+        try:
+            self._agree()
+            self._open(self.snapshot or self._take_snapshot())
+        except NotFound:
+            self._key = ""
+            if self.path not in (decode_name(one.path) for one in self._fs.snapshots.list()):
+                raise
+
     def _take_snapshot(self) -> str:
         if not self._fs.stat(self.path).view:
             text = f"{self.path} is not in a workspace, so its snapshot retains all that is deleted"
-            warnings.warn(f"{text} outside workspaces; use nokv workspace convert", stacklevel=3)
+            warnings.warn(f"{text} outside workspaces; use nokv workspace convert", stacklevel=4)
         return run_with(
             self._fs, lambda fs: leases.snapshot_dataset(fs.core, fs.core.options, self.path)
         )
@@ -131,22 +221,35 @@ class Dataset(torch.utils.data.Dataset):
             raise Unavailable("another rank could not create a snapshot of {}", self.path)
         self._open(name)
 
-    def _open(self, snapshot: str) -> None:
-        if snapshot == self.snapshot:
+    def _open(self, snapshot: str, unchanged: Sequence[str] = ()) -> None:
+        if snapshot in {self.snapshot, ""}:
             return
         self._renew(snapshot)
         view = self._fs.at(snapshot)
-        names = [
-            name
-            for _, _, entries in view.walk(self.path, onerror=_raise)
+        info = view.info()
+        top, identity = decode_name(info.path), "{}:{}".format(*info.identity)
+        root = top if identity == self._identity else self.path  # its name in the snapshot
+        prefix = root.rstrip("/") + "/"
+        files = sorted(
+            (name, entry.attr and entry.attr.mtime_ns)
+            for _, _, entries in view.walk(root, onerror=_raise)
             for entry in entries
-            if fnmatchcase(name := entry.path.removeprefix(self._prefix), self._pattern)
+            if fnmatchcase(name := entry.path.removeprefix(prefix), self._pattern)
             and (entry.is_file() or view.is_file(entry.path))
-        ]
-        self.snapshot, self.paths, self._view = snapshot, sorted(names), view
+        )
+        paths = [name for name, _ in files]
+        facts = {"length": len(paths), "paths": _digest(paths), "contents": _digest(files)}
+        if changed := [one for one in unchanged if facts[one] != self._facts[one]]:
+            message = "{} has changed since the checkpoint, and the job has already used its new {}"
+            hint = f"name the checkpoint's snapshot: Dataset({root!r}, {snapshot!r})"
+            raise InvalidArgument(message, self.path, changed[0], hint=hint)
+        if "paths" not in unchanged:  # otherwise the program may have filtered them
+            self._paths = paths
+        self.snapshot, self._view, self._prefix, self._facts = snapshot, view, prefix, facts
+        self._identity = identity if root == top else ""
 
     def _keep(self) -> None:
-        if abs(time.time() - self._checked_s) >= CHECK_S:
+        if self.snapshot and abs(time.time() - self._checked_s) >= CHECK_S:
             self._renew(self.snapshot)
 
     def _renew(self, name: str) -> None:
@@ -154,6 +257,43 @@ class Dataset(torch.utils.data.Dataset):
             text = f"snapshot {name} expires within a week, and this client may not renew it"
             warnings.warn(f"{text}; its owner can: nokv snapshot renew {name}", stacklevel=1)
         self._checked_s = time.time()
+
+
+def record_datasets() -> list[dict[str, str]]:
+    """Return the snapshots of this process's datasets, except named ones, for `restore_datasets`.
+
+    The lists of several ranks may be concatenated.
+    """
+    datasets = [one for one in _unnamed.values() if one.snapshot]
+    for one in datasets:
+        _restored[:] = [record for record in _restored if not one._saved_in([record])]  # noqa: SLF001
+    return _restored + [one._record() for one in datasets]  # noqa: SLF001
+
+
+def restore_datasets(records: Sequence[dict[str, str]]) -> None:
+    """Make this process's datasets read the recorded snapshots.
+
+    A record also applies to new datasets, until `record_datasets` has seen one of them. Pass an
+    empty list when the training ends, so that later datasets read the present files.
+
+    Raises:
+        InvalidArgument: the job has used the length, paths or contents of other files.
+        SnapshotGone: a snapshot has expired or was deleted.
+    """
+    _restored.clear()
+    if records and _unnamed:
+        gc.collect()  # an abandoned dataset must not cause a refusal
+    seen = Counter[tuple[str, ...]]()
+    for one in reversed(list(_unnamed.values())):
+        if saved := one._saved_in(records):  # noqa: SLF001
+            # Equal datasets may have different snapshots. The newest gets the last record.
+            seen[key := (one.path, one._pattern)] += 1  # noqa: SLF001
+            one._restore(saved[-seen[key] :][0])  # noqa: SLF001
+    _restored.extend(records)
+
+
+def _digest(items: Sequence[object]) -> bytes:
+    return hashlib.sha256(repr(items).encode()).digest()
 
 
 def _raise(error: NokvError) -> NoReturn:
