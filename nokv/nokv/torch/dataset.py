@@ -99,7 +99,7 @@ class Dataset(torch.utils.data.Dataset):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Let the hooks find a copy too, such as that of a spawned rank."""
-        vars(self).update(state)
+        self.__dict__.update(state)
         if not self._is_named:
             _unnamed[id(self)] = self
 
@@ -281,7 +281,7 @@ def restore_datasets(records: Sequence[dict[str, str]]) -> None:
         SnapshotGone: a snapshot has expired or was deleted.
     """
     _restored.clear()
-    if records and _unnamed:
+    if records and any(one._used for one in _unnamed.values()):  # noqa: SLF001
         gc.collect()  # an abandoned dataset must not cause a refusal
     seen = Counter[tuple[str, ...]]()
     for one in reversed(list(_unnamed.values())):
