@@ -46,7 +46,7 @@ class Model(LightningModule):
         self.start.saw(self.global_step + 1, [self.current_epoch, batch])
         if self.how == signal.SIGKILL or self.global_rank == self.trainer.world_size - 1:
             self.start.reach(self.global_step + 1, self.how)
-        noise = random.random() + np.random.rand()  # noqa: NPY002 - the global state is tested
+        noise = random.random() + np.random.rand()
         return (self.net(batch) - noise).square().mean()
 
     def result(self):
