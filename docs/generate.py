@@ -277,6 +277,53 @@ def _prose(doc: str) -> str:
     return text
 
 
+TORCH = {
+    "checkpoints": ("Checkpoints",),
+    "states/values": ("PerRank",),
+    "randomness": ("RandomState",),
+    "dataset": ("Dataset", "Sample"),
+    "writer": ("StorageWriter",),
+    "reader": ("StorageReader",),
+    "lightning/callback": ("lightning.ModelCheckpoint",),
+    "lightning/storage": ("lightning.CheckpointIO",),
+    "transformers/hooks": ("transformers.attach",),
+}
+"""The public names of `nokv.torch`, by file."""
+
+
+def torch() -> str:
+    """Describe `nokv.torch` by its source, because this environment lacks torch."""
+    text = ""
+    for file, names in TORCH.items():
+        source = (Path(nokv.__file__).parent / f"torch/{file}.py").read_text(encoding="utf-8")
+        for name in names:
+            found = _definitions(ast.parse(source))[name.rpartition(".")[2]]
+            members = _definitions(found)
+            text += f"\n## {name}\n" + _defined(name, members.get("__init__", found), found)
+            for member, one in members.items():  # only libraries call the methods of the others
+                if name in ("Checkpoints", "Dataset") and member[0] != "_":
+                    text += f"\n### {name}.{member}\n" + _defined(member, one, one)
+    return text
+
+
+Definition = ast.ClassDef | ast.FunctionDef
+
+
+def _definitions(owner: ast.Module | Definition) -> dict[str, Definition]:
+    found = (one for one in owner.body if isinstance(one, Definition))
+    return {one.name: one for one in found if ast.get_docstring(one) or one.name == "__init__"}
+
+
+def _defined(name: str, called: Definition, described: Definition) -> str:
+    call = ""
+    if isinstance(called, ast.FunctionDef) and not called.decorator_list:
+        called.args.args = [one for one in called.args.args if one.arg != "self"]
+        for one in (*called.args.args, *called.args.kwonlyargs):
+            one.annotation = None
+        call = f"\n    {name}({ast.unparse(called.args)})\n"
+    return f"{call}\n{_prose(ast.get_docstring(described) or '')}"
+
+
 def fields() -> str:
     """Describe each value that a method returns, by the docstrings of its fields."""
     return "\n".join(_value(cls) for cls in VALUES)
@@ -393,6 +440,7 @@ def _attributes(module: ModuleType, cls: str = "") -> dict[str, str]:
 PARTS: dict[str, Callable[[], str]] = {
     "commands": commands,
     "sdk": sdk,
+    "torch": torch,
     "fields": fields,
     "errors": error_table,
     "limits": limit_table,

@@ -38,10 +38,9 @@ PROBES: Final = frozenset({"has_length", "RandomSampler.__init__"})
 
 
 class Sample(NamedTuple):
-    """A file of a dataset."""
+    """A file of a dataset: its relative `path`, and its bytes in `data`."""
 
     path: str
-    """Relative to the dataset's directory."""
     data: bytes
 
 

@@ -1,4 +1,4 @@
-"""Fill one rank's state from a checkpoint. DESIGN.md has the rules."""
+"""Fill one rank's state from a checkpoint. docs/reference/torch.md has the rules."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Merge the states of all ranks into one, and decide which rank writes each value.
 
-DESIGN.md has the rules. This runs on rank 0, and sees no tensors.
+docs/reference/torch.md has the rules. This runs on rank 0, and sees no tensors.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checkpoints of the `Trainer` of transformers that survive a kill, and the loss of a machine."""
+"""`attach`: when the checkpoints of a Trainer are published and downloaded."""
 
 # ruff: noqa: ANN401, SLF001 - this wraps private methods of the Trainer, and passes their arguments
 
@@ -26,7 +26,7 @@ from nokv.torch.dataset import restore_datasets
 from nokv.torch.names import path_of
 from nokv.torch.randomness import random_state, set_random_state
 from nokv.torch.ranks import Ranks, ranks_of
-from nokv.torch.scratch import Scratch, record_in, step_of
+from nokv.torch.transformers.scratch import Scratch, record_in, step_of
 
 BEST: Final = "best_global_step"
 """The field with the best saved step. The earliest step with its highest value is that step."""

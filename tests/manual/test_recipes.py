@@ -1,0 +1,26 @@
+"""Each recipe for training is an excerpt of a job that `make test-jobs` runs."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def code(text):
+    lines = (line.partition("  #")[0].strip() for line in text.splitlines())
+    return [line for line in lines if line not in ("", "...")]
+
+
+@pytest.mark.parametrize(
+    ("guide", "job"),
+    [("training", "loops"), ("lightning", "lightning"), ("transformers", "trainer")],
+)
+def test_each_recipe_is_an_excerpt(guide, job):
+    text = re.sub(r"(?s)```.*?```", "", (ROOT / f"docs/guides/{guide}.md").read_text())
+    program = code((ROOT / f"tests/jobs/training/test_{job}.py").read_text())
+    assert (recipes := re.findall(r"\n\n((?: {4}.*\n+)+)", text))
+    for recipe in recipes:
+        rest = iter(program)
+        assert [line for line in code(recipe) if line not in rest] == []
