@@ -1,7 +1,8 @@
 """Small parts of a training state, and a form in which they compare exactly."""
 
 import torch
-from torch.distributed.tensor import DTensor
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, init_device_mesh
 
 
 class Box:
@@ -20,6 +21,16 @@ class Box:
 def net(seed, width=8):
     torch.manual_seed(seed)
     return torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.Linear(width, 8))
+
+
+def sharded(model):
+    def average(_, __, output):
+        output.register_hook(lambda gradient: gradient / count)
+
+    count = torch.distributed.get_world_size()
+    if torch.__version__ < "2.8":  # its gloo adds the gradients up
+        model.register_forward_hook(average)
+    return fully_shard(model, mesh=init_device_mesh("cpu", (count,)))
 
 
 def train(model, optimizer, scheduler=None):

@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from tests.libraries import states
 from tests.libraries.ranks import KILLED, die, on_ranks
 from tests.posix.conftest import Namespace
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 
 import nokv
@@ -191,7 +191,7 @@ def test_a_new_optimizer_resumes_exactly(top, counts):
         model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Linear(6, 6))
         model[0].bias.requires_grad = False
         if dist.is_initialized():
-            fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+            states.sharded(model)
         optimizer, run = torch.optim.AdamW(model.parameters(), 0.1), Checkpoints(path)
         state = {"model": model, "optimizer": optimizer}
         for _ in range(run.load(state) or 0, steps):

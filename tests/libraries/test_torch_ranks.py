@@ -11,10 +11,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from tests.libraries.ranks import on_ranks
-from tests.libraries.states import Box, net, shown, train
+from tests.libraries.states import Box, net, sharded, shown, train
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -24,10 +23,6 @@ from nokv.torch import Checkpoints, PerRank
 pytestmark = pytest.mark.cluster
 
 fsdp = partial(FullyShardedDataParallel, device_id=torch.device("cpu"))
-
-
-def sharded(model):
-    return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
 def with_optimizer(model, kind=torch.optim.AdamW):

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 import torch
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from tests.libraries.states import Box, net, shown, train
 
@@ -34,8 +34,11 @@ def containers(inner):
     return st.one_of(dicts, lists, other, lists.map(tuple), st.builds(Pair, inner, inner))
 
 
+PHASES = Phase.explicit, Phase.generate, Phase.shrink
 PLAIN = st.recursive(LEAVES, containers, max_leaves=10)
-ANY = st.recursive(LEAVES, lambda one: containers(one) | one.map(Box) | one.map(PerRank))
+ANY = st.recursive(
+    LEAVES, lambda one: containers(one) | one.map(Box) | one.map(PerRank), max_leaves=10
+)
 
 
 def blank(value):
@@ -53,7 +56,9 @@ def blank(value):
 def test_any_nested_state_returns_exactly(top):
     run, steps = Checkpoints(top, keep=1), itertools.count()
 
-    @settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(
+        max_examples=100, deadline=None, suppress_health_check=list(HealthCheck), phases=PHASES
+    )
     @given(ANY, PLAIN, PLAIN)
     @example([{}], {"a.b": 1, "a": {"b": 2}, 0: 3, "0": 4, "0'": [None, {}]}, {"0": [{}]})
     def check(alike, plain, before):

@@ -20,7 +20,8 @@ def code(text):
 def test_each_recipe_is_an_excerpt(guide, job):
     text = re.sub(r"(?s)```.*?```", "", (ROOT / f"docs/guides/{guide}.md").read_text())
     program = code((ROOT / f"tests/jobs/training/test_{job}.py").read_text())
-    assert (recipes := re.findall(r"\n\n((?: {4}.*\n+)+)", text))
+    recipes = re.findall(r"\n\n((?: {4}.*\n+)+)", text)
+    assert recipes
     for recipe in recipes:
         rest = iter(program)
         assert [line for line in code(recipe) if line not in rest] == []

@@ -166,7 +166,8 @@ class Loading:
 
         def finish() -> object:
             found = loaded()
-            if type(found) is type(own):  # 0.3.0 has pickled some wrappers whole
+            # 0.3.0 has pickled some wrappers whole.
+            if node and node.kind == "value" and not node.holders and type(found) is type(own):
                 found = found.state_dict()
             self._models.set_state(own, found)
             return own
