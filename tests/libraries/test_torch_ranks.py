@@ -232,3 +232,25 @@ def test_a_stuck_rank_raises_after_the_timeout(top, of_job, given):
 
     passes(2, work, timeout=of_job)
     assert Checkpoints(top).steps() == [1]
+
+
+def test_ranks_connect_again_through_the_store_of_an_earlier_start(top, tmp_path):
+    def work(rank):
+        store = dist.FileStore(str(tmp_path / "store"))
+        dist.distributed_c10d._get_default_store = lambda: store
+        Checkpoints(top, timeout_s=20).save({"rank": PerRank(rank)}, 1)
+
+    for _ in range(3):
+        passes(3, work)
+
+
+def test_an_error_that_cannot_be_pickled_raises_on_all_ranks(top):
+    class Local(Box, ValueError):
+        def state_dict(self):
+            raise self
+
+    def work(rank):
+        with pytest.raises(Local if rank else RuntimeError, match="its text"):
+            Checkpoints(top).save({"it": Local("its text") if rank else 0}, 1)
+
+    passes(2, work)

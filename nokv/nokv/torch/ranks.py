@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import os
 import pickle
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -23,6 +24,9 @@ from nokv.errors import InvalidArgument
 
 T = TypeVar("T")
 A = TypeVar("A")
+
+POLL_S: Final = 0.01
+"""How often rank 0 looks for the others while they connect."""
 
 
 def is_distributed() -> bool:
@@ -69,6 +73,13 @@ def _timeout_of(group: dist.ProcessGroup) -> timedelta:
 class _Failure(NamedTuple):
     error: BaseException
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Send only the text of an error that does not survive pickling."""
+        try:
+            return _Failure, (pickle.loads(pickle.dumps(self.error)),)  # noqa: S301 - its own
+        except Exception:  # noqa: BLE001 - pickle raises many kinds
+            return _Failure, (RuntimeError("".join(traceback.format_exception_only(self.error))),)
+
 
 class Ranks:
     """A set of ranks with a gloo group of its own.
@@ -85,7 +96,6 @@ class Ranks:
         self.background: Future[Any] | None = None
         """The last work that uses the group in another thread."""
         self._gloo: dist.ProcessGroupGloo | None = None
-        self._connections = 0
         self._timeout = timedelta()
         self._world: Callable[[], object] = lambda: None
         """A weak reference to the default group. A new one may have other processes."""
@@ -100,14 +110,31 @@ class Ranks:
         if background is not None and self._gloo is None:
             background.result()  # it has ended the group; a new one would wait for a dead rank
         self._timeout = timeout
-        if self._world() is not dist.group.WORLD:
-            self._world, self._gloo, self._connections = weakref.ref(dist.group.WORLD), None, 0
-        if self._gloo is None:
-            self._connections += 1
+        if self._gloo is None or self._world() is not dist.group.WORLD:
+            self._world, self._gloo = weakref.ref(dist.group.WORLD), None
             self.rank = self.members.index(dist.get_rank())
-            name = f"nokv-{hash(self.members)}-{self._connections}"
-            store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())  # noqa: SLF001 - it has no public name
+            store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - it has no public name
+            store = dist.PrefixStore(f"nokv-{hash(self.members)}", store)
+            store = dist.PrefixStore(self._agree_on_name(store), store)
             self._gloo = dist.ProcessGroupGloo(store, self.rank, len(self.members), timeout)
+
+    def _agree_on_name(self, store: dist.Store) -> str:
+        """Return a new name. After a restart by torchrun, the store still has the old addresses."""
+        if self.rank:
+            ticket = str(store.add("tickets", 1))
+            store.wait([ticket], self._timeout)
+            store.add(name := str(store.get(ticket).decode()), 1)
+            return name
+        name, others = os.urandom(16).hex(), len(self.members) - 1
+        answered = store.add("tickets", 0) - others
+        end_s = time.monotonic() + self._timeout.total_seconds()
+        while missing := others - store.add(name, 0):
+            if time.monotonic() > end_s:
+                raise RuntimeError(f"{missing} of the ranks did not arrive within {self._timeout}")
+            while answered < store.add("tickets", 0):
+                store.set(str(answered := answered + 1), name)
+            time.sleep(POLL_S)
+        return name
 
     def exchange(self, work: Callable[[], T], answer: Callable[[list[T]], Sequence[A]]) -> A:
         """Run `work` on each rank. Rank 0 gets all results, and has one answer for each rank.
