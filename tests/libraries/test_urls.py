@@ -50,6 +50,9 @@ def use_pyarrow(url: str) -> None:
     found = dataset.dataset(f"{path}/set", filesystem=fs, partitioning=["part"])
     assert found.count_rows() == 1000
     assert found.to_table(filter=dataset.field("part") == 1).num_rows == 500
+    # A scan must not come last: its threads can abort a process that ends (Arrow's issue 39162).
+    parquet.write_table(table, f"{path}/b.parquet", filesystem=fs)
+    assert parquet.read_metadata(f"{path}/b.parquet", filesystem=fs).num_rows == 1000
 
 
 def use_zarr(url: str) -> None:
