@@ -281,6 +281,7 @@ TORCH = {
     "checkpoints": ("Checkpoints",),
     "states/values": ("PerRank",),
     "randomness": ("RandomState",),
+    "states/buffers": ("Buffers",),
     "dataset": ("Dataset", "Sample"),
     "writer": ("StorageWriter",),
     "reader": ("StorageReader",),

@@ -6,6 +6,7 @@ import warnings
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ import torch.distributed as dist
 from tests.libraries.ranks import on_ranks
 from tests.libraries.states import Box, net, sharded, shown, train
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -169,25 +170,34 @@ def test_other_ways_to_hold_an_optimizer_resume_exactly(top):
     def by_rank(use, model, optimizer):
         use({"model": model, "optimizer": {dist.get_rank(): optimizer}})
 
+    def closures(use, **parts):
+        use({key: hidden(parts[key]) for key in reversed(parts)})
+
+    def hidden(one):
+        return SimpleNamespace(state_dict=one.state_dict, load_state_dict=one.load_state_dict)
+
     def direct(use, **parts):
-        if hasattr(optimizer := parts["optimizer"], "optim") and optimizer.optim.state:
-            optimizer.consolidate_state_dict()
+        use(parts)
+
+    def consolidated(use, **parts):
+        if parts["optimizer"].optim.state:
+            parts["optimizer"].consolidate_state_dict()
             parts = {} if dist.get_rank() else parts
         use(parts)
+
+    def half(parameters, lr):
+        return torch.optim.Adam(list(parameters)[2:], lr)
 
     def work(rank):
         def stage(model):
             return model[rank : rank + 1]
 
-        adam, zero = (
-            torch.optim.AdamW,
-            partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.Adam),
-        )
-        cases = [
-            (raw, sharded, adam),
-            (by_rank, fsdp, adam),
-            (direct, DistributedDataParallel, zero),
-        ]
+        adam = torch.optim.AdamW
+        zero = partial(ZeroRedundancyOptimizer, optimizer_class=adam)
+        whole = partial(fsdp, use_orig_params=True, sharding_strategy=ShardingStrategy.NO_SHARD)
+        cases = [(by_rank, fsdp, adam), (direct, whole, half)]
+        cases += itertools.product([raw, closures], [sharded], [adam])
+        cases += itertools.product([direct, consolidated], [DistributedDataParallel], [zero])
         cases += itertools.product([app, functions], [sharded, fsdp, stage], [adam])
         if find_spec("torchao"):
             from torchao.optim import AdamW8bit
@@ -195,7 +205,7 @@ def test_other_ways_to_hold_an_optimizer_resume_exactly(top):
             torch.compiler.set_stance("force_eager")
             cases.append((direct, sharded, AdamW8bit))
         for step, (hold, wrap, kind) in enumerate(cases):
-            old, new = (with_optimizer(wrap(net(n, 1024 if step > 8 else 8)), kind) for n in (0, 1))
+            old, new = (with_optimizer(wrap(net(n, 1024)), kind) for n in (0, 1))
             train(**old)
             old["optimizer"].param_groups[0]["lr"] /= 2
             hold(partial(Checkpoints(top).save, step=step), **old)

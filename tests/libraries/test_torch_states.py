@@ -4,6 +4,7 @@ import itertools
 import random
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from importlib.util import find_spec
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from tests.libraries.states import Box, net, shown, train
 
 from nokv.errors import InvalidArgument
-from nokv.torch import Checkpoints, PerRank
+from nokv.torch import Buffers, Checkpoints, PerRank
 
 pytestmark = pytest.mark.cluster
 
@@ -102,6 +103,45 @@ def test_values_that_begin_as_one_tensor_return_apart(top):
     assert shown(resumed(top, saved, [model, Box([zeros, zeros, model[0].bias.data])])) == shown(
         saved
     )
+
+
+def test_the_best_weights_do_not_overwrite_the_model(top):
+    def tied(seed):
+        model = net(seed)
+        model[1].weight = model[0].weight
+        return model
+
+    saved, model = [tied(2).state_dict(), tied(0)], tied(1)
+    assert shown(loaded := resumed(top, saved, [model.state_dict(), model])) == shown(saved)
+    assert loaded[1] is model
+    own = resumed(top, saved[0], model.state_dict())
+    assert own["1.weight"].data_ptr() == model[0].weight.data_ptr()
+
+
+@pytest.mark.parametrize(
+    "hold", [lambda one: SimpleNamespace(m=[one]), lambda one: (*one.parameters(),)]
+)
+def test_a_model_in_a_pickled_value_is_restored(top, hold):
+    resumed(top, hold(net(0)), hold(model := net(1)))
+    assert shown(model) == shown(net(0))
+
+
+def test_buffers_and_sums_that_a_job_replaces_return(top):
+    def make():
+        (model := net(0)).register_buffer("center", None)
+        return [model, Buffers(model), torch.tensor(0)]
+
+    saved = make()
+    saved[0].center, saved[2] = torch.rand(3), torch.tensor(0.5)
+    assert shown(resumed(top, saved, make())) == shown(saved)
+    assert shown(resumed(top, saved[0], make()[0])) == shown(saved[0])
+
+
+def test_an_optimizer_must_have_the_groups_that_were_added(top):
+    saved, new = ([one, torch.optim.Adam(one[0].parameters())] for one in (net(0), net(1)))
+    saved[1].add_param_group({"params": saved[0][1].parameters()})
+    with pytest.raises(InvalidArgument):
+        resumed(top, saved, new)
 
 
 def test_generators_and_lazy_modules_are_restored_in_place(top):

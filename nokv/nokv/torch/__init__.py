@@ -20,10 +20,12 @@ from nokv.torch.checkpoints import Checkpoints
 from nokv.torch.dataset import Dataset, Sample
 from nokv.torch.randomness import RandomState
 from nokv.torch.reader import StorageReader
+from nokv.torch.states.buffers import Buffers
 from nokv.torch.states.values import PerRank
 from nokv.torch.writer import StorageWriter
 
 __all__ = [
+    "Buffers",
     "Checkpoints",
     "Dataset",
     "PerRank",

@@ -108,7 +108,7 @@ def train(start, kind, is_wrapped, end):
     state["loader"] = nokv.torch.PerRank(loader)
     state["random"] = nokv.torch.RandomState()
     if kind != "ddp":  # it sends the buffers of rank 0 to the others
-        state["buffers"] = nokv.torch.PerRank(dict(model.named_buffers()))
+        state["buffers"] = nokv.torch.Buffers(model)
     step = run.load(state) or 0
     for epoch in range(state["epoch"], EPOCHS):
         state["epoch"] = epoch

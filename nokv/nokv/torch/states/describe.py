@@ -91,6 +91,7 @@ class _Describer:
         part = Part(node := Node("value"), scope, is_live=values.is_sharded(value))
         if isinstance(value, torch.Tensor):
             part.items, part.form = self._shards(value), (tuple(value.size()), value.dtype)
+            node.number = next((number for number, _ in part.items), 0)
             is_parameter = self._models.is_parameter(value)
             part.may_differ = is_parameter is False
             if is_parameter is None and scope == "module":  # the state has only its `state_dict`

@@ -6,20 +6,22 @@ import pickle
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed.checkpoint as dcp
 
 from nokv.errors import InvalidArgument
-from nokv.torch.files.host import is_plain
 from nokv.torch.files.read import Targets
 from nokv.torch.states import values
-from nokv.torch.states.models import Models, bare
+from nokv.torch.states.buffers import create_buffers
+from nokv.torch.states.models import Models, bare, is_zero
 from nokv.torch.states.optimizers import Match
-from nokv.torch.states.tensors import new_tensor
+from nokv.torch.states.tensors import Wanted, add_targets
 from nokv.torch.states.tree import Node, tree_of
 from nokv.torch.states.values import Path, PerRank, contains, entries_of, name_of
+
+_OPTIMIZER: Final = ("state", "param_groups")
 
 Finish = Callable[[], Any]
 """Returns a loaded value, after the targets are read."""
@@ -63,20 +65,23 @@ class Loading:
         self._targets = Targets()
         self._own_targets = Targets()
         """Those of a `PerRank`. They are read last, because they may be a model's buffers."""
-        self._filled: set[int] = set()
+        self._wanted: list[Wanted] = []
         self._steps: list[Finish] = []
 
     def read(self, state: dict[str, Any]) -> None:
         """Fill the state's tensors. If a name is missing, this raises before it changes any."""
         self._steps.insert(0, self._plan(state, self._root, _Place()))
         self._steps.insert(1, lambda: self._fill(self._own_targets))
+        self._read_targets()
+
+    def _read_targets(self) -> None:
+        add_targets(self._wanted, self._models)
         self._fill(self._targets)
 
     def finish(self) -> None:
         """Pass the values to the state's objects and containers."""
         while self._steps:
             self._steps.pop(0)()
-        self._targets = self._own_targets = Targets()
 
     def _plan(self, own: Any, node: Node | None, at: _Place) -> Finish:
         """Add the targets of a value."""
@@ -105,10 +110,10 @@ class Loading:
 
     def _now(self, own: object, node: Node, at: _Place) -> Any:
         """Load a value on which the rest of the plan depends."""
-        others, self._targets = self._targets, Targets()
+        others, self._targets, self._wanted = (self._targets, self._wanted), Targets(), []
         finish = self._plan(own, node, at)
-        self._fill(self._targets)
-        self._targets = others
+        self._read_targets()
+        self._targets, self._wanted = others
         return finish()
 
     # ------------------------------------------------------------ ranks
@@ -158,10 +163,11 @@ class Loading:
         if isinstance(own, torch.nn.Module) and any(one.is_meta for one in own.parameters()):
             message = f"{name_of(at.path)} is on the meta device, which has no memory"
             raise InvalidArgument(message, hint="call its to_empty before the load")
-        if isinstance(own, torch.optim.Optimizer) and hasattr(own, "consolidate_state_dict"):
-            state = {}  # ZeroRedundancyOptimizer has a `state_dict` only after that call
-        else:
-            state = self._models.get_state(own)
+        if isinstance(own, torch.nn.Module) and node is not None:
+            create_buffers(own, node, self._tensors)
+        # A new ZeroRedundancyOptimizer cannot return the state that one rank has consolidated.
+        is_consolidated = is_zero(own) and node is not None and "state" in node.children
+        state = {} if is_consolidated else self._models.get_state(own)
         loaded = self._plan(dict(state) if state is own else state, node, at)
 
         def finish() -> object:
@@ -212,36 +218,21 @@ class Loading:
         targets, saved = self._targets, self._tensors[node.name]
         if not isinstance(saved, dcp.TensorStorageMetadata):
             targets.values[node.name] = None
+            # The pickles in a `state_dict` are left to its object.
+            own = own if at.owner is None else None
             return lambda: values.restored(own, targets.values[node.name])
-        if not self._is_filled(own, node, at):
-            new = new_tensor(node, saved, at.parameter, self._models.meshes)
-            own = new.to(own.device) if is_plain(own) and is_plain(new) else new
-            targets.new.add(node.name)
-        targets.values[node.name] = own
+        self._wanted.append(Wanted(node, saved, own, at.owner, at.parameter, targets))
         return lambda: targets.values[node.name]
-
-    def _is_filled(self, own: Any, node: Node, at: _Place) -> bool:
-        """Return whether a value is loaded in place. An object may have resized its tensors."""
-        if not isinstance(own, torch.Tensor) or torch.nn.parameter.is_lazy(own):
-            return False
-        if at.owner is None or values.is_sharded(own):
-            return True
-        if self._models.is_parameter(own):  # a new average of the weights may still refer to them
-            return node.is_trained or not node.holders or isinstance(at.owner, torch.nn.Module)
-        saved = self._tensors[node.name]
-        if own.shape != saved.size or own.layout != torch.strided:
-            return False
-        if is_plain(own) and own.data_ptr() in self._filled:
-            return False  # a new object may use one tensor of zeros for several names
-        self._filled.add(own.data_ptr() if is_plain(own) else 0)
-        return bool(own.dtype == saved.properties.dtype)
 
     def _plan_list(self, own: object, node: Node, at: _Place) -> Finish:
         items = list(own) if isinstance(own, list | tuple) else []
         nodes: list[Node | None] = list(self._held(node, at).values())
-        if (
-            not self._root.holders and at.owner is not None and _is_hollow(items[len(nodes) :])
-        ) or contains(items, values.is_target if at.owner is None else self._is_fixed):
+        is_omitted = not self._root.holders and _is_hollow(items[len(nodes) :])
+        if at.owner is None:
+            keeps_length = contains(items, values.is_target)
+        else:
+            keeps_length = is_omitted or contains(items, self._is_fixed)
+        if keeps_length:
             nodes += [None] * (len(items) - len(nodes))
         items += [None] * (len(nodes) - len(items))
         parts = [self._plan(items[n], one, at.below(n)) for n, one in enumerate(nodes)]
@@ -257,12 +248,8 @@ class Loading:
         return finish
 
     def _plan_dict(self, own: Any, node: Node, at: _Place) -> Finish:
-        if (
-            not self._root.holders
-            and not node.children
-            and isinstance(own, list)
-            and _is_hollow(own)
-        ):
+        is_omitted = not self._root.holders and not node.children
+        if is_omitted and isinstance(own, list) and _is_hollow(own):
             return lambda: own
         entries = own if isinstance(own, Mapping) else {}
         chosen = self._choose(entries, node, at)
@@ -331,9 +318,6 @@ class Loading:
     def _is_fixed(self, value: object) -> bool:
         """Return whether a job has a value from its start, so that a load must not drop it."""
         return self._is_weight(value) or values.is_live(value) or values.is_module_state(value)
-
-
-_OPTIMIZER = ("state", "param_groups")
 
 
 def _is_hollow(value: object) -> bool:

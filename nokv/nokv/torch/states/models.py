@@ -15,7 +15,7 @@ import torch
 import xxhash
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, set_model_state_dict
 from torch.distributed.fsdp import FullyShardedDataParallel, StateDictType
-from torch.distributed.tensor import DeviceMesh, DTensor
+from torch.distributed.tensor import DTensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
@@ -51,7 +51,8 @@ class Models:
             raise InvalidArgument(message, hint='name its parts: {"model": model}')
         self.named: set[str] = set()
         """The result of `choose_named`."""
-        self.meshes: set[DeviceMesh] = set()
+        self.layouts: dict[object, DTensor] = {}
+        """One tensor for each shape and sharding."""
         self._optimizers: dict[Optimizer, str] = {}
         self._owners: dict[int, tuple[Module, str, str]] = {}
         """The module of each parameter, its path, and the parameter's name in it."""
@@ -65,7 +66,7 @@ class Models:
             elif isinstance(found, Optimizer):
                 self._optimizers[found] = name_of(path)
             else:
-                self._note(found, is_parameter=True)
+                self._note_layout(found)
         for optimizer in self._optimizers:
             for parameter in parameters_of(optimizer):
                 self._note(parameter, is_parameter=True)
@@ -78,14 +79,19 @@ class Models:
             self._note(buffer, is_parameter=False)
 
     def _note(self, tensor: torch.Tensor, *, is_parameter: bool) -> None:
-        if isinstance(tensor, DTensor):
-            self.meshes.add(tensor.device_mesh)
-        elif address := _address(tensor):
+        self._note_layout(tensor)
+        if address := address_of(tensor):
             self._is_parameter[address] = is_parameter
+
+    def _note_layout(self, value: Any) -> None:
+        if isinstance(value, DTensor):
+            self.layouts[value.shape, value.device_mesh, value.placements] = value
+        for _, one in _inside(value, None):
+            self._note_layout(one)
 
     def is_parameter(self, value: object) -> bool | None:
         """Return True for a parameter, False for a module's buffer, and None for all else."""
-        return isinstance(value, torch.nn.Parameter) or self._is_parameter.get(_address(value))
+        return isinstance(value, torch.nn.Parameter) or self._is_parameter.get(address_of(value))
 
     # ------------------------------------------------------------ objects
 
@@ -98,18 +104,25 @@ class Models:
 
         if _has_fsdp(owner):
             return get_model_state_dict(owner)
+        if is_zero(owner) and self.is_named(owner):
+            options = [{**one, "params": None} for one in owner.param_groups]
+            return {"shard": PerRank(owner.optim), "options": options}
         with ExitStack() as hooks:
             for one in self._optimizers:
                 hooks.callback(one.register_state_dict_post_hook(remember).remove)
             state = owner.state_dict()
         if isinstance(owner, Optimizer) and owner in self._optimizers and isinstance(state, dict):
             remember(owner, state)
+        self._note_layout(state)
         return state
 
-    def set_state(self, owner: Any, state: object) -> None:
+    def set_state(self, owner: Any, state: Any) -> None:
         """Load a state of the form that `get_state` returns."""
         if _has_fsdp(owner):
             set_model_state_dict(owner, state)
+        elif is_zero(owner) and "shard" in state:
+            for group, options in zip(owner.param_groups, state["options"], strict=True):
+                group.update(options, params=group["params"])
         else:
             owner.load_state_dict(state)
 
@@ -131,22 +144,29 @@ class Models:
             names = [f"{path}.{name}" for _, path, name in owners]
         return names if len(set(names)) == len(parameters) else []
 
+    def names(self) -> set[str]:
+        """Return each name that `names_in` can return."""
+        return {one for _, path, name in self._owners.values() for one in (name, f"{path}.{name}")}
+
     def fsdp_of(self, optimizer: Optimizer) -> Module | None:
-        """Return the module with its parameters, if that uses the older FSDP."""
+        """Return the module with its parameters, if the older FSDP has flattened them."""
         modules = {self._owners.get(id(one), [None])[0] for one in parameters_of(optimizer)}
-        return module if len(modules) == 1 and _has_fsdp(module := modules.pop()) else None
+        if len(modules) != 1 or not _has_fsdp(module := modules.pop()):
+            return None
+        is_flat = any(name.endswith("_flat_param") for name in self.names_in(optimizer))
+        return module if is_flat or is_split(module) else None
 
     def is_named(self, optimizer: Optimizer) -> bool:
         """Return whether its moments need names, because numbers mean other things on each rank."""
-        return self._optimizers[optimizer] in self.named
+        return self._optimizers.get(optimizer) in self.named
 
     def outline(self) -> dict[str, str]:
-        """Return a hash of the names in each optimizer; empty for the older FSDP."""
+        """Return a hash of the names in each optimizer; empty for the older FSDP and for ZeRO."""
         return {
             path: "" if self.fsdp_of(one) else xxhash.xxh3_64_hexdigest(ascii(names).encode())
             for one, path in self._optimizers.items()
             if (names := self.names_in(one))
-        }
+        } | {path: "" for one, path in self._optimizers.items() if is_zero(one)}
 
 
 def choose_named(outlines: list[dict[str, str]]) -> set[str]:
@@ -172,12 +192,24 @@ def sharded_states(module: Module) -> Iterator[Any]:
             yield None if "HYBRID" in first.sharding_strategy.name else first.process_group
 
 
+def is_zero(value: object) -> bool:
+    """Return whether a value is a ZeroRedundancyOptimizer, whose import is slow."""
+    return any(one.__name__ == "ZeroRedundancyOptimizer" for one in type(value).__mro__)
+
+
+def is_split(module: Module) -> bool:
+    """Return whether the older FSDP has really sharded a module."""
+    parts = FullyShardedDataParallel.fsdp_modules(module)
+    return any(one.sharding_strategy.name != "NO_SHARD" for one in parts)
+
+
 def _has_fsdp(value: object) -> bool:
     return isinstance(value, Module) and bool(FullyShardedDataParallel.fsdp_modules(value))
 
 
-def _address(value: Any) -> int:
-    """Return where the values of a plain tensor begin; else 0."""
+def address_of(value: Any) -> int:
+    """Return where the values of a plain tensor or of a local shard begin; else 0."""
+    value = value.detach().to_local() if isinstance(value, DTensor) else value
     tensor = value.detach() if type(value) is torch.nn.Parameter else value
     return int(tensor.data_ptr()) if is_plain(tensor) else 0
 

@@ -10,7 +10,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.optim import Optimizer
 
 from nokv.errors import InvalidArgument
-from nokv.torch.states.models import Models, bare, parameters_of, sharded_states
+from nokv.torch.states.models import Models, bare, is_split, parameters_of, sharded_states
 from nokv.torch.states.tree import Node
 from nokv.torch.states.values import entries_of
 
@@ -87,7 +87,7 @@ class Match:
         }
         module = models.fsdp_of(optimizer) if models.is_named(optimizer) else None
         # Where it worked, 0.3.0 has saved the flat parameters of the older FSDP by number.
-        if module is not None and ("" not in by_name or (moments and _is_split(module))):
+        if module is not None and ("" not in by_name or (moments and is_split(module))):
             self._module, own = module, _unflattened(module, optimizer, {**own, "state": {}})
             names = [bare(one) for one in _keys_in(own["param_groups"])]
             shards = {bare(name): one for name, one in models.get_state(module).items()}
@@ -95,7 +95,9 @@ class Match:
         self.own = own
         keys = _keys_in(own["param_groups"])
         self.parameters = dict(zip(keys, tensors, strict=True))
-        if names and by_name.keys() >= set(names):
+        # Further saved parameters must belong to other stages, or they would stop training.
+        further = by_name.keys() - set(names)
+        if names and by_name.keys() >= set(names) and not further & models.names():
             self._saved_keys = {key: by_name[name] for key, name in zip(keys, names, strict=True)}
         else:
             _check_sizes(own["param_groups"], held)
@@ -147,13 +149,8 @@ class Match:
                         own[name] = saved.to(now.device)
 
 
-def _is_split(module: torch.nn.Module) -> bool:
-    parts = FullyShardedDataParallel.fsdp_modules(module)
-    return any(one.sharding_strategy.name != "NO_SHARD" for one in parts)
-
-
 def _check_sizes(own: Sequence[State], saved: Sequence[State]) -> None:
     ours, theirs = ([len(one["params"]) for one in groups] for groups in (own, saved))
     if ours != theirs:
         message = f"the saved optimizer has groups of {theirs} parameters, and this one of {ours}"
-        raise InvalidArgument(message, hint="create it as the saving job did")
+        raise InvalidArgument(message, hint="give it the same groups before the load")

@@ -26,6 +26,8 @@ class Node:
     """By key, position or rank."""
     name: str = ""
     """Of a value, in torch's metadata."""
+    number: int = 0
+    """Of a tensor, among the values of its lowest rank. Tied ones have the same."""
     holders: int = 0
     """One bit for each rank that had it; 0 if the checkpoint does not record that."""
     is_trained: bool = False

@@ -89,7 +89,7 @@ def name_of(path: Path) -> str:
 
 
 def restored(own: Any, saved: Any) -> Any:
-    """Return an unpickled value. A generator is restored in place, because others refer to it."""
+    """Return an unpickled value. What the job refers to is restored in place, also inside it."""
     if type(own) is not type(saved):
         return saved
     if isinstance(own, torch.Generator | np.random.RandomState):
@@ -98,9 +98,24 @@ def restored(own: Any, saved: Any) -> Any:
         own.bit_generator.state = saved.bit_generator.state
     elif isinstance(own, random.Random):
         own.setstate(saved.getstate())
+    elif is_stateful(own):
+        own.load_state_dict(saved.state_dict())
+    elif isinstance(own, torch.nn.Parameter) and own.shape == saved.shape:
+        own.detach().copy_(saved.detach())
+    elif type(own) in (list, tuple) and len(own) == len(saved):
+        return type(own)(map(restored, own, saved))
+    elif type(own) is dict:
+        return {key: restored(own.get(key), one) for key, one in saved.items()}
+    elif _is_record(own) and contains(vars(own), is_stateful):
+        vars(own).update(restored(vars(own), vars(saved)))
     else:
         return saved
     return own
+
+
+def _is_record(value: object) -> bool:
+    """Return whether a value is an instance with attributes, such as a dataclass."""
+    return type(getattr(value, "__dict__", None)) is dict and not callable(value)
 
 
 def emptied(mapping: dict[Any, Any]) -> dict[Any, Any]:
