@@ -1,8 +1,15 @@
 """Lightning in the processes of `on_ranks`."""
 
+import operator
 import os
 
+import pytest
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from lightning_utilities import compare_version
+
+needs_recent = pytest.mark.xfail(
+    compare_version("lightning", operator.lt, "2.5.6"), reason="Lightning is too old", run=False
+)
 
 
 def machines(*plugins):

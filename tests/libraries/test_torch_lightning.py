@@ -10,7 +10,7 @@ import torch
 from lightning.pytorch import callbacks, strategies
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from tests.jobs.training.oracle import exact
-from tests.libraries.lightning_ranks import machines
+from tests.libraries.lightning_ranks import machines, needs_recent
 from tests.libraries.ranks import KILLED, die, on_ranks
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 from torch.distributed.fsdp import fully_shard
@@ -18,7 +18,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import nokv
 from nokv.errors import InvalidArgument, NotSupported, PermissionDenied
-from nokv.torch.lightning import ModelCheckpoint
+from nokv.torch.lightning import ModelCheckpoint, internals
 
 pytestmark = pytest.mark.cluster
 
@@ -153,6 +153,7 @@ def test_the_newest_of_two_sharded_checkpoints_is_last(url):
     assert [steps(pair, epochs, sharded=True) for epochs in (3, 4)] == [3, 1]
 
 
+@needs_recent
 def test_more_ranks_resume_late_in_an_epoch(url):
     def job(last):
         hook = ModelCheckpoint(url, every_n_train_steps=1)
@@ -217,14 +218,17 @@ def test_a_new_run_keeps_the_checkpoints_of_its_source(url, top):
     assert names(f"{top}/ab") == ["epoch=0-step=1.ckpt", "last.ckpt"]
 
 
+@needs_recent
 def test_an_error_within_a_step_does_not_replace_last(url, top):
     fails = callbacks.LambdaCallback(on_after_backward=lambda one, _: 1 / (3 - one.global_step))
     how = {"save_on_exception": True, "every_n_train_steps": 2}
-    assert isinstance(steps(lambda: [ModelCheckpoint(url, **how), fails], 5), ZeroDivisionError)
-    assert "epoch=3-step=3.ckpt" in names(top)
-    assert steps(lambda: ModelCheckpoint(url, **how), 5) == 3
+    error = steps(lambda: [ModelCheckpoint(url, **how), fails], 1, rows=10)
+    assert isinstance(error, ZeroDivisionError)
+    assert "epoch=0-step=3.ckpt" in names(top)
+    assert steps(lambda: ModelCheckpoint(url, **how), 1, rows=10) == 3
 
 
+@needs_recent
 def test_background_saves_are_pruned_and_awaited(url, top):
     def job():
         fit(ModelCheckpoint(url), plugins=[AsyncCheckpointIO()]).save_checkpoint(f"{url}/final")
@@ -274,6 +278,15 @@ def test_other_jobs_that_could_not_resume_are_refused(url):
 def test_a_missing_private_name_is_refused(url, monkeypatch, path):
     monkeypatch.delattr(callbacks.ModelCheckpoint, "_ModelCheckpoint__resolve_ckpt_dir")
     assert isinstance(steps(lambda: ModelCheckpoint(url), path=path), NotSupported)
+
+
+def test_a_name_for_the_exact_resume_may_be_missing(url, monkeypatch):
+    def job(epochs):
+        with pytest.warns(UserWarning, match="lacks .*other random numbers"):
+            return fit(ModelCheckpoint(url), epochs).lightning_module.steps
+
+    monkeypatch.setitem(internals._TO_RESUME, lambda trainer: trainer, "unknown")
+    assert (alone(lambda: job(2)), alone(lambda: job(3))) == (2, 1)
 
 
 def test_lightning_may_keep_the_scheme_of_last(url, monkeypatch):

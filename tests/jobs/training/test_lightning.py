@@ -11,7 +11,7 @@ from lightning.pytorch import LightningDataModule, LightningModule, Trainer
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import ModelParallelStrategy
 from tests.jobs.training.oracle import assert_resumes
-from tests.libraries.lightning_ranks import machines
+from tests.libraries.lightning_ranks import machines, needs_recent
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
@@ -21,6 +21,8 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import nokv.torch
 from nokv.torch.lightning import ModelCheckpoint
+
+pytestmark = needs_recent
 
 
 def rows(count):

@@ -14,31 +14,35 @@ from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch import Trainer, callbacks
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import ModelParallelStrategy
-from lightning.pytorch.utilities import CombinedLoader
+from lightning.pytorch.utilities import CombinedLoader, rank_zero_warn
 
 from nokv.errors import NotSupported
 from nokv.torch.ranks import Ranks, ranks_of
 
-TESTED_VERSION: Final = "2.6.6"
+UPGRADE: Final = "install a version that the reference of nokv.torch lists as exact"
 
-_OF_CLASSES: Final[dict[Callable[[], object], str]] = {
-    callbacks.ModelCheckpoint: (
+_Names = dict[Callable[[Trainer], object], str]
+
+_TO_STORE: Final[_Names] = {
+    lambda _: callbacks.ModelCheckpoint(): (
         "_ModelCheckpoint__resolve_ckpt_dir _find_last_checkpoints _fs _last_global_step_saved "
         "_monitor_candidates _save_last_checkpoint _save_topk_checkpoint _should_remove_checkpoint"
     ),
-    AsyncCheckpointIO: "_checkpoint_io _error _executor",
-    ModelParallelStrategy: "_save_distributed_checkpoint",
-    lambda: DistributedSamplerWrapper([0], 1, 0).dataset: "_sampler reset",
-    lambda: CombinedLoader([]): "_load_state_dicts _state_dicts",
+    lambda _: AsyncCheckpointIO(): "_checkpoint_io _error _executor",
+    lambda _: ModelParallelStrategy(): "_save_distributed_checkpoint",
+    attrgetter("_signal_connector"): "_slurm_sigusr_handler_fn",
+    attrgetter("fit_loop"): "_should_accumulate",
 }
 
-_OF_TRAINER: Final = {
-    "_signal_connector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn received_sigterm",
-    "fit_loop": (
-        "_combined_loader _data_fetcher _restarting _should_accumulate epoch_progress "
-        "on_iteration_done on_run_start update_restart_stage"
+_TO_RESUME: Final[_Names] = {
+    lambda _: DistributedSamplerWrapper([0], 1, 0).dataset: "_sampler reset",
+    lambda _: CombinedLoader([]): "_load_state_dicts _state_dicts",
+    attrgetter("_signal_connector"): "_sigterm_notifier_fn received_sigterm",
+    attrgetter("fit_loop"): (
+        "_combined_loader _data_fetcher _restarting epoch_progress is_resuming on_iteration_done "
+        "on_run_start update_restart_stage"
     ),
-    "fit_loop.epoch_loop": (
+    attrgetter("fit_loop.epoch_loop"): (
         "_num_ready_batches_reached _skip_next_val batch_progress on_advance_end reset "
         "update_lr_schedulers val_loop"
     ),
@@ -48,16 +52,28 @@ _in_handler: Final = ContextVar("in_handler", default=False)
 
 
 def check_names(trainer: Trainer) -> None:
-    """Refuse a version of Lightning that lacks one of the names."""
+    """Refuse a version of Lightning whose checkpoints cannot be stored."""
+    if text := _missing(trainer, _TO_STORE):
+        raise NotSupported(f"{text}, which NoKV needs to store checkpoints", hint=UPGRADE)
+
+
+def can_resume(trainer: Trainer) -> bool:
+    """Return whether this version of Lightning can resume exactly, and warn if it cannot."""
+    if text := _missing(trainer, _TO_RESUME):
+        effect = "a resumed job has other random numbers, and may repeat or skip samples"
+        rank_zero_warn(f"{text}, so {effect}; {UPGRADE}")
+    return not text
+
+
+def _missing(trainer: Trainer, needed: _Names) -> str | None:
     try:
-        owners = [(make(), names) for make, names in _OF_CLASSES.items()]
-        owners += [(attrgetter(path)(trainer), names) for path, names in _OF_TRAINER.items()]
-        for owner, names in owners:
+        for find, names in needed.items():
+            owner = find(trainer)
             for name in names.split():
                 getattr_static(owner, name)
     except AttributeError as error:
-        message = f"Lightning {lightning.__version__} lacks a name that NoKV needs: {error}"
-        raise NotSupported(message, hint=f"install lightning=={TESTED_VERSION}") from error
+        return f"Lightning {lightning.__version__} lacks {error.name or error}"
+    return None
 
 
 class _Wrapped(partial[object]):

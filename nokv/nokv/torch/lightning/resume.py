@@ -18,7 +18,13 @@ from lightning.pytorch.utilities.exceptions import MisconfigurationException
 
 from nokv.torch.dataset import record_datasets, restore_datasets
 from nokv.torch.lightning import loaders
-from nokv.torch.lightning.internals import in_signal_handler, is_interrupted, ranks_in, wrap
+from nokv.torch.lightning.internals import (
+    can_resume,
+    in_signal_handler,
+    is_interrupted,
+    ranks_in,
+    wrap,
+)
 from nokv.torch.lightning.shards import is_parallel
 
 KEY: Final = "nokv"
@@ -33,15 +39,17 @@ class Resume(Callback):
 
     def __init__(self) -> None:
         self._saved: dict[str, Any] | None = None
-        self._is_starting = self._saves_at_sigterm = self._has_sigterm = False
+        self._is_exact = self._is_starting = self._saves_at_sigterm = self._has_sigterm = False
 
     def setup(self, trainer: Trainer, _module: LightningModule, stage: str) -> None:
         """Hook into the start of the training, and into SIGTERM."""
         self._saved, self._is_starting, self._has_sigterm = None, stage == "fit", False
-        wrap(trainer.fit_loop, "on_run_start", self._start, trainer)
-        wrap(trainer.strategy, "process_dataloader", loaders.watch)
+        if stage == "fit" and can_resume(trainer):
+            self._is_exact = True
+            wrap(trainer.fit_loop, "on_run_start", self._start, trainer)
+            wrap(trainer.strategy, "process_dataloader", loaders.watch)
         wrap(trainer._signal_connector, "_slurm_sigusr_handler_fn", in_signal_handler)
-        self._saves_at_sigterm = any(
+        self._saves_at_sigterm = self._is_exact and any(
             getattr(one, "save_on_exception", False) for one in trainer.checkpoint_callbacks
         )
         if self._saves_at_sigterm:
@@ -69,7 +77,7 @@ class Resume(Callback):
         """Add the state of all ranks to the checkpoint of rank 0."""
         ranks = ranks_in(trainer)
         checkpoint[DATASETS] = ranks.exchange(record_datasets, _merge_records)
-        if is_between_batches(trainer):
+        if self._is_exact and is_between_batches(trainer):
             states = ranks.exchange(
                 lambda: _state_of_rank(trainer), lambda found: [found, *[None] * (len(found) - 1)]
             )
@@ -82,7 +90,7 @@ class Resume(Callback):
         if self._is_starting:
             records = json.loads(checkpoint.get(DATASETS, "[]"))
             ranks_in(trainer).on_each(lambda: restore_datasets(records))
-        if self._is_starting and checkpoint.get(KEY) and "loops" in checkpoint:
+        if self._is_exact and self._is_starting and checkpoint.get(KEY) and "loops" in checkpoint:
             self._saved = checkpoint[KEY]
             checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)
 

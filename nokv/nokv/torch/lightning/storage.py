@@ -12,7 +12,8 @@ from typing import Any, Final
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer, strategies
-from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO, async_plugin
+from lightning.pytorch.utilities import rank_zero_warn
 
 from nokv.errors import InvalidArgument, NotSupported
 from nokv.torch.lightning import shards
@@ -108,6 +109,9 @@ def install(trainer: Trainer) -> None:
     wrap(strategy, "save_checkpoint", _save, trainer, shards.Saver())
     wrap(strategy, "load_checkpoint", _load, trainer)
     if isinstance(plugin := strategy.checkpoint_io, AsyncCheckpointIO):
+        if not hasattr(async_plugin, "_clone_tensor"):
+            text = "this AsyncCheckpointIO does not copy the tensors, so a checkpoint may mix steps"
+            rank_zero_warn(f"{text}; remove the plugin, or upgrade Lightning")
         wrap(plugin, "remove_checkpoint", _remove_after_saves, plugin)
         wrap(strategy, "teardown", _finish_saves, plugin)
 
