@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from tests.libraries.ranks import KILLED, die, on_ranks
-from tests.libraries.trainers import arguments, at_step, decode, fill, tiny_model
+from tests.libraries.trainers import arguments, at_step, decode, fill, needs_recent, tiny_model
 from torch.utils.data import Subset, random_split
 from transformers import MixtralConfig, MixtralForCausalLM, Trainer
 
@@ -102,7 +102,7 @@ def test_all_ranks_end_with_the_best_model(fs, top, layout, each):
         if layout == "one machine":
             os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE="2")
         options = FIRST_IS_BEST | {"save_total_limit": 2, "save_on_each_node": each}
-        trainer = make(rank if layout == "machines" else 1, **options)
+        trainer = make(rank if layout == "machines" else 1, data=ROWS[:16], **options)
         return train(trainer, top), train(trainer, top, group=dist.group.WORLD)
 
     first, second = on_ranks(2, job)
@@ -114,8 +114,9 @@ def test_all_ranks_end_with_the_best_model(fs, top, layout, each):
 def test_leftovers_are_neither_published_nor_loaded(fs, top):
     def job():
         with pytest.warns(UserWarning, match="save_only_model"):
-            return train(make(max_steps=4, save_total_limit=1, save_only_model=True), top)
+            return train(make(data=ROWS[:8], **options), top)
 
+    options = {"max_steps": 4, "save_total_limit": 1, "save_only_model": True}
     alone(lambda: train(make(), f"{top}/other"))
     weights = alone(job)
     modes = {one.name: one.attr.mode & 0o777 for one in fs.scandir(f"{top}/step-4")}
@@ -154,6 +155,13 @@ def test_weights_that_the_save_renames_are_loaded(fs, top, options):
     assert alone(job) == alone(lambda: job(step=2, discard_later=True))
 
 
+@needs_recent
+def test_a_finished_job_makes_no_further_step(fs, top):
+    first, second = (alone(lambda: train(make(max_steps=2), top)) for _ in range(2))
+    assert (second, fs.checkpoints.steps(top)) == (first, [2])
+
+
+@needs_recent
 def test_a_sampler_without_a_seed_keeps_its_order(top):
     def job(**how):
         trainer = make(data=ROWS[:8], save_steps=1, train_sampling_strategy="group_by_length")
@@ -171,6 +179,43 @@ def test_a_save_by_the_program_is_published(fs, top):
 
     assert alone(job) is None
     assert fs.checkpoints.steps(top) == [8]
+
+
+def test_the_trainer_removes_only_published_folders(top):
+    Path("scratch/checkpoint-1").mkdir(parents=True)
+    assert isinstance(alone(lambda: train(make(max_steps=4, **FIRST_IS_BEST), top)), float)
+    assert local() == [1, 2]
+
+
+def test_a_retry_with_a_smaller_batch_replaces_its_step(fs, top):
+    def job():
+        def run_out(step):
+            if (step, trainer.state.train_batch_size) == (3, 2):
+                raise RuntimeError("CUDA out of memory.")
+
+        at_step(trainer := make(max_steps=4, auto_find_batch_size=True), run_out)
+        train(trainer, top)
+        return trainer.state.train_batch_size
+
+    assert (alone(job), fs.checkpoints.steps(top)) == (1, [2, 4])
+
+
+def test_a_trainer_without_the_private_save_publishes(fs, top):
+    def job():
+        save, trainer = Trainer._save_checkpoint, make(max_steps=6, **FIRST_IS_BEST)
+        del Trainer._save_checkpoint
+        with pytest.warns(UserWarning, match="lacks .*_save_checkpoint"):
+            attach(trainer, top)
+        Trainer._save_checkpoint = save
+        trainer.train()
+
+    assert (alone(job), fs.checkpoints.steps(top)) == (None, [2, 6])
+
+
+def test_a_save_that_writes_nothing_is_refused(fs, top, monkeypatch):
+    monkeypatch.setattr(Trainer, "_save_checkpoint", lambda *_: None)
+    assert isinstance(alone(lambda: train(make(), top)), NotFound)
+    assert fs.checkpoints.steps(top) == []
 
 
 def test_a_part_of_a_changed_dataset_is_restored_or_refused(fs, top):

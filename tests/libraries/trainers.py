@@ -4,8 +4,18 @@ import gc
 import signal
 import threading
 
+import pytest
 import torch
+import transformers
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
+
+IS_OLD = transformers.__version__.startswith("4.")
+needs_recent = pytest.mark.xfail(IS_OLD, reason="transformers is too old", run=False)
+
+if IS_OLD:  # with DDP on CPUs, it loads the optimizer to a device that torch does not know
+    torch.serialization.register_package(
+        0, lambda _: None, lambda storage, device: storage if device == "cpu:0" else None
+    )
 
 
 def tiny_model():

@@ -7,11 +7,21 @@ import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from tests.jobs.training.oracle import assert_resumes, exact
-from tests.libraries.trainers import arguments, at_step, decode, fill, terminate, tiny_model
+from tests.libraries.trainers import (
+    arguments,
+    at_step,
+    decode,
+    fill,
+    needs_recent,
+    terminate,
+    tiny_model,
+)
 from transformers import AutoModelForCausalLM, Trainer
 
 import nokv.torch
 from nokv.torch.transformers import attach
+
+pytestmark = needs_recent
 
 
 def train(start, model, how, **options):

@@ -8,13 +8,14 @@ import json
 import re
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+import transformers
 import transformers.trainer as trainer_module
 from torch import serialization
 from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerState
@@ -108,6 +109,7 @@ class _Hooks(TrainerCallback):
         self._sigterm: Any = None
         """The Trainer's object that notices the signal."""
         self._start = self._published = 0
+        self._has_begun = False
         self._best: int | None = None
         self._epoch_random: dict[str, Any] = {}
         """The random state at the start of the epoch. Samplers draw their order from it."""
@@ -134,6 +136,13 @@ class _Hooks(TrainerCallback):
             if hasattr(trainer, name):
                 self._originals[name] = getattr(trainer, name)
                 setattr(trainer, name, partial(wrapper, self._originals[name]))
+        if missing := ", ".join(name for name in wrappers if name not in self._originals):
+            warnings.warn(
+                f"transformers {transformers.__version__} lacks {missing}, so a resumed job may "
+                "have other random numbers, samples or steps; install a version that the "
+                "reference of nokv.torch lists as exact",
+                stacklevel=3,
+            )
         for callback in trainer.callback_handler.callbacks:
             if manager := getattr(callback, "jit_manager", None):
                 # It would save in the middle of a step, and at another step on each rank.
@@ -156,19 +165,34 @@ class _Hooks(TrainerCallback):
         self._start = self._published = saved.get("global_step", 0)
         self._is_stopped = self._is_save_due = self._is_written = False
         steps = self._ranks().on_first(lambda: self._fs.checkpoints.steps(self._run))
-        if steps and self._start < steps[-1] and not self._discard_later:
+        # A second `train`, or a retry with a smaller batch, may replace its own latest step.
+        if steps and self._start < steps[-1] and not (self._discard_later or self._has_begun):
             message = "cannot train from step {}, because {} has step {}"
             hint = "resume from that step, use another run, or pass discard_later=True to attach"
             raise InvalidArgument(message, self._start, self._run, steps[-1], hint=hint)
+        self._has_begun = True
         best = step_of(saved.get("best_model_checkpoint"))
         self._best = best if best in steps else None
         if self._best is not None and self.scratch.folder(self._best) != folder:
             self.scratch.download(self._best)
         try:
             self.restore_datasets(folder)
-            return train(*args, **how)
+            # The Trainer removes folders that these functions list, also at its end.
+            with (
+                self._only_published(trainer_module, "sort_checkpoints"),
+                self._only_published(self._trainer, "_sorted_checkpoints"),
+            ):
+                return train(*args, **how)
         finally:
             restore_datasets([])
+
+    def _only_published(self, owner: object, name: str) -> AbstractContextManager[None]:
+        original: Any = getattr(owner, name, None)
+
+        def folders(*args: Any, **how: Any) -> list[str]:
+            return [one for one in original(*args, **how) if self.scratch.is_published(Path(one))]
+
+        return _setting(owner, name, folders)
 
     def on_train_begin(self, _: object, state: TrainerState, *__: object, **___: object) -> None:
         """Point at the best checkpoint in this job's folder, which may differ from the last's."""
@@ -215,7 +239,7 @@ class _Hooks(TrainerCallback):
             self._is_save_due, control.should_save = False, True
         with _setting(self, "_is_between_steps", value=True):
             evaluate_and_save(*args, **how)
-            self.on_save()
+            self._publish()
             if not is_epoch_ending and self._is_any_rank_terminated():
                 self._sigterm.is_checkpoint_requested, self._is_stopped = False, True
                 if self._published != state.global_step:
@@ -229,11 +253,14 @@ class _Hooks(TrainerCallback):
         own, accelerator = int(self._sigterm.is_checkpoint_requested), self._trainer.accelerator
         return bool(accelerator.reduce(torch.tensor(own, device=accelerator.device), "sum"))
 
-    def _save(self, save: Method, *args: Any, **how: Any) -> None:
-        options, state = self._trainer.args, self._trainer.state
+    def _note_best(self, state: TrainerState) -> None:
         if state.best_global_step == state.global_step and not self._is_stopped:
             self._best = state.global_step
         self._point_at_best(state)
+
+    def _save(self, save: Method, *args: Any, **how: Any) -> None:
+        options, state = self._trainer.args, self._trainer.state
+        self._note_best(state)
         self.scratch.empty(state.global_step)
         # Machines that share a folder must not write the same files.
         on_each_node = options.save_on_each_node and self.scratch.count >= sum(
@@ -244,16 +271,24 @@ class _Hooks(TrainerCallback):
             # The Trainer takes any folder for its own: as the best, or as newer than this one.
             _setting(state, "best_global_step", self._best),
             _setting(trainer_module, "rotate_checkpoints", _skip),
+            _setting(self._trainer, "_rotate_checkpoints", _skip),
         ):
             save(*args, **how)
-        if self._epoch_random and not options.save_only_model:
-            folder = self.scratch.folder(state.global_step)
+        folder = self.scratch.folder(state.global_step)
+        if self._epoch_random and any(folder.glob("rng_state*")):
             serialization.save(self._epoch_random, folder / self._epoch_file)
         self._is_written = True
         if not self._is_between_steps:  # the program has called it, so no event follows
-            self.on_save()
+            self._publish()
 
-    def on_save(self, *_: object, **__: object) -> None:
+    def on_save(self, _: object, state: TrainerState, *__: object, **___: object) -> None:
+        """Publish the step, also if the Trainer has saved it without the wrapped method."""
+        if self._published != state.global_step:
+            self._note_best(state)
+            self._is_written = True
+        self._publish()
+
+    def _publish(self) -> None:
         """Publish the checkpoint that the ranks have written."""
         if not self._is_written:
             return
@@ -309,7 +344,8 @@ def _load_renamed(model: PreTrainedModel, folder: str, names: list[str]) -> None
     own = model.state_dict()
     dtype = reduce(torch.promote_types, (own[name].dtype for name in names), model.dtype)
     with torch.random.fork_rng(devices=[]):
-        saved = type(model).from_pretrained(folder, config=model.config, dtype=dtype).state_dict()
+        loaded = type(model).from_pretrained(folder, config=model.config, torch_dtype=dtype)
+    saved = loaded.state_dict()
     model.load_state_dict({name: saved[name] for name in names}, strict=False)
 
 
@@ -324,7 +360,11 @@ def _check_loadable(folder: Path) -> None:
 
 @contextmanager
 def _setting(owner: object, name: str, value: object) -> Iterator[None]:
-    before = getattr(owner, name, None)
+    """Replace an attribute for a while, if this version of transformers has it."""
+    if not hasattr(owner, name):
+        yield
+        return
+    before = getattr(owner, name)
     setattr(owner, name, value)
     try:
         yield

@@ -57,6 +57,10 @@ class Scratch:
         """Return the folder of a step. This needs no other rank."""
         return self._top / f"checkpoint-{step}"
 
+    def is_published(self, folder: Path) -> bool:
+        """Return whether a folder was published to this run. This needs no other rank."""
+        return record_in(folder).get("run") == self._run
+
     def empty(self, step: int) -> None:
         """Give a step an empty folder."""
 
@@ -121,7 +125,7 @@ class Scratch:
             steps = {
                 step
                 for step in map(step_of, self._top.glob("checkpoint-*"))
-                if step is not None and record_in(self.folder(step)).get("run") == self._run
+                if step is not None and self.is_published(self.folder(step))
             }
             # Later steps were discarded, so they count as the oldest.
             others = sorted(steps - {*needed}, key=lambda step: (step > max(needed), -step))
