@@ -9,7 +9,7 @@ import torch
 from tests.cluster.builds import unpack_released
 from tests.cluster.test_upgrade import node_of
 from tests.fixtures import data_directory, features_22, training
-from tests.libraries import old_recipes
+from tests.libraries import old_hooks, old_recipes
 from tests.libraries.ranks import on_ranks
 from tests.libraries.states import net
 from tests.unit.frame.test_interface import changes_since
@@ -58,3 +58,13 @@ def test_the_jobs_of_the_released_manual_resume(top, tmp_path):
     released = os.environ | unpack_released(tmp_path, features_22.FORMAT)
     subprocess.run([sys.executable, "-m", old_recipes.__name__, top], env=released, check=True)
     assert on_ranks(2, lambda rank: old_recipes.resume(top, rank)) == [None, None]
+
+
+@pytest.mark.cluster
+def test_the_runs_of_the_released_hooks_resume(top, tmp_path):
+    released = os.environ | unpack_released(tmp_path, features_22.FORMAT)
+    command = [sys.executable, "-m", old_hooks.__name__, top, tmp_path / "old"]
+    subprocess.run(command, env=released, check=True)
+    whole = old_hooks.run(f"{top}/whole", tmp_path / "whole")
+    assert old_hooks.run(top, tmp_path / "new") == [([5, 6], weights) for _, weights in whole]
+    assert nokv.torch.Checkpoints(f"{top}/trainer").steps() == [2, 6]
