@@ -195,9 +195,12 @@ $(VENV)/oldest-torch/.installed: $(LOCK) $(OLDEST_TORCH_LOCK) pyproject.toml | $
 ## make test-libraries  the tests with torch, pandas and other libraries, which it installs; as root
 .PHONY: test-libraries
 test-libraries: $(VENV)/libraries/.installed $(VENV)/oldest-torch/.installed
-	@$(<D)/bin/python -m pytest --target test-libraries --durations 10 tests/libraries $(ARGS)
-	@echo "== with the oldest torch"
-	@$(VENV)/oldest-torch/bin/python -m pytest --target test-libraries tests/libraries/test_torch_*.py $(ARGS)
+	@$(VENV)/oldest-torch/bin/python -m pytest --target test-libraries \
+		tests/libraries/test_torch_*.py $(ARGS) >$(VENV)/oldest-torch/tests.log 2>&1 & \
+	$(<D)/bin/python -m pytest --target test-libraries --durations 10 tests/libraries $(ARGS); newest=$$?; \
+	wait $$!; oldest=$$?; \
+	echo "== with the oldest torch"; cat $(VENV)/oldest-torch/tests.log; \
+	[ $$newest = 0 ] && { [ $$oldest = 0 ] || [ $$oldest = 5 ]; } # 5: ARGS selects nothing there
 
 # `lowest` is Python 3.11 with the lowest versions that pyproject.toml allows.
 PYTHONS ?= 3.12 3.13 3.14 lowest

@@ -205,7 +205,8 @@ def test_other_ways_to_hold_an_optimizer_resume_exactly(top):
             torch.compiler.set_stance("force_eager")
             cases.append((direct, sharded, AdamW8bit))
         for step, (hold, wrap, kind) in enumerate(cases):
-            old, new = (with_optimizer(wrap(net(n, 1024)), kind) for n in (0, 1))
+            width = 8 if kind is adam else 1024  # only large moments are quantized
+            old, new = (with_optimizer(wrap(net(n, width)), kind) for n in (0, 1))
             train(**old)
             old["optimizer"].param_groups[0]["lr"] /= 2
             hold(partial(Checkpoints(top).save, step=step), **old)

@@ -88,8 +88,10 @@ def name_of(path: Path) -> str:
     return ".".join(map(str, path))
 
 
-def restored(own: Any, saved: Any) -> Any:
+def restored(own: Any, saved: Any, outer: tuple[int, ...] = ()) -> Any:
     """Return an unpickled value. What the job refers to is restored in place, also inside it."""
+    if id(own) in outer:
+        return own
     if type(own) is not type(saved):
         return saved
     if isinstance(own, torch.Generator | np.random.RandomState):
@@ -103,11 +105,11 @@ def restored(own: Any, saved: Any) -> Any:
     elif isinstance(own, torch.nn.Parameter) and own.shape == saved.shape:
         own.detach().copy_(saved.detach())
     elif type(own) in (list, tuple) and len(own) == len(saved):
-        return type(own)(map(restored, own, saved))
+        return type(own)(restored(a, b, outer) for a, b in zip(own, saved, strict=True))
     elif type(own) is dict:
-        return {key: restored(own.get(key), one) for key, one in saved.items()}
+        return {key: restored(own.get(key), one, outer) for key, one in saved.items()}
     elif _is_record(own) and contains(vars(own), is_stateful):
-        vars(own).update(restored(vars(own), vars(saved)))
+        vars(own).update(restored(vars(own), vars(saved), (*outer, id(own))))
     else:
         return saved
     return own
