@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextvars
 import ctypes
+import functools
 import io
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -22,6 +24,8 @@ SLICE_BYTES: Final = 64 << 20
 
 KEPT_BYTES_MAX: Final = 64 << 20
 """For the copies of small tensors, which `write_pieces` may ask for long after their hashes."""
+
+_NO_CHECKSUM: Final = {"save.compute_crc32": False}
 
 
 def is_plain(value: object) -> bool:
@@ -145,8 +149,12 @@ def _plain_or_pickled(value: Value) -> Value:
 
 def _save(tensor: torch.Tensor, file: BinaryIO) -> None:
     """Leave out the checksum: torch never verifies it, and each block has its own."""
-    if torch.__version__ < "2.9":  # The setting would reach the user's saves in other threads.
+    with serialization.config.patch(_NO_CHECKSUM if _is_patch_private() else {}):
         torch.save(tensor, file)
-        return
-    with serialization.config.patch({"save.compute_crc32": False}):
-        torch.save(tensor, file)
+
+
+@functools.cache
+def _is_patch_private() -> bool:
+    """Return False if the setting would reach the user's saves in other threads, as in 2.7."""
+    with serialization.config.patch(_NO_CHECKSUM):
+        return bool(contextvars.Context().run(torch.serialization.get_crc32_options))
