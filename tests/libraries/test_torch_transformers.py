@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import numpy as np
+import peft
 import pytest
 import torch
 import torch.distributed as dist
@@ -253,3 +254,19 @@ def test_a_missing_rank_ends_the_wait(top):
 
 def test_the_trainer_cannot_write_to_a_url(top):
     assert isinstance(alone(lambda: train(make(f"nokv://{top}"), top)), InvalidArgument)
+
+
+@pytest.mark.parametrize("options", [{}, FIRST_IS_BEST], ids=["latest", "best"])
+def test_trained_parameters_outside_an_adapter_are_restored(top, options):
+    def job(run, scratch, dies=0):
+        model = peft.get_peft_model(tiny_model(), peft.LoraConfig(task_type="CAUSAL_LM"))
+        norm, before = model.transformer.ln_f.weight.requires_grad_(), {}
+        how = arguments(scratch, max_steps=4, label_names=["labels"], **options)
+        trainer = Trainer(model, how, None, ROWS[:2], ROWS[:2])
+        at_step(trainer, lambda n: die() if n == dies else before.update({n: norm.tolist()}))
+        train(trainer, run)
+        assert (norm.tolist() == before[3]) == bool(options)
+        return before[3]
+
+    assert alone(lambda: job(top, "first", 3)) == KILLED
+    assert alone(lambda: job(top, "second")) == alone(lambda: job(f"{top}/whole", "whole"))

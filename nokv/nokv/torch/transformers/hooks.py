@@ -27,6 +27,7 @@ from nokv.torch.dataset import restore_datasets
 from nokv.torch.names import path_of
 from nokv.torch.randomness import random_state, set_random_state
 from nokv.torch.ranks import Ranks, ranks_of
+from nokv.torch.transformers.adapters import load_others, save_others
 from nokv.torch.transformers.scratch import Scratch, record_in, step_of
 
 BEST: Final = "best_global_step"
@@ -274,7 +275,8 @@ class _Hooks(TrainerCallback):
             _setting(self._trainer, "_rotate_checkpoints", _skip),
         ):
             save(*args, **how)
-        folder = self.scratch.folder(state.global_step)
+            folder = self.scratch.folder(state.global_step)
+            save_others(self._trainer, folder)
         if self._epoch_random and any(folder.glob("rng_state*")):
             serialization.save(self._epoch_random, folder / self._epoch_file)
         self._is_written = True
@@ -337,6 +339,7 @@ class _Hooks(TrainerCallback):
 
         with _setting(self._trainer, "_issue_warnings_after_load", complete):
             load(folder, *args, **how)
+        load_others(self._trainer, Path(folder))
 
 
 def _load_renamed(model: PreTrainedModel, folder: str, names: list[str]) -> None:
