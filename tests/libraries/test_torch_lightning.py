@@ -1,6 +1,8 @@
 """Lightning stores its checkpoints atomically, or is refused. Exact resumes are among the jobs."""
 
 import itertools
+from functools import partialmethod
+from inspect import signature
 from pathlib import Path
 
 import fsspec
@@ -294,3 +296,22 @@ def test_lightning_may_keep_the_scheme_of_last(url, monkeypatch):
     found = {f"{url}/last.ckpt"}
     monkeypatch.setattr(callbacks.ModelCheckpoint, "_find_last_checkpoints", lambda *_: found)
     assert steps(lambda: ModelCheckpoint(url)) == 1
+
+
+@pytest.mark.parametrize(("count", "sharded"), [(1, None), (2, False)])
+def test_a_file_that_fit_could_not_load_is_refused(url, monkeypatch, count, sharded):
+    def job(epochs, directory=url, **how):
+        return fit(
+            ModelCheckpoint(directory), epochs, sharded=sharded, **how
+        ).lightning_module.steps
+
+    def without_resume():
+        with pytest.warns(UserWarning, match="PosixPath.*weights_only=False"):
+            return job(1, "other", path=None)
+
+    monkeypatch.setattr(Model, "on_save_checkpoint", lambda _, saved: saved.update(root=Path()))
+    if "weights_only" in signature(original := lightning.Trainer.fit).parameters:
+        assert list(map(type, on_ranks(count, lambda _: job(1)))) == [NotSupported] * count
+        assert alone(without_resume) == 1
+        monkeypatch.setattr(lightning.Trainer, "fit", partialmethod(original, weights_only=False))
+    assert (alone(lambda: job(2)), alone(lambda: job(3))) == (2, 1)

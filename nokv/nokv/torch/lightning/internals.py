@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from inspect import getattr_static
+from inspect import currentframe, getattr_static
 from operator import attrgetter
+from traceback import walk_stack
 from typing import Final
 
 import lightning
@@ -74,6 +75,16 @@ def _missing(trainer: Trainer, needed: _Names) -> str | None:
     except AttributeError as error:
         return f"Lightning {lightning.__version__} lacks {error.name or error}"
     return None
+
+
+def fit_arguments() -> dict[str, object]:
+    """Return the arguments of the running `fit`, if any. Lightning passes them to no hook."""
+    found: dict[str, object] = {}
+    for frame, _ in walk_stack(currentframe()):  # a spawned rank has only `_fit_impl`
+        is_fit = frame.f_code.co_name in {"fit", "_fit_impl"}
+        if is_fit and frame.f_globals.get("__name__") == Trainer.__module__:
+            found = dict(frame.f_locals)
+    return found
 
 
 class _Wrapped(partial[object]):

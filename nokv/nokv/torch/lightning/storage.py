@@ -17,10 +17,12 @@ from lightning.pytorch.utilities import rank_zero_warn
 
 from nokv.errors import InvalidArgument, NotSupported
 from nokv.torch.lightning import shards
-from nokv.torch.lightning.internals import ranks_in, wrap
+from nokv.torch.lightning.internals import fit_arguments, ranks_in, wrap
+from nokv.torch.lightning.loadable import check_loadable
 from nokv.torch.names import SCHEME
 
 _USE_A_MOUNT: Final = "run nokv mount on each machine, and give a directory of that mount"
+_NEED_FILES: Final = strategies.FSDPStrategy, strategies.DeepSpeedStrategy
 
 
 class CheckpointIO(TorchCheckpointIO):
@@ -72,8 +74,7 @@ def _refuse_mangled(path: str) -> None:
 def check_path(strategy: strategies.Strategy, path: object) -> None:
     """Refuse a URL that the strategy would take for a local path."""
     _refuse_mangled(str(path))
-    needs_files = isinstance(strategy, strategies.FSDPStrategy | strategies.DeepSpeedStrategy)
-    if needs_files and in_nokv(path):
+    if isinstance(strategy, _NEED_FILES) and in_nokv(path):
         message = "{} cannot use the URL {}"
         raise NotSupported(message, type(strategy).__name__, str(path), hint=_USE_A_MOUNT)
 
@@ -126,6 +127,11 @@ def _save(
 ) -> None:
     strategy, plugin = trainer.strategy, trainer.strategy.checkpoint_io
     check_path(strategy, filepath)
+    is_one_file = not (shards.is_sharded(strategy) or isinstance(strategy, _NEED_FILES))
+    # A plugin of the user may load in another way.
+    if is_one_file and type(getattr(plugin, "checkpoint_io", plugin)) is CheckpointIO:
+        saved = checkpoint if trainer.is_global_zero else {}
+        ranks_in(trainer).on_each(lambda: check_loadable(saved))
 
     def save() -> None:
         if shards.is_parallel(strategy) and in_nokv(filepath) and storage_options is None:
@@ -146,6 +152,8 @@ def _load(
     original: Callable[..., object], trainer: Trainer, checkpoint_path: str, **options: object
 ) -> object:
     strategy = trainer.strategy
+    if shards.is_parallel(strategy) and fit_arguments().get("weights_only") is False:
+        options["weights_only"] = False  # Lightning drops it for this strategy
     if in_nokv(checkpoint_path):
         check_path(strategy, checkpoint_path)
         if shards.is_parallel(strategy):
