@@ -315,3 +315,26 @@ def test_a_file_that_fit_could_not_load_is_refused(url, monkeypatch, count, shar
         assert alone(without_resume) == 1
         monkeypatch.setattr(lightning.Trainer, "fit", partialmethod(original, weights_only=False))
     assert (alone(lambda: job(2)), alone(lambda: job(3))) == (2, 1)
+
+
+@needs_recent
+@pytest.mark.parametrize("how", [{"every_n_train_steps": 1}, {"save_on_train_epoch_end": False}])
+def test_frozen_layers_and_the_epoch_of_a_reload_are_restored(url, monkeypatch, how):
+    def freeze(trainer, model, *_):
+        if trainer.global_step == 0:
+            model.layer.eval().requires_grad_(False)
+
+    def job(dies):
+        hook = callbacks.LambdaCallback(
+            on_train_epoch_start=freeze,
+            on_fit_start=lambda _, model: model.unused.train(dies is not None),
+            on_train_batch_start=lambda one, *_: one.global_step == dies and die(),
+        )
+        options = {"rows": 4, "val_check_interval": 1, "reload_dataloaders_every_n_epochs": 2}
+        trainer = fit([hook, ModelCheckpoint(url, **how)], **options)
+        assert trainer.fit_loop._last_train_dl_reload_epoch == 2
+        return [(one.training, one.bias.requires_grad) for one in trainer.model.children()]
+
+    monkeypatch.setattr(Model, "val_dataloader", lambda _: loader())
+    assert (alone(lambda: job(1)), alone(lambda: job(3))) == (KILLED, KILLED)
+    assert alone(lambda: job(None)) == [(False, True), (False, False), (True, True)]

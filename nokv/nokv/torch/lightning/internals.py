@@ -41,12 +41,13 @@ _TO_RESUME: Final[_Names] = {
     attrgetter("_signal_connector"): "_sigterm_notifier_fn received_sigterm",
     attrgetter("fit_loop"): (
         "_combined_loader _data_fetcher _restarting epoch_progress is_resuming on_iteration_done "
-        "on_run_start update_restart_stage"
+        "_last_train_dl_reload_epoch on_run_start update_restart_stage"
     ),
     attrgetter("fit_loop.epoch_loop"): (
         "_num_ready_batches_reached _skip_next_val batch_progress on_advance_end reset "
         "update_lr_schedulers val_loop"
     ),
+    attrgetter("fit_loop.epoch_loop.val_loop._module_mode"): "mode",
 }
 
 _in_handler: Final = ContextVar("in_handler", default=False)

@@ -39,6 +39,7 @@ class Resume(Callback):
 
     def __init__(self) -> None:
         self._saved: dict[str, Any] | None = None
+        self._first_flags: dict[str, bool] = {}
         self._is_exact = self._is_starting = self._saves_at_sigterm = self._has_sigterm = False
 
     def setup(self, trainer: Trainer, _module: LightningModule, stage: str) -> None:
@@ -79,9 +80,15 @@ class Resume(Callback):
         checkpoint[DATASETS] = ranks.exchange(record_datasets, _merge_records)
         if self._is_exact and is_between_batches(trainer):
             states = ranks.exchange(
-                lambda: _state_of_rank(trainer), lambda found: [found, *[None] * (len(found) - 1)]
+                lambda: _state_of_rank(trainer) | {"flags": self._changed_flags(trainer)},
+                lambda found: [found, *[None] * (len(found) - 1)],
             )
             checkpoint[KEY] = states and {"ranks": states, **_position(trainer)}
+
+    def _changed_flags(self, trainer: Trainer) -> dict[str, bool]:
+        """Return only the training's changes, because a program may resume with other flags."""
+        first = self._first_flags
+        return {name: one for name, one in _flags(trainer).items() if one != first.get(name, one)}
 
     def on_load_checkpoint(
         self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]
@@ -97,6 +104,7 @@ class Resume(Callback):
     def _start(self, original: Callable[[], None], trainer: Trainer) -> None:
         saved, self._saved, self._is_starting = self._saved, None, False
         original()
+        self._first_flags = _flags(trainer)
         # A program may reset the progress in a checkpoint, to begin a new training from it.
         if saved and saved["step"] == trainer.global_step:
             _restore_position(trainer, saved)
@@ -129,6 +137,7 @@ def _position(trainer: Trainer) -> dict[str, Any]:
     return {
         "step": trainer.global_step,
         "epoch": epochs.ready - 1,
+        "reloaded": trainer.fit_loop._last_train_dl_reload_epoch,
         "in_batch": batches.completed < batches.ready and not has_left_epoch,
         "in_validation": trainer.validating and trainer.state.fn == "fit",
         "in_epoch": epochs.completed < epochs.ready,
@@ -148,6 +157,24 @@ def _state_of_rank(trainer: Trainer) -> dict[str, Any]:
     }
 
 
+def _flags(trainer: Trainer) -> dict[str, bool]:
+    """Return `training` of each module, and `requires_grad` of each parameter."""
+    model = trainer.lightning_module
+    modes = {name: one.training for name, one in model.named_modules()}
+    if trainer.validating and trainer.state.fn == "fit":
+        modes |= trainer.fit_loop.epoch_loop.val_loop._module_mode.mode
+    return modes | {name: one.requires_grad for name, one in model.named_parameters()}
+
+
+def _restore_flags(model: LightningModule, flags: dict[str, bool]) -> None:
+    for name, module in model.named_modules():
+        if name in flags:
+            module.training = flags[name]
+    for name, parameter in model.named_parameters():
+        if name in flags:
+            parameter.requires_grad = flags[name]
+
+
 def _statistics(trainer: Trainer) -> dict[str, torch.Tensor]:
     """Return the buffers of batch norm, if each rank has its own."""
     modules = trainer.lightning_module.named_modules() if is_parallel(trainer.strategy) else ()
@@ -164,6 +191,7 @@ def _restore_position(trainer: Trainer, saved: dict[str, Any]) -> None:
     fit, loop, epoch = trainer.fit_loop, trainer.fit_loop.epoch_loop, saved["epoch"]
     for epochs in fit.epoch_progress.total, fit.epoch_progress.current:
         epochs.processed = epochs.completed = epoch
+    fit._last_train_dl_reload_epoch = saved.get("reloaded", fit._last_train_dl_reload_epoch)
     fit._restarting = True
     fit.update_restart_stage()
     fit._restarting = False
@@ -174,6 +202,7 @@ def _restore_position(trainer: Trainer, saved: dict[str, Any]) -> None:
 def _restore_rank(trainer: Trainer, saved: dict[str, Any]) -> None:
     count = len(saved["ranks"])
     own = saved["ranks"][trainer.global_rank if count == trainer.world_size else 0]
+    _restore_flags(trainer.lightning_module, own.get("flags", {}))
     device = trainer.strategy.root_device
     trainer.callback_metrics.update(move_data_to_device(own["metrics"], device))
     if count != trainer.world_size:
