@@ -187,8 +187,7 @@ def test_torchs_own_functions_resume_exactly(fs):
 @pytest.mark.usefixtures("fs")
 def test_the_result_loads_with_from_pretrained(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    config = GPT2Config(vocab_size=99, n_positions=8, n_embd=8, n_layer=1, n_head=2)
-    config.bos_token_id = config.eos_token_id = 0
+    config = GPT2Config(n_positions=8, n_embd=8, n_layer=1, n_head=2)
     trained = AutoModelForCausalLM.from_config(config)
     nokv.torch.Checkpoints("/team/run").save({"model": torch.compile(trained, backend="eager")}, 1)
 
