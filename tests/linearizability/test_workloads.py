@@ -318,10 +318,11 @@ def test_a_bug_in_a_node_is_found(bug: str, steps: int, shown: str, tmp_path: Pa
 SHARE_TOO_LATE = """
 from nokv.client.pieces import write
 
-copy = write._copy_all
-write._copy_all = lambda core, ranges, made: copy(
-    core, [one._replace(offset=one.offset + 1) for one in ranges], made
-)
+def join_too_late(send, ranges, made, join=write.join_ranges):
+    *reused, own = ranges
+    return join(send, [*(one._replace(offset=one.offset + 1) for one in reused), own], made)
+
+write.join_ranges = join_too_late
 """
 
 
