@@ -61,6 +61,7 @@ if [ "${1:-build}" = programs ]; then
         command -v $program >/dev/null || set -- "$@" $program
     done
     command -v fusermount3 >/dev/null || set -- "$@" fuse3
+    command -v bwrap >/dev/null || set -- "$@" bubblewrap
     if [ $# != 0 ] && { ! can_install || ! install "$@"; }; then
         echo "Missing, so their tests are skipped: $*" >&2
     fi

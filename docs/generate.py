@@ -195,7 +195,7 @@ VALUES: tuple[type[Any], ...] = (
         status.NodeStatus,
         shipping.BackupStatus,
     ),
-    *(client.Outcome, client.MergeResult, client.Conflict),
+    *(client.Outcome, client.MergeResult, client.Conflict, client.GitRepository, client.GitCommit),
     *(client.Draft, client.Held),
     *(client.ExportResult, client.Exported),
     *(client.Space, client.Retainer),

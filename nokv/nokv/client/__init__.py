@@ -23,7 +23,7 @@ from nokv.client.trees.outcomes import Outcome
 from nokv.client.versions.diff import Difference
 from nokv.client.versions.file_history import Generation
 from nokv.client.versions.log_lineage import Lineage, Log, LogEntry
-from nokv.client.versions.merging.results import Conflict, MergeResult
+from nokv.client.versions.merging.results import Conflict, GitCommit, GitRepository, MergeResult
 from nokv.client.watch import Change, Watch
 from nokv.wire.tls import TlsFiles
 
@@ -43,6 +43,8 @@ __all__ = [
     "Exported",
     "FileInfo",
     "Generation",
+    "GitCommit",
+    "GitRepository",
     "Held",
     "Lineage",
     "Log",

@@ -1214,6 +1214,8 @@ class AsyncClient(ReadHandle):
         keep_s: float = LEASE_S,
         force: bool = False,
         expect: str | None = None,
+        git: str | None = None,
+        chown: bool = False,
     ) -> MergeResult:
         """Bring the changes of a clone into its origin, or those of the origin into the clone.
 
@@ -1237,6 +1239,12 @@ class AsyncClient(ReadHandle):
             force: merge the source even if it is incomplete (`workspaces.is_incomplete`).
             expect: `MergeResult.expect` of a dry run with the same options. The merge then makes
                 exactly the changes of that dry run, or none.
+            git: `branch` leaves HEAD, branches and index of the target's repositories as they are,
+                and brings the commits as refs. `auto` lets them follow the source where that loses
+                nothing. `files` merges `.git` like any directory, with its hooks and config. The
+                default is `auto`, and `branch` for a sandboxed copy.
+            chown: give the merged entries to the target's owner, without their set-id bits. Only
+                that owner and root may do this.
 
         Raises:
             InvalidArgument: neither directory is a clone of the other, or a pattern is ambiguous.
@@ -1249,8 +1257,9 @@ class AsyncClient(ReadHandle):
             ResultTooLarge: the merge needs `replace`.
         """
         wishes = Wishes(
-            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force, expect=expect
-        )
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
+            expect=expect, git=git, chown=chown,
+        )  # fmt: skip
         sides = Directory.of(source), Directory.of(target)
         return await merger.merge(self._core, self._options, *sides, wishes)
 
@@ -1268,6 +1277,7 @@ class AsyncClient(ReadHandle):
         message: str = "",
         keep_s: float = LEASE_S,
         expect: str | None = None,
+        git: str | None = None,
     ) -> MergeResult:
         """Reverse a merge, and keep what has changed since. The clone can then be merged again.
 
@@ -1285,7 +1295,7 @@ class AsyncClient(ReadHandle):
             reason = "0 is no merge: it was a dry run, or there was nothing to merge"
             raise InvalidArgument(reason)
         wishes = Wishes(
-            dry_run, ours, theirs, ignore, text, replace, message, keep_s, expect=expect
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, expect=expect, git=git
         )
         return await merger.merge(self._core, self._options, merge, Directory.of(path), wishes)
 

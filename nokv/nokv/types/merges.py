@@ -141,6 +141,10 @@ class SidesReply(Lenient, frozen=True, tag=43):
     """The target is the caller's own clone, so the source's changes need no rights there."""
     is_incomplete: bool = False
     """The source may lack changes, so the merge needs `force`."""
+    is_sandboxed: bool = False
+    """A confined command has worked in the source."""
+    is_foreign: bool = False
+    """The source is a clone of the target, and belongs to somebody else than the caller."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

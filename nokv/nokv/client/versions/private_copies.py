@@ -453,6 +453,8 @@ class Runs(Part):
         keep_s: float = LEASE_S,
         force: bool = False,
         expect: str | None = None,
+        git: str | None = None,
+        chown: bool = False,
     ) -> MergeResult:
         """Bring the changes of a copy into the original, which keeps its own.
 
@@ -468,8 +470,9 @@ class Runs(Part):
         """
         run = await self.get(name)
         wishes = Wishes(
-            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force, expect=expect
-        )
+            dry_run, ours, theirs, ignore, text, replace, message, keep_s, force,
+            expect=expect, git=git, chown=chown,
+        )  # fmt: skip
         source = Directory(_address(run), plain_path(run.copy))
         target = Directory.of(run.path if path is None else path)
         async with nullcontext() if dry_run else self._idle(run):

@@ -124,6 +124,8 @@ class Wishes(NamedTuple):
     """The target's removals remain in effect, and its entries remain in a directory that the
     source has removed. This is for a refresh, whose bucket loses nothing by it."""
     expect: str | None = None
+    git: str | None = None
+    chown: bool = False
 
 
 async def merge(

@@ -34,6 +34,36 @@ class Conflict(NamedTuple):
     """`ours`, `theirs` or `text`; empty if it is not resolved."""
 
 
+class GitCommit(NamedTuple):
+    """A commit that a merge brings."""
+
+    id: str
+    author: str
+    subject: str
+    """The first line of its message."""
+
+
+class GitRepository(NamedTuple):
+    """The effect of a merge on one git repository."""
+
+    path: str
+    """Relative path of its `.git`, or of a submodule's directory in there."""
+    outcome: str
+    """`branch`: HEAD, branches and index remain. `followed`: they get the source's changes. `new`
+    or `removed`: the whole repository. `files`: its files were merged one by one."""
+    summary: str
+    """The outcome in a sentence, with the move of HEAD, or the reason why it remains."""
+    refs: tuple[str, ...] = ()
+    """The refs that keep commits which no branch has, such as `nokv/a/main-0c1f5e7a`."""
+    commits: tuple[GitCommit, ...] = ()
+    """The newest 100 of the source's commits that the target's HEAD lacked."""
+    warnings: tuple[str, ...] = ()
+    next_steps: tuple[tuple[str, str], ...] = ()
+    """A purpose and a shell command for each way to go on, to run in the target."""
+    is_partial: bool = False
+    """Config, hooks, staged contents or an unfinished operation remain only in the source."""
+
+
 class MergeResult(NamedTuple):
     """A merge that was applied, or that a dry run found possible."""
 
@@ -56,3 +86,5 @@ class MergeResult(NamedTuple):
     or with a directory that the caller may not read."""
     texts: tuple[tuple[str, bytes], ...] = ()
     """The path and the new contents of each file that is merged by lines."""
+    repositories: tuple[GitRepository, ...] = ()
+    """The git repositories that the source has changed, unless `git` is `files`."""
