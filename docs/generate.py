@@ -191,6 +191,8 @@ VALUES: tuple[type[Any], ...] = (
         copies.QuotaReply,
         shard_placement.ShardInfo,
         private_copies.Run,
+        private_copies.RunStatus,
+        private_copies.Work,
         status.ShardStatus,
         status.NodeStatus,
         shipping.BackupStatus,

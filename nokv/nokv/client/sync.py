@@ -29,7 +29,7 @@ from itertools import islice
 from operator import attrgetter, methodcaller
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
 
-from nokv.client.arguments import checked, checked_methods
+from nokv.client.arguments import Words, checked, checked_methods
 from nokv.client.buckets.sources import Sources
 from nokv.client.cluster.core import ClientConfig, own_caller
 from nokv.client.connect import connect, find_cluster
@@ -51,7 +51,7 @@ from nokv.client.training.checkpoints import Checkpoints
 from nokv.client.training.drafts import Drafts
 from nokv.client.trash import TrashCan
 from nokv.client.versions.clones_workspaces import Workspaces
-from nokv.client.versions.private_copies import Runs
+from nokv.client.versions.private_copies import Runs, Work
 from nokv.client.versions.schedules import Schedules
 from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import WINDOW_BYTES
@@ -667,6 +667,18 @@ class SyncRuns(Facade[Runs]):
     merge = _sync(Runs.merge)
     renew = _sync(Runs.renew)
     discard = _sync(Runs.discard)
+    status = _sync(Runs.status)
+
+    @contextmanager
+    def working(self, name: str, command: Words = (), *, sandboxed: bool = False) -> Iterator[Work]:
+        """Record that a command works in a copy during the block, and then its exit code."""
+        owner, block = self._owner, self._handle().working(name, command, sandboxed=sandboxed)
+        work, epoch = owner.run(block.__aenter__()), owner.epoch
+        try:
+            yield work
+        finally:
+            if owner.epoch == epoch:  # after a fork, the lock belongs to the parent
+                owner.clean_up(block.__aexit__(None, None, None))
 
 
 class SyncDrafts(Facade[Drafts]):

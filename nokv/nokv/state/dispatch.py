@@ -24,7 +24,7 @@ from nokv.state.ops.delegations import read_delegations, write_back
 from nokv.state.ops.gc import repack
 from nokv.state.ops.merging import merge, merge_steps
 from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
-from nokv.state.ops.views import rollback, schedules, scope, snapshot_clone
+from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
 from nokv.state.scopes.running import run_checked
 from nokv.state.views import flatten
 from nokv.types.commands import (
@@ -101,6 +101,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **set_lock.HANDLERS,
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,
+    **runs.HANDLERS,
     **schedules.HANDLERS,
     **place_on_shard.HANDLERS,
     **read_delegations.HANDLERS,
@@ -131,6 +132,7 @@ _CHECKS: dict[type, Callable[[Any], None]] = {
     **set_lock.CHECKS,
     **snapshot_clone.CHECKS,
     **rollback.CHECKS,
+    **runs.CHECKS,
     **schedules.CHECKS,
     **place_on_shard.CHECKS,
     **read_delegations.CHECKS,

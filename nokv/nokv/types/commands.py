@@ -23,6 +23,7 @@ from nokv.types.formats import (
 )
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
+from nokv.types.runs import BeginWork, EndWork
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.shards import (
     AddShard,
@@ -611,6 +612,8 @@ class Merge(Strict, frozen=True, tag=96):
     """As in `GetSides`, for a merge into a clone that the caller has made."""
     staged: Annotated[tuple[tuple[int, int], ...], since(19)] = ()
     """The first and last version of the commands that have built its new directories."""
+    guards_git: Annotated[bool, since(24)] = False
+    """The client has handled `.git` safely. A sandboxed source needs this or `force`."""
 
 
 class MergeSteps(Strict, frozen=True, tag=97):
@@ -804,6 +807,8 @@ Op = (
     | RunSchedule
     | SetStreaming
     | Repack
+    | BeginWork
+    | EndWork
 )
 
 INTERNAL_OPS: tuple[type[Strict], ...] = (
@@ -882,6 +887,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Displace,
     EndTree,
     EndRecalls,
+    EndWork,
     ReturnWrites,
     RevokeToken,
     SetStreaming,

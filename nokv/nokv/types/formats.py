@@ -25,7 +25,7 @@ import msgspec
 RELEASED_FORMATS: Final = (1, 12, 18, 22)
 """Formats of released builds. Every later build supports them unchanged."""
 
-STATE_FORMAT: Final = 23
+STATE_FORMAT: Final = 24
 """The newest format that this build applies; a draft until it is listed as released.
 
 Each landed change of a draft takes the next number. No build applies the draft of another build.
@@ -185,6 +185,9 @@ REPACK_FORMAT: Final = 22
 
 ETAG_FORMAT: Final = 22
 """From this format on, a file can have an ETag."""
+
+WORK_FORMAT: Final = 24
+"""From this format on, a clone records its commands, their sandbox, and whether it is merged."""
 
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode

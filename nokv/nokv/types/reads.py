@@ -29,6 +29,7 @@ from nokv.types.merges import (
     ReadNodes,
     SidesReply,
 )
+from nokv.types.runs import GetWork, WorkReply
 from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
@@ -303,6 +304,7 @@ Read = (
     | ListSources
     | FindForeign
     | ListHolds
+    | GetWork
     | ListPins
 )
 
@@ -656,4 +658,5 @@ ReadValue = (
     | ForeignReply
     | HoldsReply
     | PinsReply
+    | WorkReply
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WRITE_BACK_FORMAT, since
+from nokv.types.formats import MERGE_FORMAT, TOKEN_FORMAT, WORK_FORMAT, WRITE_BACK_FORMAT, since
 from nokv.types.values import At, Lenient, Strict, text_of
 
 HELD = 0
@@ -60,6 +60,8 @@ class Clone(Strict, frozen=True, tag=47):
     """Keep a snapshot of the new clone, so that it can be merged after it is flattened."""
     command: Annotated[bytes, since(MERGE_FORMAT)] = b""
     """The command line that will work in it, for the logs."""
+    is_sandboxed: Annotated[bool, since(WORK_FORMAT)] = False
+    """A confined command will work in it. A clone of a clone with this mark has it too."""
 
 
 class CloneFirst(Clone, frozen=True, tag=24):
@@ -123,7 +125,7 @@ class Accept(Strict, frozen=True, tag=90):
     keep_ns: int
     """As for Rollback."""
     force: Annotated[bool, since(WRITE_BACK_FORMAT)] = False
-    """Accept the copy even if it is incomplete (NotPermitted otherwise)."""
+    """Accept the copy even if it is incomplete or sandboxed (NotPermitted otherwise)."""
 
 
 class SnapshotMade(Lenient, frozen=True, tag=10):

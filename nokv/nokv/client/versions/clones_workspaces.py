@@ -300,6 +300,7 @@ async def clone_to(
     *,
     keep_base: bool = False,
     command: bytes = b"",
+    sandboxed: bool = False,
 ) -> ViewMade:
     """Clone a directory, or its snapshot `at`, to a free name. Raises the errors of `fs.clone`."""
     op = Clone(address(source), parent, name)
@@ -309,8 +310,8 @@ async def clone_to(
             hint = f"it is a snapshot of {shown_path(shown.path)}"
             raise NotFound("{!r} is not a snapshot of {}", at, shown_path(source), hint=hint)
         op = Clone(snapshot_address(core, shown, ()), parent, name, at, shown.snapshot)
-    if (keep_base or command) and await core.speaks(MERGE_FORMAT):
-        op = replace(op, keep_base=keep_base, command=command)
+    if (keep_base or command or sandboxed) and await core.speaks(MERGE_FORMAT):
+        op = replace(op, keep_base=keep_base, command=command, is_sandboxed=sandboxed)
     elif keep_base:
         message = "this cluster is too old to keep the base of a clone"
         raise NotSupported(message, hint="upgrade all nodes")

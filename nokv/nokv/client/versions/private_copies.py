@@ -12,6 +12,7 @@ import re
 import shlex
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -64,9 +65,11 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.commands import Op, RemoveTree
-from nokv.types.formats import MERGE_FORMAT, RUNS_FORMAT, WRITE_BACK_FORMAT
+from nokv.types.formats import MERGE_FORMAT, RUNS_FORMAT, WORK_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
+from nokv.types.locks import LockConflict, LockKind, TestLock
 from nokv.types.reads import DirPage, ReadDir
+from nokv.types.runs import BeginWork, EndWork, GetWork, WorkReply
 from nokv.types.shards import shard_of
 from nokv.types.tokens import LABEL_CHARACTERS
 from nokv.types.values import At, Attr, FileType
@@ -112,6 +115,32 @@ class Run(NamedTuple):
         return self.snapshot.split("-")[1]
 
 
+class RunStatus(NamedTuple):
+    """The state of the commands in a private copy."""
+
+    state: str
+    """`running`, `succeeded`, `failed`, or `interrupted` if a command has ended without an exit
+    code. Empty if no command is known."""
+    exit_code: int | None
+    """Of the command that ended last, if it has `succeeded` or `failed`."""
+    is_sandboxed: bool
+    """The copy was made for a confined command, or one has worked in it."""
+    is_resumed: bool
+    """More than one command has begun."""
+    is_merged: bool
+    """Its last merge is not undone, and no command has begun since."""
+    command: str
+    """The newest command line."""
+
+
+@dataclass(slots=True)
+class Work:
+    """A command that works in a private copy."""
+
+    exit_code: int | None = None
+    """Set it before the block of `fs.runs.working` ends."""
+
+
 @checked_methods
 class Runs(Part):
     """Private copies of directories.
@@ -121,7 +150,13 @@ class Runs(Part):
     """
 
     async def start(
-        self, path: AnyPath, name: str = "", *, at: str | None = None, command: Words = ()
+        self,
+        path: AnyPath,
+        name: str = "",
+        *,
+        at: str | None = None,
+        command: Words = (),
+        sandboxed: bool = False,
     ) -> Run:
         """Copy a directory of any size, without copying data. The copy is kept for a week.
 
@@ -131,6 +166,8 @@ class Runs(Part):
             at: copy the state in this snapshot of the directory.
             command: the command line that will work in it, for `fs.log` and `fs.lineage`. Only the
                 caller and root can read it there.
+            sandboxed: mark the copy for ever as the work of an untrusted command. `accept` and a
+                merge with `git="files"` then need `force`. The mark itself confines nothing.
 
         Raises:
             AlreadyExists: the caller has a copy of this name.
@@ -148,12 +185,13 @@ class Runs(Part):
         if not await self._core.speaks(RUNS_FORMAT):
             message = "this cluster is too old for private copies"
             raise NotSupported(message, hint="upgrade all nodes")
-        sharded = self._core.router.sharded
-        shard = (await self._core.shards.find(At(path=original)))[0] if sharded else 0
+        shard = await self._shard_at(At(path=original))
+        if sandboxed and not await self._records_work(shard):
+            raise _too_old_for_sandboxes()
         directory = await reserved.prepare(self._core, USE, shard)
         chosen = name or await self._free(directory, shard)
-        line = os.fsencode(shlex.join(command))[:MESSAGE_BYTES_MAX]
-        while not await self._copy(join(original), directory, shard, chosen, at, line):
+        source, line = join(original), _line(command)
+        while not await self._copy(source, directory, shard, chosen, at, line, sandboxed=sandboxed):
             if name:
                 message = f"you have a copy named {name}"
                 hint = f"choose another name, or discard it: nokv run --discard {name}"
@@ -162,7 +200,15 @@ class Runs(Part):
         return await self.get(chosen)
 
     async def _copy(
-        self, original: bytes, directory: At, shard: int, name: str, at: str | None, command: bytes
+        self,
+        original: bytes,
+        directory: At,
+        shard: int,
+        name: str,
+        at: str | None,
+        command: bytes,
+        *,
+        sandboxed: bool,
     ) -> bool:
         """Make a copy with its snapshot. Return False if the name is in use."""
         core, options, last = self._core, self._options, name.encode()
@@ -170,7 +216,16 @@ class Runs(Part):
             if is_taken or (not core.router.sharded and await self._has_snapshot(name)):
                 return False
             try:
-                await clone_to(core, options, original, directory, last, at, command=command)
+                await clone_to(
+                    core,
+                    options,
+                    original,
+                    directory,
+                    last,
+                    at,
+                    command=command,
+                    sandboxed=sandboxed,
+                )
             except AlreadyExists:
                 return False
             there, lease = reserved.own(core, USE, last, shard=shard), lease_ns(LEASE_S, hold=False)
@@ -291,6 +346,66 @@ class Runs(Part):
         name = name if is_own else f"{owner}/{name}"
         return Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
 
+    @asynccontextmanager
+    async def working(
+        self, name: str, command: Words = (), *, sandboxed: bool = False
+    ) -> AsyncIterator[Work]:
+        """Record that a command works in a copy during the block, and then its exit code.
+
+        Meanwhile the copy cannot be merged, accepted or discarded. An older cluster records
+        nothing.
+
+        Args:
+            name: the copy.
+            command: the command line, for `status`.
+            sandboxed: mark the copy, as in `start`.
+
+        Raises:
+            NotSupported: `sandboxed` is set, and some nodes run an older version.
+        """
+        there, work = _address(await self.get(name)), Work()
+        is_recorded = await self._records_work(await self._shard_at(there))
+        if sandboxed and not is_recorded:
+            raise _too_old_for_sandboxes()
+        lock = AsyncLock(self._core, self._options, there, shared=True, span=None, timeout_s=None)
+        async with lock:
+            if is_recorded:
+                with nullcontext() if sandboxed else suppress(InvalidArgument):  # made by 0.1.0
+                    await self._do(BeginWork(there, _line(command), sandboxed))
+            try:
+                yield work
+            finally:
+                if is_recorded and work.exit_code is not None:
+                    with suppress(NotFound, InvalidArgument):  # removed by hand, or as above
+                        await self._do(EndWork(there, work.exit_code))
+
+    async def status(self, name: str) -> RunStatus:
+        """Return the state of a copy's commands. An older cluster knows only `running`.
+
+        A command that was killed counts as running until its session ends.
+        """
+        there, found = _address(await self.get(name)), WorkReply(is_running=False)
+        with suppress(NotFound, PermissionDenied):  # as in `_idle`
+            if await self._records_work(await self._shard_at(there)):
+                found = await self._ask(GetWork(there), WorkReply)
+            else:
+                test = TestLock(there, 0, LockKind.FLOCK, 0, write=True)
+                lock = await self._ask(test, LockConflict)
+                found = WorkReply(lock.held and not lock.write)
+        code = None if found.is_running else found.exit_code
+        if code is not None:
+            state = "failed" if code else "succeeded"
+        else:
+            state = "running" if found.is_running else "interrupted" if found.begun else ""
+        command = os.fsdecode(found.command)
+        return RunStatus(state, code, found.is_sandboxed, found.begun > 1, found.is_merged, command)
+
+    async def _shard_at(self, at: At) -> int:
+        return (await self._core.shards.find(at))[0] if self._core.router.sharded else 0
+
+    async def _records_work(self, shard: int) -> bool:
+        return await (await self._core.shards.core(shard)).speaks(WORK_FORMAT)
+
     async def diff(self, name: str) -> AsyncIterator[Difference]:
         """Yield what was changed in a copy, as `fs.diff` does."""
         run = await self.get(name)
@@ -348,7 +463,7 @@ class Runs(Part):
             name: the copy.
             path: the original, if it was renamed.
             keep_s: how long its previous state is kept, in seconds.
-            force: accept the copy even if it `is_incomplete`.
+            force: accept the copy even if it `is_incomplete` or sandboxed.
 
         Returns:
             The name of a snapshot with the previous state. `fs.rollback(path, name)` undoes this.
@@ -356,7 +471,8 @@ class Runs(Part):
         Raises:
             LockHeld: a command works in the copy, or something else holds a lock of it.
             PredicateFailed: the original differs from the state that was copied; see `conflicts`.
-            NotPermitted: the directory belongs to another user, or the copy is incomplete.
+            NotPermitted: the directory belongs to another user, or the copy is incomplete or
+                sandboxed.
             Immutable: the original contains an immutable or append-only file or directory.
             QuotaExceeded: the copy is too large for the original's place.
         """
@@ -366,7 +482,9 @@ class Runs(Part):
             try:
                 undo = await self._accept(run, target, keep_ns, force=force)
             except NotPermitted as error:
-                if not force and await self.is_incomplete(name):
+                if not force and (await self.status(name)).is_sandboxed:
+                    error.hint = f"merge it instead: nokv run --merge {run.name}"
+                elif not force and await self.is_incomplete(name):
                     error.hint = Remedy.FORCE_ACCEPT
                 raise
             with suppress(NokvError):  # otherwise it expires
@@ -531,6 +649,14 @@ def _address(run: Run) -> At:
     """Return the address of a copy, which works for confined clients too."""
     path = components(run.copy)
     return At(path=path, follow=False, top=len(path) - 1)
+
+
+def _line(command: Words) -> bytes:
+    return os.fsencode(shlex.join(command))[:MESSAGE_BYTES_MAX]
+
+
+def _too_old_for_sandboxes() -> NotSupported:
+    return NotSupported("this cluster is too old for sandboxed copies", hint="upgrade all nodes")
 
 
 def _check_name(name: str) -> None:

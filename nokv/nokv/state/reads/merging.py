@@ -30,6 +30,8 @@ from nokv.state.store.txn import Txn
 from nokv.state.tree.merge_sides import (
     base_of,
     find_clone,
+    is_foreign,
+    is_sandboxed,
     merge_to_undo,
     open_snapshot,
     open_target,
@@ -78,6 +80,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     shard, now_ns = txn.present, txn.counters.cluster_ns
     seen = open_target(shard, caller, request.seen, now_ns)
     ignored: tuple[bytes, ...] = ()
+    is_confined = is_others = False
     if request.undoes:
         undone = merge_to_undo(shard, seen, request.undoes)
         clone, source = undone.clone, open_undo(shard, caller, undone.before, now_ns)
@@ -88,11 +91,14 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
         ignored = cloned.ignored[clone == source.view]
         copy = source if clone == source.view else seen
         base = base_of(shard, caller, cloned, copy, request.start, now_ns)
+        is_confined = is_sandboxed(shard, source)
+        is_others = clone == source.view and is_foreign(shard, caller, clone, cloned)
     theirs, ours = (_shown(shard, caller, regions_of(shard, one)) for one in (source, seen))
     is_own = own_clone(shard, caller, seen, clone) is not None
     is_update = is_own and txn.counters.format >= SAFE_MERGE_FORMAT
     is_marked = not request.undoes and lacks_changes(shard, source)
-    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, is_update, is_marked)
+    marks = is_update, is_marked, is_confined, is_others
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, *marks)
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:

@@ -36,6 +36,7 @@ from nokv.state.ops.delegations.write_back import get_write_back
 from nokv.state.ops.encryption import decode_kms_key
 from nokv.state.ops.names.replace_directory import replaced_at
 from nokv.state.ops.views import schedules, scope
+from nokv.state.ops.views.runs import get_work
 from nokv.state.reads import (
     admin,
     body_map,
@@ -108,6 +109,7 @@ from nokv.types.reads import (
     UsageReply,
     VolumeReply,
 )
+from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, ListSources
 from nokv.types.tokens import FindScopes
@@ -410,6 +412,7 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     BodyMaps: _body_maps,
     GetDelegation: get_delegation,
     GetWriteBack: get_write_back,
+    GetWork: get_work,
     **admin.HANDLERS,
     **list_trash.HANDLERS,
     **compare.HANDLERS,

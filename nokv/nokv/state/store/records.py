@@ -385,6 +385,19 @@ class Schedule(Strict, frozen=True):
     """The name of the newest one if it may show no change, and so does not count."""
 
 
+class Work(Strict, frozen=True):
+    """The commands that have worked in a clone."""
+
+    SINCE: ClassVar[int] = 24
+
+    begun: int = 0
+    unfinished: int = 0
+    exit_code: int | None = None
+    command: bytes = b""
+    uid: int = 0
+    """The newest command line, and who ran it."""
+
+
 class Cloned(Strict, frozen=True):
     """A clone's source, and its base for merges. Key META (b"cloned/", view)."""
 
@@ -409,6 +422,11 @@ class Cloned(Strict, frozen=True):
     """Patterns that merges have left out: from the clone, and into it."""
     token: Annotated[int, since(17)] = 0
     """The token that made the clone, or 0. A rollback does not change that."""
+    is_sandboxed: Annotated[bool, since(24)] = False
+    work: Annotated[Work | None, since(24)] = None
+    is_merged: Annotated[bool, since(24)] = False
+    last_merge: Annotated[int, since(24)] = 0
+    """The merge or undo that has set `is_merged`; 0 if a command has begun since."""
 
 
 class Log(Strict, frozen=True):

@@ -14,8 +14,10 @@ from nokv.state.tree.logs import load_log, load_record, newest_record
 from nokv.state.tree.permissions import owns
 from nokv.state.tree.reachability import may_reach
 from nokv.state.tree.snapshot_access import need_open
+from nokv.state.tree.token_cover import cover_of
 from nokv.state.views.lifecycle import first_number, identity_of
 from nokv.state.views.merge_bases import find_base, load_cloned
+from nokv.state.views.snapshot_roots import place_of
 from nokv.state.views.snapshots import need_snapshot, stored
 from nokv.types.limits import UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
@@ -160,6 +162,21 @@ def own_clone(shard: Shard, caller: Caller, seen: Snapshot, clone: int) -> Clone
     if cloned is None or cloned.maker in (0, caller.uid):
         return cloned
     return cloned if owns(need_inode(shard, clone, seen.inode), caller) else None
+
+
+def is_sandboxed(shard: Shard, snapshot: Snapshot) -> bool:
+    """Return whether the directory of a snapshot lies in a clone that has the mark of a sandbox."""
+    cloned = load_cloned(shard, place_of(shard, snapshot)[0])
+    return cloned is not None and cloned.is_sandboxed
+
+
+def is_foreign(shard: Shard, caller: Caller, clone: int, cloned: Cloned) -> bool:
+    """Return whether another user or token has made a clone, or another token was given it."""
+    is_operators = not (cloned.maker or cloned.command or cloned.work)
+    if cloned.token not in (0, caller.token) or not (is_operators or cloned.maker == caller.uid):
+        return True
+    scope, cover = view_of(shard, clone).scope, cover_of(shard, caller)
+    return bool(scope) and not (cover and scope in cover.views and cover.may_write(clone))
 
 
 def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict[str, object]:

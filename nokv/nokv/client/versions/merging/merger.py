@@ -301,6 +301,7 @@ class _Attempt(_Pinning):
         op = Merge(seen, given, (), (), keep_ns, wishes.message, undoes, force=wishes.force)
         start = start if sides.is_update else ""
         op = replace(op, ignored=ignore.stored, dry_run=wishes.dry_run, start=start)
+        op = replace(op, guards_git=sides.is_sandboxed and wishes.git != "files")
         if texts := await self._staged_texts(sides.target[0].view):
             plan = Steps(self._files, self._contents, rights, texts, {})
         try:

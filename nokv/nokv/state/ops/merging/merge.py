@@ -32,6 +32,7 @@ from nokv.state.tree.logs import add_record, check_text, load_record
 from nokv.state.tree.merge_sides import (
     base_of,
     find_clone,
+    is_sandboxed,
     merge_to_undo,
     need_target,
     open_snapshot,
@@ -45,9 +46,9 @@ from nokv.state.tree.permissions import R, W, X, need, owns
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.views import snapshots
 from nokv.state.views.lifecycle import subject_of
-from nokv.state.views.merge_bases import base_name, find_base, load_cloned, move_base
+from nokv.state.views.merge_bases import base_name, find_base, load_cloned, move_base, store_cloned
 from nokv.types.commands import Merge
-from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT
+from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT, WORK_FORMAT
 from nokv.types.limits import (
     IGNORED_BYTES_MAX,
     MERGE_CHECKS_MAX,
@@ -127,13 +128,25 @@ def merge(ctx: Context, op: Merge) -> Merged:
             snapshots.adopt(ctx, op.source, source, base_name(base))
         move_base(ctx, clone, cloned, base, op.keep_ns)
         fields |= {"clone": clone, "bases": (cloned.base, base)}
+    _note_merged(ctx, clone, place[0], op.undoes)
     fields |= {"message": op.message, "before": name + BEFORE_SUFFIX, "first": made_from}
-    fields |= {"is_replaced": bool(op.replacement), "staged": op.staged}
-    add_record(ctx, *place, RecordKind.MERGE, **fields)
+    add_record(
+        ctx, *place, RecordKind.MERGE, is_replaced=bool(op.replacement), staged=op.staged, **fields
+    )
     if op.dry_run:
         ctx.check_quotas()
         raise DryRunPassed
     return Merged(last, cloned is not None)
+
+
+def _note_merged(ctx: Context, clone: int, target: int, undoes: int) -> None:
+    """Record that a clone is merged into its origin, or reverse that with its last merge."""
+    if ctx.counters.format < WORK_FORMAT or clone == target:
+        return
+    cloned, cover = load_cloned(ctx.txn, clone), cover_of(ctx.txn, ctx.caller)
+    if cloned and undoes in (0, cloned.last_merge) and (cover is None or cover.has(clone)):
+        is_merged = not (undoes and cloned.is_merged)
+        store_cloned(ctx, clone, replace(cloned, is_merged=is_merged, last_merge=ctx.version))
 
 
 def _update(ctx: Context, op: Merge, seen: Snapshot, source: Snapshot, clone: int) -> Update | None:
@@ -165,6 +178,10 @@ def _own_source(ctx: Context, op: Merge) -> Snapshot:
         raise NotPermitted(message, op.source)
     if not op.force:
         need_complete(ctx.txn, source, "merge")
+        if not op.guards_git and is_sandboxed(ctx.txn, source):
+            message = "the source is sandboxed, and this merge would also take its git hooks"
+            hint = "merge it with nokv 0.4 or later, and without --git files; or add --force"
+            raise NotPermitted(message, hint=hint)
     return source
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv.errors import InvalidArgument, PredicateFailed, quoted
+from nokv.errors import InvalidArgument, NotPermitted, PredicateFailed, quoted
 from nokv.state.arguments import check_at, check_name
 from nokv.state.context import Context, need_inode, view_of
 from nokv.state.ops.attributes.set_quota import set_limits
@@ -27,7 +27,7 @@ from nokv.state.store.records import Nested, Snapshot
 from nokv.state.tree.flags import need_no_flags_below
 from nokv.state.tree.inodes import touch_directory
 from nokv.state.tree.logs import add_record, move_log
-from nokv.state.tree.merge_sides import cloned_of, open_snapshot, source_fields
+from nokv.state.tree.merge_sides import cloned_of, is_sandboxed, open_snapshot, source_fields
 from nokv.state.tree.other_owners import need_revertible
 from nokv.state.tree.permissions import may_create, may_delete, need_mutable, need_owner
 from nokv.state.tree.resolve import Found
@@ -122,6 +122,9 @@ def take_copy(ctx: Context, op: Accept, name: str) -> RolledBack:
         raise InvalidArgument(message, op.snapshot)
     if not op.force:
         need_complete(ctx.txn, snapshot)
+        if is_sandboxed(ctx.txn, snapshot):
+            message = "the copy is sandboxed, and an accept would also take its git hooks"
+            raise NotPermitted(message, hint="merge it instead: nokv run --merge NAME")
     done = _replace(ctx, op, parent, before, snapshot, name)
     root = need_inode(ctx.txn, done.view, done.inode)
     own = before.inode

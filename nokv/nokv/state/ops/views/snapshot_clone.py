@@ -56,7 +56,7 @@ from nokv.state.views.lifecycle import (
     shown_by,
     subject_of,
 )
-from nokv.state.views.merge_bases import base_name, store_cloned
+from nokv.state.views.merge_bases import base_name, load_cloned, store_cloned
 from nokv.state.views.snapshot_roots import place_of
 from nokv.state.views.snapshots import need_snapshot
 from nokv.types.events import EventKind
@@ -206,8 +206,8 @@ def check_clone(op: Clone) -> None:
     check_at(op.parent)
     check_name(op.name)
     check_text(op.command, "the command line")
-    if isinstance(op, CloneFirst) and (op.keep_base or op.command):
-        message = "a clone that is part of a move has no base and no command line"
+    if isinstance(op, CloneFirst) and (op.keep_base or op.command or op.is_sandboxed):
+        message = "a clone that is part of a move has no base, command line or sandbox"
         raise InvalidArgument(message)
 
 
@@ -292,7 +292,9 @@ def _record_origin(
         snapshots.hold(ctx, base_name(base), own_path, subject, HELD, automatic=True)
     number, regions = first_number(shown.ino, root), _origins(copy)
     cloned = Cloned(identity, path, number, shown.version, regions, created, uid, op.command, base)
-    store_cloned(ctx, copy.number, replace(cloned, token=ctx.caller.token))
+    above = load_cloned(txn, there[0])
+    is_marked = op.is_sandboxed or (above is not None and above.is_sandboxed)
+    store_cloned(ctx, copy.number, replace(cloned, token=ctx.caller.token, is_sandboxed=is_marked))
 
 
 def _origins(copy: Copy) -> tuple[Region, ...]:
