@@ -126,7 +126,11 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         hint = f"ignore some of it, or ask the user to run: nokv run --merge {run.name} --replace"
         raise error.reworded(hint=hint) from None
     resolved = _conflicts(done.resolved) if done.resolved else None
-    note = f"also ignored, as in earlier merges: {', '.join(done.ignored)}" if done.ignored else ""
+    notes = [f"also ignored, as in earlier merges: {', '.join(done.ignored)}"] * bool(done.ignored)
+    for one in done.repositories[:ROWS_MAX]:
+        kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])
+        notes += [f"{one.path}: {one.summary}", *kept, *one.warnings]
+    note = "; ".join(notes)
     found = _changes(done.changes, ROWS_MAX)
     return Merged(not wanted.dry_run, done.id, found, resolved=resolved, note=note)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from nokv.cli import mount_paths, output
@@ -19,12 +19,18 @@ from nokv.errors import MergeConflict, NotADirectory, UsageError
 from nokv.types.limits import MERGE_STEPS_MAX
 
 if TYPE_CHECKING:
-    from nokv.client import AsyncClient, Conflict, Difference, MergeResult
+    from nokv.client import AsyncClient, Conflict, Difference, GitRepository, MergeResult
 
 LEFT_OUT_MAX: Final = 10
 """Ignored paths that are printed."""
 
-OPTIONS: Final = ("dry_run", "ours", "theirs", "ignore", "text", "replace", "message", "expect")
+COMMITS_MAX: Final = 10
+"""Commits of a repository that are printed."""
+
+OPTIONS: Final = (
+    *("dry_run", "ours", "theirs", "ignore", "text", "replace", "message", "expect"),
+    *("git", "chown"),
+)
 """The options that all kinds of merges pass on to the SDK."""
 
 _STILL_MERGED: Final = (
@@ -57,7 +63,11 @@ def add_merge(parser: argparse.ArgumentParser) -> None:
         help="reverse this merge, and keep later changes; nokv log has the ids",
     )  # fmt: skip
     add_merging(parser)
-    add_flag(parser, "--force", "merge the source even if it is incomplete")
+    add_flag(
+        parser,
+        "--force",
+        "merge the source even if it is incomplete, or sandboxed with --git files",
+    )
     add_flag(parser, "--json", "print one JSON object")
     set_command(parser, _run)
 
@@ -74,6 +84,15 @@ def add_merging(parser: argparse._ActionsContainer) -> None:
             flag, action="append", default=[], metavar="PATTERN", help=f"{text}; repeatable"
         )
     add_flag(parser, "--text", "merge text files that both sides changed by lines; needs git")
+    parser.add_argument(
+        "--git", choices=("auto", "branch", "files"),
+        help="branch: commits arrive as refs, and HEAD, branches and index remain; auto: these"
+        " follow the source if that loses nothing; files: .git is merged like any directory"
+        " (default: auto; branch for a sandboxed copy)",
+    )  # fmt: skip
+    add_flag(
+        parser, "--chown", "give the merged entries to the target's owner, without set-id bits"
+    )
     add_flag(
         parser, "--replace",
         "if the merge is too large for one command, replace the directory as an accept does",
@@ -108,8 +127,8 @@ def _run(options: argparse.Namespace) -> int:
     if options.undo is None and options.target is None:
         raise UsageError("a merge needs two directories", hint="nokv merge SOURCE TARGET")
     if options.undo is not None:
-        if options.target is not None or options.force:
-            message = "--undo takes one directory, and no --force"
+        if options.target is not None or options.force or options.chown:
+            message = "--undo takes one directory, and no --force or --chown"
             raise UsageError(message, hint="nokv merge --undo ID DIR")
         options.source, options.target = None, _TARGET(options.source)
     return with_client(_merge, only_reads=options.dry_run)(options)
@@ -122,7 +141,8 @@ async def _merge(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.undo is None:
         merging = fs.merge(options.source, options.target, force=options.force, **chosen(options))
     else:
-        merging = fs.undo_merge(options.target, options.undo, **chosen(options))
+        how = {name: value for name, value in chosen(options).items() if name != "chown"}
+        merging = fs.undo_merge(options.target, options.undo, **how)
     return await perform(merging, options.target, options, options)
 
 
@@ -158,17 +178,19 @@ async def perform(
             error.hint = f"never mix two .git: add --ignore .git. For other files, {error.hint}"
         complain(error)
         return EXIT_FAILED
-    if is_shown and done.id and (done.is_replaced or any(map(_takes_a_name, done.changes))):
+    is_for_git = done.repositories and done.changes  # `git add` skips a file with its old time
+    is_stale = done.is_replaced or is_for_git or any(map(_takes_a_name, done.changes))
+    if is_shown and done.id and is_stale:
         await asyncio.sleep(mount_paths.REMEMBERED_S)
     if options.json:
         output.line(_fields(done, target) | _expect(done.expect, options))
         return 0
-    totals = Totals()
-    for change in done.changes:
+    totals, described = Totals(), tuple(f"{one.path}/" for one in done.repositories)
+    for change in (one for one in done.changes if not one.path.startswith(described)):
         totals.add(change)
         say(line_of(change, sizes=True))
-    for conflict in done.resolved:
-        say(_conflict_line(conflict))
+    for line in (*map(_conflict_line, done.resolved), *_git_lines(done, is_dry=options.dry_run)):
+        say(line)
     if done.left_out:
         more = len(done.left_out) - LEFT_OUT_MAX
         paths = output.shown(", ".join(done.left_out[:LEFT_OUT_MAX]))
@@ -196,6 +218,29 @@ async def perform(
     return 0
 
 
+def _git_lines(done: MergeResult, *, is_dry: bool) -> Iterator[str]:
+    for one in done.repositories:
+        lines = [f"{commit.id[:8]} {commit.subject}" for commit in one.commits[:COMMITS_MAX]]
+        lines += ["... and more"] * (len(one.commits) > COMMITS_MAX)
+        lines += [f"kept as {ref}" for ref in one.refs]
+        lines += [f"{purpose}: {command}" for purpose, command in one.next_steps if not is_dry]
+        yield output.shown(f"{one.path}: {one.summary}")
+        yield from (f"  {output.shown(line)}" for line in lines)
+        yield from (f"warning: {output.shown(text)}" for text in one.warnings)
+
+
+def _repository_fields(one: GitRepository) -> dict[str, Any]:
+    return {
+        **output.named("path", one.path),
+        "outcome": one.outcome,
+        "summary": output.shown(one.summary),
+        "refs": one.refs,
+        "commits": [commit._asdict() for commit in one.commits],
+        "warnings": [*map(output.shown, one.warnings)],
+        "partial": one.is_partial,
+    }
+
+
 def _expect(value: str, options: argparse.Namespace) -> dict[str, str]:
     is_wanted = "expect" in options and (options.dry_run or options.expect)  # not for an import
     return {"expect": value} if value and is_wanted else {}
@@ -218,6 +263,7 @@ def _fields(done: MergeResult, target: str) -> dict[str, Any]:
         "left_out": done.left_out,
         "replaced": done.is_replaced,
         "moved_base": done.moved_base,
+        "repositories": [*map(_repository_fields, done.repositories)],
     }
 
 

@@ -164,6 +164,7 @@ class Sources(Part):
         if on_step is not None and await listing.is_locked(self._core, self._options):
             on_step("waiting", 0, 0)
         wishes = Wishes(dry_run, ours, theirs, (), False, replace, message, LEASE_S, keeps_own=True)  # noqa: FBT003
+        wishes = wishes._replace(git="files")
         try:
             totals, merged = await importing.refresh(
                 *(self._core, self._options, listing, path, filler),

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from nokv.client.versions.diff import Difference
 from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.merging.states import Item, Key, States
 from nokv.client.versions.merging.view_matching import BASE, SOURCE
@@ -40,10 +41,26 @@ def digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:DIGITS]
 
 
-def of_result(result: MergeResult) -> str:
-    """Return the digest of what a merge does to its target."""
-    rows = [(*row[:3], msgspec.msgpack.encode(row[3:])) for row in result.changes]
-    return digest((rows, [tuple(one) for one in result.resolved], result.texts))
+def of_result(result: MergeResult, *, git: str = "") -> str:
+    """Return the digest of what a merge does to its target.
+
+    With a mode for `git`, the reports count instead of the files in `.git`, which `git status` and
+    the merge itself change.
+    """
+    changes = result.changes
+    if git:
+        changes = tuple(_without_sums(row) for row in changes if "/.git/" not in f"/{row.path}")
+    rows = [(*row[:3], msgspec.msgpack.encode(row[3:])) for row in changes]
+    effect = rows, [tuple(one) for one in result.resolved], result.texts
+    return digest((*effect, git, result.repositories) if git else effect)
+
+
+def _without_sums(row: Difference) -> Difference:
+    """Return a row without the size of a directory that remains, which may contain `.git`."""
+    if not (row.before and row.after and row.before.entries):
+        return row
+    before, after = (replace(one, size=0, entries=0) for one in (row.before, row.after))
+    return row._replace(before=before, after=after)
 
 
 async def of_source(states: States, view: int) -> str:

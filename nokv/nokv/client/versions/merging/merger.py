@@ -8,7 +8,8 @@ import re
 import stat
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack, suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,19 +27,17 @@ from nokv.client.reads import Part
 from nokv.client.versions import diff
 from nokv.client.versions.merging import expectations
 from nokv.client.versions.merging.contents import Contents
-from nokv.client.versions.merging.database_journals import Databases
-from nokv.client.versions.merging.file_conflicts import Comparison
-from nokv.client.versions.merging.identity import MergeFile, MergeFiles, path_of, slot_path
+from nokv.client.versions.merging.identity import MergeFile, path_of, slot_path
 from nokv.client.versions.merging.loading import Loader
-from nokv.client.versions.merging.mtimes import Times
 from nokv.client.versions.merging.patterns import Patterns, relative
+from nokv.client.versions.merging.planning import MergedTree, merged_tree
 from nokv.client.versions.merging.report import changes_of
-from nokv.client.versions.merging.resolution import Conflicts
+from nokv.client.versions.merging.repositories import policy
+from nokv.client.versions.merging.repositories.policy import Policy
 from nokv.client.versions.merging.results import MergeResult
 from nokv.client.versions.merging.staging import Planned, split
-from nokv.client.versions.merging.states import States
-from nokv.client.versions.merging.steps import Steps, new_xattrs
-from nokv.client.versions.merging.tree_conflicts import TreeConflicts
+from nokv.client.versions.merging.states import Shield, States
+from nokv.client.versions.merging.steps import Steps
 from nokv.client.versions.merging.view_matching import SOURCE, match_parts
 from nokv.client.versions.snapshots import differs, lease_ns, temporary_snapshot
 from nokv.errors import (
@@ -74,7 +73,15 @@ from nokv.types.limits import (
     MERGE_STEPS_MAX,
     STAGED_RANGES_MAX,
 )
-from nokv.types.merges import BEFORE_SUFFIX, UNDO_PREFIX, BringStaged, GetSides, Merged, SidesReply
+from nokv.types.merges import (
+    BEFORE_SUFFIX,
+    UNDO_PREFIX,
+    BringStaged,
+    Check,
+    GetSides,
+    Merged,
+    SidesReply,
+)
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.results import Result
 from nokv.types.shards import shard_of
@@ -82,6 +89,9 @@ from nokv.types.values import At, Caller
 from nokv.types.views import Clone, SnapshotDelete, SnapshotMade, ViewMade
 from nokv.wire.codec import checked, expect
 from nokv.wire.rpc import Consistency
+
+if TYPE_CHECKING:
+    from nokv.client.versions.merging.repositories.merge import GitMerge
 
 TRIES: Final = 16
 """Attempts to merge while the target changes where the merge depends on it."""
@@ -143,6 +153,7 @@ async def merge(
         message = "this cluster is too old for merges"
         raise NotSupported(message, hint="upgrade all nodes")
     options = options._replace(consistency=Consistency.LINEARIZABLE)
+    policy.check_mode(wishes.git)
     if wishes.expect is not None:
         expectations.check(wishes.expect)
     for count in itertools.count(1):
@@ -200,7 +211,7 @@ class _Pinning(Part):
 
     async def discard(self, clone: Directory, origin: Directory, expect: str) -> None:
         pins, sides = await self._sides(clone, origin)
-        states = await self._states(sides, Patterns((), map(decode_name, sides.ignored)))
+        states = await self._states(sides, Patterns((), policy.inherited_patterns(sides)))
         found = await expectations.of_source(states, sides.source[0].view)
         if found != expect[: expectations.DIGITS]:
             raise expectations.Unexpected
@@ -254,6 +265,7 @@ class _Attempt(_Pinning):
         """Whether the shard has SAFE_MERGE_FORMAT."""
         self._files: list[MergeFile] = []
         self._contents: Contents
+        self._git: GitMerge | None = None
 
     async def run(self, source: Directory | int, target: Directory) -> MergeResult:
         wishes = self._wishes
@@ -267,50 +279,42 @@ class _Attempt(_Pinning):
         self._is_safe = await self._home.speaks(SAFE_MERGE_FORMAT)
         ours, theirs, ignore = await self._patterns(sides, tops)
         states, view = await self._states(sides, ignore), sides.source[0].view
-        is_empty, conflicts, left_out = await self._plan(states, ours, theirs)
+        rules = self._policy(source, sides, names_git=ours.names_git or theirs.names_git)
+        tree, left_out = await self._plan(states, ours, theirs, rules)
         if wishes.dry_run or wishes.expect:
             self.of_source = await expectations.of_source(states, view)
         if wishes.expect and wishes.expect[: expectations.DIGITS] != self.of_source:
             raise expectations.Unexpected(tops[-1])
-        conflicts.raise_remaining(tops[0])
-        rights = Caller() if sides.is_update else self._core.caller
-        plan = Steps(self._files, self._contents, rights, At(), {})
-        ways, changes = self._ways_in_place(plan), changes_of(self._files)
-        result = MergeResult(
-            *(0, changes, conflicts.found(resolved=True), not ways),
-            moved_base=False,
-            ignored=ignore.inherited,
-            left_out=left_out,
-            texts=tuple(
-                sorted(
-                    (slot_path(slot), one.text)
-                    for one in self._files
-                    if one.text is not None
-                    for slot in one.final
-                )
-            ),
-        )
-        if self.of_source:
-            result = result._replace(expect=self.of_source + expectations.of_result(result))
+        tree.conflicts.raise_remaining(tops[0])
+        plan = self._steps(sides, At())
+        ways = self._ways_in_place(plan)
+        result = await self._result(tree, rules, left_out, is_replaced=not ways)
         if wishes.expect and wishes.expect != result.expect:
             raise expectations.Unexpected(f"the effect on {tops[0]}")
         if not ways and not wishes.replace:
-            raise _too_large(f"it has {len(changes)} changes")
-        if (is_empty and not undoes) or (wishes.dry_run and not self._is_safe):
+            raise _too_large(f"it has {len(result.changes)} changes")
+        has_commits = any(one.refs for one in result.repositories)
+        is_empty = tree.is_empty and not (undoes or has_commits)
+        if is_empty or (wishes.dry_run and not self._is_safe):
             return result
-        op = Merge(seen, given, (), (), keep_ns, wishes.message, undoes, force=wishes.force)
-        start = start if sides.is_update else ""
-        op = replace(op, ignored=ignore.stored, dry_run=wishes.dry_run, start=start)
-        op = replace(op, guards_git=sides.is_sandboxed and wishes.git != "files")
-        if texts := await self._staged_texts(sides.target[0].view):
-            plan = Steps(self._files, self._contents, rights, texts, {})
+        unfollowed = [policy.UNFOLLOWED] if self._git and self._git.leaves_behind else []
+        op = Merge(
+            *(seen, given, (), (), keep_ns, wishes.message, undoes),
+            force=wishes.force,
+            ignored=(*ignore.stored, *unfollowed),
+            dry_run=wishes.dry_run,
+            start=start if sides.is_update else "",
+            guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
+        )
         try:
-            done = await self._in_place(op, plan, ways)
-            done = done or await self._replace(op, texts or At(), sides, target)
-        except DryRunPassed:
-            done = Merged(0, moved_base=False)
+            if self._git and self._git.lacking() and not wishes.dry_run:
+                if self._is_safe:
+                    await self._apply(replace(op, dry_run=True), plan, ways, sides, target)
+                await self._git.add(self._options)
+                raise PredicateFailed("{} has got further git objects", tops[0])  # so plan again
+            done = await self._apply(op, plan, ways, sides, target)
         except LockHeld as error:
-            raise conflicts.of_locks(tops[0], error.paths, self._files) from None
+            raise tree.conflicts.of_locks(tops[0], error.paths, self._files) from None
         if done.merge and not undoes:  # the source is the base now
             result = result._replace(expect=expectations.digest((view, [])))
         return result._replace(
@@ -339,29 +343,69 @@ class _Attempt(_Pinning):
             every = [one for one in every if one.strip("\ufeff \r\n")] or every
             return [await relative(one, tops, exists, ignores=ignores) for one in every]
 
-        wishes, stored = self._wishes, map(decode_name, sides.ignored)
+        wishes, stored = self._wishes, policy.inherited_patterns(sides, self._wishes.git)
         ignore = Patterns(await texts(wishes.ignore, ignores=True), stored)
         return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
 
+    def _policy(self, source: Directory | int, sides: SidesReply, *, names_git: bool) -> Policy:
+        """Return the rules for git. An older node does not know whose copy the source is."""
+        path = source.path if isinstance(source, Directory) else b"undo-%d" % source
+        copy, own = reserved.copy_at(path), reserved.owner_of(self._core.caller)
+        is_foreign = self._wishes.chown or (copy is not None and copy[0] != own)
+        mode = policy.choose_mode(
+            self._wishes.git, sides, names_git=names_git, is_foreign=is_foreign
+        )
+        label = decode_name(path.rpartition(b"/")[2])
+        return Policy(*mode, label, is_undo=isinstance(source, int), is_update=sides.is_update)
+
     async def _plan(
-        self, states: States, ours: Patterns, theirs: Patterns
-    ) -> tuple[bool, Conflicts, tuple[str, ...]]:
-        """Plan the tree. Return whether nothing is new, the conflicts, and the ignored paths."""
-        loader, files = states.loader, MergeFiles(states)
-        conflicts = Conflicts(states, ours, theirs, keeps_own=self._wishes.keeps_own)
-        self._files, self._contents = files.all, Contents(loader)
-        comparison = Comparison(files, self._contents, conflicts, text=self._wishes.text)
-        await comparison.run()
-        await TreeConflicts(files, self._contents, conflicts, comparison.unlisted).run()
-        if not conflicts.found(resolved=False):
-            await Times(files, self._contents).run()
-            await Databases(files, self._contents, conflicts).run()
-        await loader.each(files.all, lambda file: new_xattrs(file, self._contents))
-        return comparison.is_empty, conflicts, states.left_out()
+        self, states: States, ours: Patterns, theirs: Patterns, rules: Policy
+    ) -> tuple[MergedTree, tuple[str, ...]]:
+        """Return the merged tree, and the ignored paths."""
+        text, keeps_own = self._wishes.text, self._wishes.keeps_own
+        planner = partial(merged_tree, ours=ours, theirs=theirs, text=text, keeps_own=keeps_own)
+        if rules.mode == policy.BRANCH:
+            states = states.behind(Shield(lists_all=True))
+        tree, left_out = await planner(states), states.left_out()
+        if not rules.is_off and any(map(policy.is_named_git, tree.files.all)):
+            from nokv.client.versions.merging.repositories.merge import GitMerge
+
+            self._git = GitMerge(tree, rules)
+            tree = await self._git.plan(planner)
+        if not rules.is_trusted:
+            await policy.refuse_in_workspaces(tree.files)
+        self._files, self._contents = tree.files.all, tree.contents
+        return tree, left_out
+
+    def _steps(self, sides: SidesReply, texts: At) -> Steps:
+        rights = Caller() if sides.is_update else self._core.caller
+        return Steps(self._files, self._contents, rights, texts, {})
+
+    def _checks(self, plan: Steps) -> tuple[Check, ...]:
+        return (*plan.checks, *(self._git.checks if self._git else ()))
+
+    async def _result(
+        self, tree: MergedTree, rules: Policy, left_out: tuple[str, ...], *, is_replaced: bool
+    ) -> MergeResult:
+        """Return the result of a dry run."""
+        merged = (one for one in self._files if one.text is not None)
+        texts = sorted((slot_path(slot), one.text or b"") for one in merged for slot in one.final)
+        result = MergeResult(
+            *(0, changes_of(self._files), tree.conflicts.found(resolved=True), is_replaced),
+            moved_base=False,
+            ignored=tree.files.states.ignored.inherited,
+            left_out=left_out,
+            texts=tuple(texts),
+            repositories=await self._git.reports() if self._git else (),
+        )
+        if not self.of_source:
+            return result
+        effect = expectations.of_result(result, git=rules.mode if self._git else "")
+        return result._replace(expect=self.of_source + effect)
 
     def _ways_in_place(self, plan: Steps) -> list[bool]:
         """Return for each way that may fit into one command whether it stages new directories."""
-        if len(plan.checks) > MERGE_CHECKS_MAX:
+        if len(self._checks(plan)) > MERGE_CHECKS_MAX:
             return []
         whole = Planned(plan.steps, plan.subjects)
         early, late = split(whole, {}, self._core.caller.uid)
@@ -369,6 +413,17 @@ class _Attempt(_Pinning):
         return [False] * (not _is_large(whole)) + [True] * can_stage
 
     # ------------------------------------------------------------ applying
+
+    async def _apply(
+        self, op: Merge, plan: Steps, ways: list[bool], sides: SidesReply, target: Directory
+    ) -> Merged:
+        if texts := await self._staged_texts(sides.target[0].view):
+            plan = self._steps(sides, texts)
+        try:
+            done = await self._in_place(op, plan, ways)
+            return done or await self._replace(op, texts or At(), sides, target)
+        except DryRunPassed:
+            return Merged(0, moved_base=False)
 
     async def _stage(self, view: int) -> Stage:
         """Return a new staged directory, which ends with this attempt."""
@@ -400,7 +455,7 @@ class _Attempt(_Pinning):
                 if is_staged:
                     last, ranges = await self._stage_directories(op, last)
                 steps = (*last.steps, *plan.touches.steps)[:MERGE_STEPS_MAX]
-                whole = replace(op, checks=plan.checks, steps=steps, staged=tuple(ranges))
+                whole = replace(op, checks=self._checks(plan), steps=steps, staged=tuple(ranges))
                 done = await self._send_steps(whole, last.subjects + plan.touches.subjects)
                 return expect(done.value, Merged)
             except (CopyTooLarge, TooLarge) as error:

@@ -97,6 +97,11 @@ class Patterns:
         """Whether there is any pattern."""
         return bool(self._all)
 
+    @property
+    def names_git(self) -> bool:
+        """Whether any pattern has the component `.git`."""
+        return any(map(_names_git, self._all))
+
     def covers(self, path: Components, *, is_directory: bool) -> bool:
         """Return whether a path is ignored. A pattern without `.git` takes all of that or none."""
         names = [decode_name(name) for name in path]

@@ -61,6 +61,8 @@ class Conflicts:
 
     def winner(self, *files: MergeFile) -> int | None:
         """Return the side with the longest pattern that matches any path of the files, or None."""
+        if all(map(self._is_bookkeeping, files)):
+            return SOURCE
         paths = [(one, path) for one in files for side in SIDES for path in self._paths(one, side)]
         is_of_git = any(GIT.encode() in path for _, path in paths)
         ours, theirs = (
@@ -84,7 +86,8 @@ class Conflicts:
         self, kind: str, file: MergeFile, side: int | None, theirs: MergeFile | None = None
     ) -> None:
         """Record a conflict that a side has won, or none. `theirs`: the source's other file."""
-        self._add(kind, file, theirs or file, _RESOLUTIONS[side])
+        if side is None or not self._is_bookkeeping(file):
+            self._add(kind, file, theirs or file, _RESOLUTIONS[side])
         if side is None:
             file.has_conflict = (theirs or file).has_conflict = True
 
@@ -97,6 +100,10 @@ class Conflicts:
         path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
         one, other = _generations(ours, theirs)
         self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
+
+    def _is_bookkeeping(self, file: MergeFile) -> bool:
+        wins = self._states.shield.source_wins
+        return all(wins(side, path) for side in SIDES for path in self._paths(file, side))
 
     def _paths(self, file: MergeFile, side: int) -> list[Components]:
         item = file.items[side]

@@ -48,12 +48,32 @@ def _closed() -> PermissionDenied:
     return PermissionDenied(message, hint="leave that directory out with --ignore")
 
 
+class Shield:
+    """Rules for the files of git, beside the caller's patterns. This one has none."""
+
+    def __init__(self, *, lists_all: bool = False) -> None:
+        self.lists_all = lists_all
+        """Even a large removed directory is listed, because it may contain a repository."""
+
+    def hides(self, side: int, path: Components) -> bool:  # noqa: ARG002
+        """Return whether a path of one side is ignored."""
+        return False
+
+    def source_wins(self, side: int, path: Components) -> bool:  # noqa: ARG002
+        """Return whether the source silently wins a conflict at a path of one side."""
+        return False
+
+
 class States:
     """The three states. Base and source lack the ignored names; the target has all."""
 
-    def __init__(self, loader: Loader, parts: list[Part], ignored: Patterns) -> None:
+    def __init__(
+        self, loader: Loader, parts: list[Part], ignored: Patterns, shield: Shield | None = None
+    ) -> None:
         self.loader = loader
         self.ignored = ignored
+        self.shield = shield or Shield()
+        self._is_filtered = bool(ignored or shield)
         self._parts = parts
         self._items: dict[tuple[int, Key], Item | None] = {}
         self._paths: dict[tuple[int, Key], tuple[Components, bool]] = {}
@@ -63,6 +83,10 @@ class States:
     def without_patterns(self) -> States:
         """Return the same states, in which no name is ignored."""
         return States(self.loader, self._parts, Patterns(()))
+
+    def behind(self, shield: Shield) -> States:
+        """Return the same states with another shield."""
+        return States(self.loader, self._parts, self.ignored, shield)
 
     # ------------------------------------------------------------ what the source has changed
 
@@ -142,7 +166,7 @@ class States:
         """Return an inode, or None if the side lacks it."""
         if (side, key) not in self._items:
             item = self._whole(side, key)
-            if item is not None and item.names and self.ignored and side != TARGET:
+            if item is not None and item.names and self._is_filtered and side != TARGET:
                 names = tuple(one for one in item.names if not self.is_ignored(side, *one, item))
                 self._hidden += [(side, *one) for one in item.names if one not in names]
                 item = item._replace(names=names) if names else None
@@ -231,10 +255,14 @@ class States:
         Base and source must agree on it, even if its directory has moved. Otherwise it would look
         as if the source had removed it.
         """
-        if not self.ignored:
+        if not self._is_filtered:
             return False
         path, is_ignored = self._path(side, directory)
-        if is_ignored or self.ignored.covers((*path, name), is_directory=item.is_directory):
+        if is_ignored or self.shield.hides(side, (*path, name)):
+            return True
+        if not self.ignored:
+            return False
+        if self.ignored.covers((*path, name), is_directory=item.is_directory):
             return True
         other = BASE + SOURCE - side
         if side == TARGET or self._whole(other, directory) is None:

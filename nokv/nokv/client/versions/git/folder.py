@@ -1,0 +1,38 @@
+"""The files that the parsers read."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterable
+from typing import Protocol
+
+from nokv.types.merges import Node
+
+
+class Folder(Protocol):
+    """A directory that does not change. Its methods block, and follow no symbolic link."""
+
+    def find(self, paths: Iterable[bytes]) -> dict[bytes, Node]:
+        """Return those of the relative paths that exist."""
+
+    def listing(self, paths: Iterable[bytes]) -> dict[bytes, Node]:
+        """Return the entries of some directories, by their relative paths."""
+
+    def read_many(self, paths: Iterable[bytes], limit: int) -> dict[bytes, bytes]:
+        """Return the first `limit` bytes of those paths that are regular files."""
+
+    def read(self, path: bytes, limit: int) -> bytes:
+        """Return a regular file, or else nothing. Raises ResultTooLarge above `limit` bytes."""
+
+    def read_range(self, path: bytes, offset: int, length: int) -> bytes:
+        """Return a part of a regular file."""
+
+
+def is_file(node: Node | None) -> bool:
+    """Return whether an entry is a regular file."""
+    return node is not None and stat.S_ISREG(node.mode)
+
+
+def is_directory(node: Node | None) -> bool:
+    """Return whether an entry is a directory."""
+    return node is not None and stat.S_ISDIR(node.mode)

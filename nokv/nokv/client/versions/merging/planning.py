@@ -1,0 +1,42 @@
+"""Compare three states, and decide what becomes of each file."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from nokv.client.versions.merging.contents import Contents
+from nokv.client.versions.merging.database_journals import Databases
+from nokv.client.versions.merging.file_conflicts import Comparison
+from nokv.client.versions.merging.identity import MergeFiles
+from nokv.client.versions.merging.mtimes import Times
+from nokv.client.versions.merging.patterns import Patterns
+from nokv.client.versions.merging.resolution import Conflicts
+from nokv.client.versions.merging.states import States
+from nokv.client.versions.merging.steps import new_xattrs
+from nokv.client.versions.merging.tree_conflicts import TreeConflicts
+
+
+class MergedTree(NamedTuple):
+    """The target as a merge would leave it."""
+
+    files: MergeFiles
+    contents: Contents
+    conflicts: Conflicts
+    is_empty: bool
+    """The source has nothing new."""
+
+
+async def merged_tree(
+    states: States, *, ours: Patterns, theirs: Patterns, text: bool, keeps_own: bool
+) -> MergedTree:
+    """Plan the tree. The options are those of `Wishes`."""
+    files, contents = MergeFiles(states), Contents(states.loader)
+    conflicts = Conflicts(states, ours, theirs, keeps_own=keeps_own)
+    comparison = Comparison(files, contents, conflicts, text=text)
+    await comparison.run()
+    await TreeConflicts(files, contents, conflicts, comparison.unlisted).run()
+    if not conflicts.found(resolved=False):
+        await Times(files, contents).run()
+        await Databases(files, contents, conflicts).run()
+    await states.loader.each(files.all, lambda file: new_xattrs(file, contents))
+    return MergedTree(files, contents, conflicts, comparison.is_empty)

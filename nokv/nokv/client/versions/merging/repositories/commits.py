@@ -1,0 +1,116 @@
+"""The commits of one repository in a merge, and the refs that keep them."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from dulwich.objects import Commit
+
+from nokv.client.paths import decode_name, encode_name
+from nokv.client.versions.git import layout
+from nokv.client.versions.git.checkout import HEAD, resolve, tips_of
+from nokv.client.versions.git.folder import is_file
+from nokv.client.versions.git.history import History
+from nokv.client.versions.git.transfer import Transfer
+from nokv.client.versions.merging.repositories.following import Sides
+from nokv.client.versions.merging.repositories.repository import Repository, Way
+from nokv.types.limits import BLOCK_BYTES
+
+SHORT: Final = 8
+"""Digits of the id in the name of a ref."""
+
+_Tips = set[tuple[bytes, bytes]]
+
+
+class Commits:
+    """Blocks while it reads. Raises ValueError if the target would lack an object that it needs."""
+
+    def __init__(self, repository: Repository, sides: Sides, transfer: Transfer) -> None:
+        self.sides, self.transfer, self.history = sides, transfer, History(transfer.parsed)
+        base, source, target = sides
+        self._prefix = b"%b/%b/" % (layout.KEPT_REFS, _plain(encode_name(repository.policy.label)))
+        self.refs, stashes = target.refs, target.stashes
+        """The target's refs afterwards, without the new ones of `kept`."""
+        if repository.way is Way.NEW:
+            self.refs, stashes = source.refs, source.stashes
+        elif repository.way is Way.FOLLOW:
+            self.refs = sides.merged_refs(repository.shows)
+            stashes = source.stashes if source.stashes != base.stashes else stashes
+        old, theirs, ours = (tips_of(one.refs, one.stashes) for one in sides)
+        final = tips_of(self.refs, stashes)
+        self.tips = _local(theirs - old)
+        """The source's new values of branches, tags, stashes and detached HEADs."""
+        for name, value in sorted(self.tips | (final - ours)):
+            if transfer.missing([value]):
+                raise ValueError(f"an object below {decode_name(name)} is missing or damaged")
+        self.kept = self._keep(self.tips | _local(ours - final), _local(final), final - ours)
+        """The name and the id of each ref that keeps commits."""
+        paths = (one for one in repository.changes if layout.is_large_file(one))
+        self.large_files = self._check_large([one for one in paths if not repository.shows(one)])
+
+    def arriving(self) -> dict[bytes, Commit]:
+        """Return the source's commits that the target's HEAD and branches lack, newest first."""
+        ours = self.sides.target.refs
+        known = {resolve(ours, name) for name in (HEAD, *(name for name, _ in self.tips))}
+        return self.history.beyond({value for _, value in self.tips}, known)
+
+    def missing_refs(self) -> dict[bytes, bytes]:
+        """Return those of `kept` that the target would lack."""
+        return {name: value for name, value in self.kept.items() if name not in self.refs}
+
+    def _keep(self, wanted: _Tips, final: _Tips, moved: _Tips) -> dict[bytes, bytes]:
+        # The result must be the same after these refs are written.
+        final = {one for one in final if not one[0].startswith(self._prefix)}
+        values = {value for _, value in final}
+        wanted = {one for one in wanted if one[1] not in values}
+        names = {name for name, _ in wanted | moved}
+        known = {resolve(self.refs), *(value for name, value in final if name in names)}
+        lost = self.history.beyond({value for _, value in wanted}, known)
+        return {
+            self._name(name, value): value
+            for name, value in sorted(wanted)
+            if value in lost or (self.history.commit(value) or (b"",))[0] != value  # or it is a tag
+        }
+
+    def _name(self, name: bytes, value: bytes) -> bytes:
+        """Return a name that is free, or has this value already."""
+        own = re.sub(rb"^refs/(heads/|tags/|remotes/nokv/)?|-%b$" % value[:SHORT], b"", name)
+        found = b"%b%b-%b" % (self._prefix, _plain(own), value[:SHORT])
+        while any(refs.get(found, value) != value for refs in (self.refs, self.sides.target.refs)):
+            found += b"+"
+        return found
+
+    # ------------------------------------------------------------ git-lfs
+
+    def _check_large(self, paths: list[bytes]) -> list[bytes]:
+        """Return the files of git-lfs that the target lacks."""
+        theirs, ours = self.sides.source.folder.find(paths), self.sides.target.folder.find(paths)
+        new = [path for path, node in theirs.items() if is_file(node) and path not in ours]
+        for path in new:
+            digest = hashlib.sha256()
+            for block in self.blocks(path):
+                digest.update(block)
+            if not path.endswith(digest.hexdigest().encode()):
+                raise ValueError(f"{path.decode()} is damaged")
+        return new
+
+    def blocks(self, path: bytes) -> Iterator[bytes]:
+        """Yield the contents of a file of the source."""
+        folder = self.sides.source.folder
+        for offset in range(0, folder.find([path])[path].size, BLOCK_BYTES):
+            yield folder.read_range(path, offset, BLOCK_BYTES)
+
+
+def _local(tips: _Tips) -> _Tips:
+    """Return the tips that no fetch can bring back."""
+    fetched = b"refs/remotes/", b"refs/prefetch/"
+    return {one for one in tips if layout.is_kept_ref(one[0]) or not one[0].startswith(fetched)}
+
+
+def _plain(name: bytes) -> bytes:
+    """Return one component of a ref, which needs no quotes in a shell."""
+    words = re.findall(rb"\w+(?:\.(?!lock)\w+)*", name[:100])
+    return b"-".join(words) or b"unnamed"
