@@ -20,6 +20,7 @@ from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
 from nokv.types.results import AtomicDone, InnerValue, Result, ResultValue
+from nokv.types.runs import BeginWork, EndWork
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.space import Repack
@@ -47,6 +48,7 @@ from nokv_model.ops import (
     quotas,
     read_delegations,
     repacking,
+    runs,
     schedules,
     scopes,
     sessions_maintenance,
@@ -106,6 +108,8 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     v.WorkspaceConvert: views.workspace_convert,
     v.Rollback: views.rollback,
     v.Accept: views.accept,
+    BeginWork: runs.begin_work,
+    EndWork: runs.end_work,
     v.ExpireSnapshots: views.expire_snapshots,
     SetSchedule: schedules.set_schedule,
     RemoveSchedule: schedules.remove,

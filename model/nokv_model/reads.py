@@ -33,6 +33,7 @@ from nokv.types.limits import (
     SUM_BYTES,
 )
 from nokv.types.logs import FindMerge, ReadLog
+from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules
 from nokv.types.sources import FindForeign, ListSources, SourcesReply
 from nokv.types.tokens import FindScopes, GetTokens, ListTokens
@@ -75,6 +76,7 @@ from nokv_model.ops import (
     logs,
     place_on_shard,
     read_delegations,
+    runs,
     schedules,
     scopes,
     tokens,
@@ -219,6 +221,8 @@ def _of_forest(state: State, resolver: Resolver, read: r.Read) -> r.ReadValue:
             return logs.read_log(Resolver(state.forest, resolver.caller), read)
         case FindMerge():
             return logs.find_merge(Resolver(state.forest, resolver.caller), read)
+        case GetWork():
+            return runs.get_work(state, resolver.caller, read)
         case GetQuota():
             directory = resolver.parent(read.at)
             return QuotaReply(*resolver.forest.usage(directory), *directory.quota)

@@ -16,6 +16,7 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.copies import GetQuota
 from nokv.types.logs import ReadLog
+from nokv.types.runs import GetWork
 from nokv.types.schedules import ListSchedules, RemoveSchedule
 from nokv.types.shards import Displace, ListPlaced
 from nokv.types.tokens import FindScopes
@@ -91,6 +92,8 @@ def _compare_lists(world: World) -> None:
         if inode.is_directory and not state.forest.owner_session(inode):
             world.read(CALLER, GetQuota(At(*inode.key)))
             world.read(CALLER, ReadLog(At(*inode.key), 0, MANY))
+            if inode.key == state.root_of(inode.view):
+                world.read(CALLER, GetWork(At(*inode.key)))
 
 
 def _all_events(world: World) -> list[r.Event]:

@@ -16,10 +16,12 @@ from tests.machine.rules import Outcomes, rule
 from tests.machine.world import ROOT, tried
 
 from nokv.types import commands as c
+from nokv.types.formats import CHOWN_FORMAT, WORK_FORMAT
 from nokv.types.locks import LockKind, SetLock
 from nokv.types.logs import RecordKind
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.results import Made
+from nokv.types.runs import BeginWork, EndWork, GetWork
 from nokv.types.trash import EmptyTrash
 from nokv.types.values import At, Caller
 from nokv.types.views import (
@@ -42,7 +44,7 @@ PLAIN_STEPS = (
 )
 REMOVALS = building.remove_tree, building.remove_tree, building.unlink, building.trash
 OWN_RULES = ("merge", "merge", "undo_merge", "merge_steps", "bring_back", "compare_states")
-OWN_RULES += ("bring_staged", "update", "accept_nested")
+OWN_RULES += ("bring_staged", "update", "accept_nested", "record_work", "chown")
 """Each example has these, besides those that it draws."""
 
 KEPT_MAX = 7
@@ -99,7 +101,42 @@ class MergeMachine(CarefulMachine):
             self._snapshot("seen", target, caller)
         op = c.Merge("seen", "source", (), (), _lease(draw), draw.one(("", "why")))
         op = replace(op, force=draw.chance(4), ignored=tuple(draw.some(PATTERNS, 0, 1)))
+        if self.world.model.state.format >= CHOWN_FORMAT:
+            op = replace(op, guards_git=draw.chance(2), chown=draw.chance(3))
         self._send(draw, "merge", caller, op, "source")
+
+    @rule
+    def record_work(self, draw: Drawing) -> None:
+        """Begin and end commands in a clone, with or without their locks."""
+        self.flush(draw)
+        if self.world.model.state.format < WORK_FORMAT or draw.crowded():
+            return
+        if not (pairs := self._pairs(draw)):
+            self.act(Clone(draw.parent(), *draw.place(), is_sandboxed=draw.chance(2)))
+        at = At(*draw.one(pairs)[0]) if pairs and not draw.chance(8) else draw.at()
+        for owner in range(draw.number(1, 4)):
+            if draw.chance(2):
+                self.act(SetLock(at, LockKind.FLOCK, owner, write=False))
+            begin = BeginWork(at, draw.one((b"", b"agent")), draw.chance(6))
+            self._run(draw, "record_work", _caller(draw), draw.one((begin, EndWork(at, owner))))
+            self.world.read(_caller(draw), GetWork(at))
+
+    @rule
+    def chown(self, draw: Drawing) -> None:
+        """Bring inodes with all kinds of rights to the owner of a directory."""
+        self.flush(draw)
+        state, owner = self.world.model.state, draw.one(CALLERS)
+        if state.format < CHOWN_FORMAT or draw.crowded():
+            return
+        top = draw.one([one.key for one in state.forest.inodes.values() if one.is_directory])
+        for mode in (0o6755, 0o6750, 0o4711):
+            at = self._below(draw, self.world.model, top).at()
+            self.act(c.SetAttr(at, mode=mode, gid=draw.one(CALLERS).gid))
+        self.act(c.SetAttr(At(*top), mode=draw.one((0o777, 0o2777)), uid=owner.uid, gid=owner.gid))
+        caller = draw.one((ROOT, owner, owner, draw.one(CALLERS)))
+        self._snapshot("source", top, caller)
+        op = c.MergeSteps("source", (), chown_to="source")
+        self._run(draw, "chown", caller, self._with_steps(draw, caller, op, "source", top))
 
     @rule
     def update(self, draw: Drawing) -> None:

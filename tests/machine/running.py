@@ -53,7 +53,7 @@ FOCUS = {
     "merges": "merge undo_merge merge_steps bring_back compare_states read_log clone flatten mkdir"
     " link unlink rename remove_tree trash restore_trash empty_trash rollback snapshot_delete"
     " stage_swap set_xattr publish_create publish_patch workspace_create pin_view remove_view"
-    " workspace_convert import_files bring_staged update accept_nested",
+    " workspace_convert import_files bring_staged update accept_nested record_work chown",
     "convert": "workspace_convert workspace_create clone mkdir link unlink rename set_quota"
     " snapshot_create rollback accept publish_patch stage_swap trash restore_trash pin_view node"
     " read_log get_snapshot chmod",

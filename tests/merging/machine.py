@@ -204,9 +204,12 @@ class Merging(RuleBasedStateMachine):
                 await self.fs.rename(f"{ORIGIN}/{other}", f"{ORIGIN}/{one}/y")
             await self._merge(clone, clone.path, ORIGIN, how, choice)
 
+    async def _call(self, source: str, target: str, **options) -> MergeResult:
+        return await self.merger.merge(source, target, **options)
+
     async def _merge(self, clone: Clone, source: str, target: str, how: How, choice) -> None:
         async def call(**options) -> MergeResult:
-            return await self.merger.merge(source, target, **options)
+            return await self._call(source, target, **options)
 
         theirs = await self.copy(source)
         how = how._replace(inherited=clone.ignored.get(source, frozenset()))

@@ -28,6 +28,7 @@ from nokv.types import (
     locks,
     logs,
     merges,
+    runs,
     schedules,
     shards,
     space,
@@ -236,6 +237,10 @@ def _accept(d: Draw) -> v.Accept:
     since = d.snapshot_of(node)
     snapshot = d.snapshot_of(_changed_copy(d, node, since))
     return v.Accept(*d.entry(node), since, snapshot, _path(node), DAY_NS)
+
+
+def _worked_in(d: Draw) -> At:
+    return d.address(is_view) if d.strays() else _pair(d)[1].handle
 
 
 def _pair(d: Draw) -> tuple[Node, Node]:
@@ -577,6 +582,9 @@ ALLOWED: dict[type, Builder] = {
     c.DelegateWrites: lambda d: c.DelegateWrites(d.address(is_view), 8, d.chance(2)),
     c.Replay: _replay,
     c.ReturnWrites: _return_writes,
+    runs.BeginWork: lambda d: runs.BeginWork(_worked_in(d), b"make", d.chance(4)),
+    runs.EndWork: lambda d: runs.EndWork(_worked_in(d), 1),
+    runs.GetWork: lambda d: runs.GetWork(d.address(is_view)),
     c.Merge: _merge,
     c.MergeSteps: _merge_steps,
     r.GetAttr: _at_version(r.GetAttr, anything),

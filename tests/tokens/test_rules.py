@@ -25,7 +25,8 @@ from nokv.types.diffs import History, HolderKind
 from nokv.types.limits import SESSIONS_PER_TOKEN_MAX
 from nokv.types.locks import LockKind, SetLock, WaitLocks
 from nokv.types.locks import TestLock as AskLock
-from nokv.types.merges import BringStaged, ReadNodes
+from nokv.types.logs import ReadLog
+from nokv.types.merges import BringStaged, GetSides, ReadNodes
 from nokv.types.reads import (
     Access,
     BodyMap,
@@ -37,10 +38,11 @@ from nokv.types.reads import (
     ReadEvents,
     ScanDir,
 )
+from nokv.types.runs import BeginWork, EndWork, GetWork
 from nokv.types.sources import Import, ImportedFile
 from nokv.types.tokens import NAMED_OBJECT, FindScopes, ForgetNamed, ListNamed
 from nokv.types.trash import EmptyTrash, Trash
-from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks
+from nokv.types.values import ACCESS_LIST, At, Caller, Lease, Marks, ScopeKind
 from nokv.types.views import (
     HELD,
     Accept,
@@ -132,6 +134,43 @@ def test_an_undo_leaves_the_base_of_a_clone_outside() -> None:
     p.survey.forget()
     p.do(snapshot(p, "team/me/d", "seen"))
     assert not p.do(c.Merge("seen", "", (), (), DAY_NS, undoes=done.merge)).moved_base
+    assert p.twins.ask(GetWork(p.world.at("team/theirs"))).is_merged
+
+
+def test_a_token_records_work_only_in_a_write_scope() -> None:
+    p = Program(0)
+    p.world.do(Clone(p.world.at("team/me/d"), p.world.at("data"), b"c", command=b"secret"), USER)
+    there = p.world.at("data/c")
+    p.survey.forget()
+    for op in (BeginWork(there), EndWork(there, 0)):
+        with refused(errors.PermissionDenied):
+            p.do(op)
+    assert p.twins.full.machine.read(p.caller, GetWork(there))[1].command == b""
+
+
+def test_a_clone_is_foreign_to_those_who_neither_made_it_nor_got_it() -> None:
+    p = Program(0)
+    w, grant = p.world, p.caller.grant
+
+    def foreign(name: str, *callers: Caller) -> list[bool]:
+        w.do(snapshot(p, name, "source"))
+        found = [p.twins.full.machine.read(one, GetSides("seen", "source"))[1] for one in callers]
+        w.do(SnapshotDelete("source"))
+        return [one.is_foreign for one in found]
+
+    p.do(Clone(w.at("team/me/d"), w.at("team/me"), b"own"))
+    assert p.twins.ask(ReadLog(w.at("team/me/own"))).tokens[0][1] == grant.name
+    w.do(snapshot(p, "team/me/d", "seen"))
+    assert foreign("team/me/own", p.caller, USER, ROOT) == [False, True, True]
+    w.do(Clone(w.at("team/me/d"), w.at("team/me"), b"users"), USER)
+    assert foreign("team/me/users", p.caller, USER, ROOT) == [False, False, True]
+    for above, kind in (("team/me", ScopeKind.WRITE), ("data", ScopeKind.READ)):
+        w.do(Clone(w.at("team/me/d"), w.at(above), b"given"))
+        assert foreign(f"{above}/given", p.caller, USER) == [False, False]
+        scopes = (*grant.scopes, w.scope(kind, w.path(f"{above}/given")))
+        holder = replace(p.caller, grant=replace(grant, scopes=scopes))
+        found = foreign(f"{above}/given", p.caller, USER, holder)
+        assert found == [True, True, kind == ScopeKind.READ]
 
 
 def test_only_its_own_clone_is_removed_with_the_files_of_other_users() -> None:

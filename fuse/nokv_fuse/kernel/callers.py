@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
+from nokv.types.acls import ACL_GROUP
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.values import Caller
 from nokv_fuse.values import Who
@@ -25,10 +26,6 @@ NOBODY: Final = 65534
 """The uid and gid without rights, as for NFS."""
 
 PF_EXITING: Final = 0x04
-ACL_USER: Final = 0x02
-ACL_GROUP_OBJ: Final = 0x04
-ACL_GROUP: Final = 0x08
-ACL_MASK: Final = 0x10
 
 
 class Callers:
@@ -70,20 +67,6 @@ class Callers:
 def groups_in(acl: bytes) -> tuple[int, ...]:
     """Return the groups that an ACL names, in the form of its extended attribute."""
     return tuple(gid for tag, _, gid in struct.iter_unpack("<HHI", acl[4:]) if tag == ACL_GROUP)
-
-
-def acl_allows(acl: bytes, gid: int, caller: Caller, wanted: int) -> bool:
-    """Return whether an ACL grants these permissions to a caller who is not the owner: acl(5)."""
-    entries, own = list(struct.iter_unpack("<HHI", acl[4:])), {caller.gid, *caller.groups}
-    mask = next(bits for tag, bits, _ in entries if tag == ACL_MASK)
-    as_user = [bits & mask for tag, bits, uid in entries if tag == ACL_USER and uid == caller.uid]
-    as_member = [
-        bits & mask
-        for tag, bits, named in entries
-        if (tag == ACL_GROUP_OBJ and gid in own) or (tag == ACL_GROUP and named in own)
-    ]
-    as_other = [entries[-1][1]]
-    return any(not wanted & ~bits for bits in as_user or as_member or as_other)
 
 
 def as_token(caller: Caller) -> str:

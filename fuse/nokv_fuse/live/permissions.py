@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from nokv.errors import Immutable, PermissionDenied
+from nokv.types.acls import acl_allows
 from nokv.types.commands import Op, Predicate, SetAttr
 from nokv.types.limits import GROUPS_MAX
 from nokv.types.reads import Access
@@ -17,7 +18,7 @@ from nokv.types.values import ACCESS_LIST, Attr, Caller, InodeFlag
 from nokv_fuse.cluster import Requests
 from nokv_fuse.files.file import File
 from nokv_fuse.files.open_files import OpenFiles
-from nokv_fuse.kernel.callers import Callers, acl_allows
+from nokv_fuse.kernel.callers import Callers
 from nokv_fuse.metadata.cache import Cache
 from nokv_fuse.metadata.nodes import Node, Nodes
 from nokv_fuse.values import Who, access_of

@@ -132,6 +132,15 @@ class Origin:
     """The id of the merge that made it the base."""
     ignored: frozenset[tuple[bool, bytes]] = frozenset()
     """(whether the clone was the target, pattern) for what merges have left out."""
+    chowned: tuple[tuple[bool, tuple[int, int]], ...] = ()
+    """(whether the clone was the target, new owner) for each merge with `chown`."""
+    is_sandboxed: bool = False
+    commands: tuple[tuple[bytes, int], ...] = ()
+    """(command line, uid) of each command that has begun."""
+    unfinished: int = 0
+    exit_code: int | None = None
+    merges: tuple[int, ...] = ()
+    """Its last merge since a command began, the undo of that, and so on."""
 
 
 @dataclass(frozen=True)

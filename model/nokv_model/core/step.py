@@ -56,6 +56,8 @@ class Merging:
     dry_run: bool
     writer: Caller
     """Whose rights the running step has in the target."""
+    chown_to: Inode | None = None
+    """A copy of the directory whose owner gets what the steps bring."""
     stages: list[Inode] = field(default_factory=list)
     brought: dict[Key, Key] = field(default_factory=dict)
     """New inode -> its source."""

@@ -40,6 +40,7 @@ from nokv.types.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from nokv.types.merges import Bring, BringStaged, Refill
+from nokv.types.runs import BeginWork, EndWork
 from nokv.types.schedules import SetSchedule
 from nokv.types.sources import AddSource, Import
 from nokv.types.space import REPACK_MAX, Repack
@@ -184,6 +185,9 @@ def _check_numbers(op: c.Op | c.InnerOp) -> None:
             _require(0 <= op.inodes <= INODES_MAX, "too many inode numbers")
         case c.ReturnWrites():
             check_at(op.root)
+        case BeginWork() | EndWork():
+            check_at(op.root)
+            _check_message(getattr(op, "command", b""))
         case Import():
             check_import(op)
         case AddSource():
@@ -271,7 +275,7 @@ def _check_clone(op: v.Clone) -> None:
     check_at(op.parent)
     check_name(op.name)
     _check_message(op.command)
-    is_plain = not op.keep_base and not op.command
+    is_plain = not op.keep_base and not op.command and not op.is_sandboxed
     _require(is_plain or not isinstance(op, v.CloneFirst), "a move has no record")
 
 

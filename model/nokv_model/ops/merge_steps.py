@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import stat
 from dataclasses import replace
 
-from nokv.errors import AlreadyExists, CopyTooLarge, CrossesView, NotADirectory, NotFound
+from nokv.errors import (
+    AlreadyExists,
+    CopyTooLarge,
+    CrossesView,
+    NotADirectory,
+    NotFound,
+    NotSupported,
+)
 from nokv.types.events import EventKind
 from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
-from nokv.types.values import At, InodeFlag
+from nokv.types.values import At, Caller, InodeFlag
 from nokv_model.core import access
 from nokv_model.core.access import FROZEN, R, Resolver, X
 from nokv_model.core.body import EMPTY
@@ -43,6 +51,9 @@ def bring(step: Step, op: Bring) -> None:
     if not is_staged or source.view != directory.view:
         access.require_unstaged(step.forest, parent)
     if source.view != directory.view:
+        if step.merging.chown_to:
+            message = "the owners in a view cannot change"
+            raise NotSupported(message)
         access.require(step.caller, source, R | X)
         version = step.merging.source.version
         views.graft_copy(step, resolver.forest, source, version, parent, op.name)
@@ -64,6 +75,8 @@ def bring(step: Step, op: Bring) -> None:
         maker=0,
         log=(),
     )
+    if step.merging.chown_to:
+        _chown(step.caller, inode, step.merging.chown_to)
     step.forest.inodes[inode.key] = inode
     step.merging.brought[inode.key] = source.key
     if inode.is_regular:
@@ -73,6 +86,17 @@ def bring(step: Step, op: Bring) -> None:
     step.attach(parent, op.name, inode)
     kind = EventKind.PUBLISH if inode.is_regular else EventKind.CREATE
     step.event(kind, inode, (parent, op.name))
+
+
+def _chown(caller: Caller, inode: Inode, target: Inode) -> None:
+    """Take the privileges of a new inode, and give it to the target's owner if that can read it."""
+    reader = Caller(target.uid, target.gid or -1) if access.is_root(caller) else caller
+    is_device = stat.S_IFMT(inode.mode) in {stat.S_IFCHR, stat.S_IFBLK}
+    is_readable = access.allowed(reader, inode, R | X if inode.is_directory else R)
+    if access.owns(reader, inode) or (is_readable and not is_device):
+        inode.uid, inode.gid = target.uid, target.gid
+    inode.mode &= ~0o4000 if inode.is_directory and target.mode & 0o2000 else ~0o6000
+    inode.xattrs.pop(b"security.capability", None)
 
 
 def bring_staged(step: Step, op: BringStaged) -> None:
@@ -133,6 +157,8 @@ def refill(step: Step, op: Refill) -> None:
     is_alike = (source.mode, source.uid, source.gid) == (inode.mode, inode.uid, inode.gid)
     if not access.is_root(step.caller) and not is_alike:
         step.clear_privileges(inode)
+    if step.merging.chown_to and not (op.is_staged and op.source == op.target):
+        inode.mode &= ~0o6000
     step.event_of(EventKind.PUBLISH, inode)
 
 

@@ -18,7 +18,7 @@ from nokv.errors import (
     ResultTooLarge,
 )
 from nokv.types.commands import Merge, MergeStep, MergeSteps
-from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT
+from nokv.types.formats import INHERITING_FORMAT, SAFE_MERGE_FORMAT, WORK_FORMAT
 from nokv.types.limits import IGNORED_BYTES_MAX, UNDOS_MAX, UNDOS_PER_USER_MAX
 from nokv.types.logs import LogRecord, RecordKind
 from nokv.types.merges import (
@@ -61,6 +61,7 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     target = step.forest.inodes[seen.root]
     access.require(step.caller, target, R | X)
     views.require_may_hold(step, target, op.keep_ns)
+    owner = _chown_to(step, op)
     undone = _undone(target, op.undoes) if op.undoes else None
     source = _readable(step, undone.before) if undone else _source(step, op)
     clone = None if undone else _clone(step, source, seen)
@@ -92,12 +93,36 @@ def merge(step: Step, op: Merge, run: Run) -> Merged:
     views.take(end, target, name, seen.path, until, automatic=True)
     state.undos[last] = Undo(step.caller.uid)
     clone = target.view if clone == seen.root[0] else clone
+    _remember(end, op, target.view if into == seen.root[0] else into, target, owner)
     if clone in state.origins:
         fields |= {"clone": clone, "bases": (state.origins[clone].base, base)}
         _move_base(end, clone, base, until)
     fields |= {"message": op.message, "undoes": op.undoes, "is_replaced": bool(op.replacement)}
     logs.add(end, target, RecordKind.MERGE, before=name + BEFORE_SUFFIX, staged=op.staged, **fields)
     return Merged(last, moved_base="clone" in fields)
+
+
+def _chown_to(step: Step, op: Merge | MergeSteps) -> Inode | None:
+    """Return the directory whose owner gets what the steps bring, if they change owners."""
+    if not (op.chown if isinstance(op, Merge) else op.chown_to):
+        return None
+    target = step.forest.inodes[_seen(step, op.seen if isinstance(op, Merge) else op.chown_to).root]
+    if not access.owns(step.caller, target):
+        message = "the target is not the caller's"
+        raise NotPermitted(message)
+    return target.copy()
+
+
+def _remember(step: Step, op: Merge, clone: int | None, target: Inode, owner: Inode | None) -> None:
+    """Record a merge or an undo in its clone."""
+    if clone not in step.state.origins or step.state.format < WORK_FORMAT:
+        return
+    origin, is_target = step.state.origins[clone], clone == target.view
+    if owner and not op.undoes:
+        origin = replace(origin, chowned=(*origin.chowned, (is_target, (owner.uid, owner.gid))))
+    if not is_target and op.undoes in (0, *origin.merges[-1:]):
+        origin = replace(origin, merges=(*(origin.merges if op.undoes else ()), step.version))
+    step.state.origins[clone] = origin
 
 
 def _require(condition: object, message: str) -> None:
@@ -109,7 +134,7 @@ def _apply(
     step: Step, source: Snapshot, op: Merge | MergeSteps, run: Run, update: Update | None
 ) -> None:
     caller = Merger(*astuple(step.caller))
-    merging = Merging(source, op.dry_run, caller)
+    merging = Merging(source, op.dry_run, caller, _chown_to(step, op))
     step = replace(step, caller=caller, merging=merging)
     for version, one in enumerate(op.steps, step.version):
         is_repeated = update and update.repeats(replace(step, version=version), one)
@@ -127,7 +152,7 @@ def _update(step: Step, op: Merge, seen: Snapshot, source: Snapshot) -> Update |
     """Return what a merge into a clone may repeat, if the clone is the caller's and has a base."""
     state, uid = step.state, step.caller.uid
     origin = views.origin_of(state, seen.root)
-    if state.format < SAFE_MERGE_FORMAT or origin is None:
+    if state.format < SAFE_MERGE_FORMAT or origin is None or op.chown:
         return None
     if origin.uid not in {0, uid} and step.forest.inodes[seen.root].uid != uid:
         return None
@@ -221,6 +246,7 @@ def _source(step: Step, op: Merge) -> Snapshot:
         message = "the snapshot is not the caller's"
         raise NotPermitted(message)
     views.require_complete(step.state, source, force=op.force)
+    views.require_trusted(step.state, source, force=op.force or op.guards_git)
     return source
 
 

@@ -338,6 +338,8 @@ def clone(step: Step, op: Clone) -> ViewMade:
         path = step.forest.path(place)
         origin = step.state.views[root.view].inherited
         assert origin is not None
+        view = (snapshot.place or snapshot.root)[0] if op.snapshot else source.view
+        origin = replace(origin, is_sandboxed=op.is_sandboxed or is_sandboxed(step.state, view))
         _record(step, op, root, replace(origin, path=path, command=op.command), record)
     return ViewMade(root.view, root.number, step.version)
 
@@ -467,6 +469,7 @@ def accepted(step: Step, op: Accept, before: str) -> RolledBack:
         message = "the snapshot is not of a copy"
         raise InvalidArgument(message)
     require_complete(step.state, snapshot, force=op.force)
+    require_trusted(step.state, snapshot, force=op.force)
     done = _replace(step, op, parent, directory, snapshot, before)
     root = step.forest.inodes[done.view, done.inode]
     root.mode, root.uid, root.gid = directory.mode, directory.uid, directory.gid
@@ -487,6 +490,18 @@ def require_complete(state: State, snapshot: Snapshot, *, force: bool) -> None:
     views = snapshot.shown.views_below(snapshot.shown.inodes[snapshot.root])
     if not force and (snapshot.incomplete or any(map(state.is_incomplete, views))):
         message = "the copy is incomplete"
+        raise NotPermitted(message)
+
+
+def is_sandboxed(state: State, view: int) -> bool:
+    """Return whether a view is a clone with the mark of a sandbox."""
+    return view in state.origins and state.origins[view].is_sandboxed
+
+
+def require_trusted(state: State, snapshot: Snapshot, *, force: bool) -> None:
+    """Raise NotPermitted for a snapshot of a sandboxed copy, unless that is forced."""
+    if not force and is_sandboxed(state, (snapshot.place or snapshot.root)[0]):
+        message = "the copy is sandboxed"
         raise NotPermitted(message)
 
 

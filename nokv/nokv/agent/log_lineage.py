@@ -27,6 +27,7 @@ class Event(msgspec.Struct, omit_defaults=True):
     command: str = ""
     base: int = 0
     undoes: int = 0
+    token: str = ""
 
 
 class Events(msgspec.Struct):
@@ -89,4 +90,5 @@ def _event(entry: LogEntry, known: str = "") -> Event:
         *(entry.id, entry.kind, time_of(entry.wall_ns), entry.uid),
         *("" if entry.path == known else entry.path, entry.parents, entry.message, entry.snapshot),
         *(entry.source or entry.run, entry.command, entry.base, entry.undoes),
+        token=entry.token,
     )

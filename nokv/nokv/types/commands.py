@@ -614,6 +614,8 @@ class Merge(Strict, frozen=True, tag=96):
     """The first and last version of the commands that have built its new directories."""
     guards_git: Annotated[bool, since(24)] = False
     """The client has handled `.git` safely. A sandboxed source needs this or `force`."""
+    chown: Annotated[bool, since(24)] = False
+    """The inodes that it brings pass to the target's owner, and lose their set-id bits."""
 
 
 class MergeSteps(Strict, frozen=True, tag=97):
@@ -626,6 +628,8 @@ class MergeSteps(Strict, frozen=True, tag=97):
     steps: tuple[MergeStep, ...]
     dry_run: Annotated[bool, since(19)] = False
     """It prepares a dry run, so it leaves the source's inode numbers to the real merge."""
+    chown_to: Annotated[str, since(24)] = ""
+    """`Merge.seen`, if the merge has `chown`."""
 
 
 # ---------------------------------------------------------------- internal: leader and worker only

@@ -189,6 +189,12 @@ ETAG_FORMAT: Final = 22
 WORK_FORMAT: Final = 24
 """From this format on, a clone records its commands, their sandbox, and whether it is merged."""
 
+CHOWN_FORMAT: Final = 24
+"""From this format on, a merge can give what it brings to the owner of its target."""
+
+LOGGED_TOKEN_FORMAT: Final = 24
+"""From this format on, logs name the token that has made a clone."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

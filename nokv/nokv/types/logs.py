@@ -79,6 +79,8 @@ class FullRecord(LogRecord, frozen=True):
 
     staged: Annotated[tuple[tuple[int, int], ...], since(19)] = ()
     """For a merge: `Merge.staged`."""
+    token: Annotated[str, since(24)] = ""
+    """The name of the token that has made the clone, or the source of an accept or merge."""
 
 
 class ReadLog(Strict, frozen=True, tag=71):
@@ -105,6 +107,8 @@ class LogReply(Lenient, frozen=True, tag=46):
     """The number of older records that were deleted because the log was full."""
     staged: tuple[tuple[int, int, int], ...] = ()
     """Each range of `FullRecord.staged`, after the id of its record."""
+    tokens: tuple[tuple[int, str], ...] = ()
+    """Each `FullRecord.token`, likewise."""
 
 
 def log_reply(records: Sequence[FullRecord], *, more: bool = False, dropped: int = 0) -> LogReply:
@@ -112,7 +116,8 @@ def log_reply(records: Sequence[FullRecord], *, more: bool = False, dropped: int
     known = len(LogRecord.__struct_fields__)
     shown = tuple(LogRecord(*astuple(one)[:known]) for one in records)
     staged = tuple((one.version, *span) for one in records for span in one.staged)
-    return LogReply(shown, more, dropped, staged)
+    tokens = tuple((one.version, one.token) for one in records if one.token)
+    return LogReply(shown, more, dropped, staged, tokens)
 
 
 def full_records(page: LogReply) -> list[FullRecord]:
@@ -120,4 +125,8 @@ def full_records(page: LogReply) -> list[FullRecord]:
     spans: dict[int, tuple[tuple[int, int], ...]] = {one.version: () for one in page.records}
     for version, first, last in page.staged:
         spans[version] += ((first, last),)
-    return [FullRecord(**asdict(one), staged=spans[one.version]) for one in page.records]
+    tokens = dict(page.tokens)
+    return [
+        FullRecord(**asdict(one), staged=spans[one.version], token=tokens.get(one.version, ""))
+        for one in page.records
+    ]

@@ -145,6 +145,8 @@ class SidesReply(Lenient, frozen=True, tag=43):
     """A confined command has worked in the source."""
     is_foreign: bool = False
     """The source is a clone of the target, and belongs to somebody else than the caller."""
+    chowned: tuple[tuple[int, int] | None, tuple[int, int] | None] = (None, None)
+    """(uid, gid) of the last merge with `chown` into the source, and into the target."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

@@ -84,6 +84,8 @@ def _text(entry: LogEntry, *, is_gone: bool = False, in_path: bool = False) -> s
         head.append(f"in {entry.path}")
     if entry.run or entry.source:
         head.append(f"from copy {entry.run}" if entry.run else f"from {entry.source}")
+    if entry.token:
+        head.append(f"token {entry.token}")
     if entry.snapshot:
         word = {"rollback": "to ", "clone": "at "}.get(entry.kind, "")
         head.append(f"{word}{entry.snapshot}{' (deleted or expired)' * is_gone}")

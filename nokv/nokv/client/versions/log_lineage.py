@@ -82,6 +82,8 @@ class LogEntry(NamedTuple):
     """The version that a clone or rollback shows, or that the changes began with; 0: unknown."""
     undoes: int = 0
     """The id of the merge that this one reverses."""
+    token: str = ""
+    """The name of the access token that has made the clone, or the accepted or merged copy."""
 
 
 class Log(NamedTuple):
@@ -376,7 +378,7 @@ class Logs(Part):
             tuple(dict.fromkeys(filter(None, (record.parent, record.source_record)))),
             *(record.message, record.snapshot, record.before, self._if_inside(source)),
             copy[1] if copy else "",
-            *(decode_name(record.command), record.base, record.undoes),
+            *(decode_name(record.command), record.base, record.undoes, record.token),
         )
 
     def _unrecorded(self, row: SnapshotReply) -> LogEntry:

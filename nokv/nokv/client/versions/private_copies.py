@@ -54,6 +54,7 @@ from nokv.errors import (
     InvalidArgument,
     LockHeld,
     NokvError,
+    NotADirectory,
     NotFound,
     NotPermitted,
     NotSupported,
@@ -68,6 +69,7 @@ from nokv.types.commands import Op, RemoveTree
 from nokv.types.formats import MERGE_FORMAT, RUNS_FORMAT, WORK_FORMAT, WRITE_BACK_FORMAT
 from nokv.types.limits import MESSAGE_BYTES_MAX
 from nokv.types.locks import LockConflict, LockKind, TestLock
+from nokv.types.logs import LogReply, ReadLog, RecordKind
 from nokv.types.reads import DirPage, ReadDir
 from nokv.types.runs import BeginWork, EndWork, GetWork, WorkReply
 from nokv.types.shards import shard_of
@@ -292,7 +294,7 @@ class Runs(Part):
         for row in await Snapshots(self._core, self._options).list():
             parts = re.fullmatch(rf"run-({reserved.OWNER})-({NAME.pattern})", row.name)
             if parts and not reserved.DRAFT.fullmatch(parts[2]):
-                run = self._run(parts[1], parts[2], row)
+                run = await self._run(parts[1], parts[2], row)
                 if await handle.is_dir(run.copy):
                     found.append(run)
         return tuple(sorted(found, key=lambda run: run.name))
@@ -319,7 +321,7 @@ class Runs(Part):
             who, option = ("you have", "") if last == name else ("there is", " --all")
             message = f"{who} no copy named {name}"
             raise NotFound(message, hint=f"list them: nokv run --list{option}") from None
-        return self._run(owner, last, found)
+        return await self._run(owner, last, found)
 
     async def _split(self, name: str) -> tuple[str, str]:
         """Return the owner of a copy, as `reserved.owner_of` does, and its own name."""
@@ -338,13 +340,20 @@ class Runs(Part):
             raise NotFound(message, hint="use the name that nokv run --list --all shows")
         return labels[0], last
 
-    def _run(self, owner: str, name: str, found: SnapshotReply) -> Run:
+    async def _run(self, owner: str, name: str, found: SnapshotReply) -> Run:
         is_own = owner == reserved.owner_of(self._core.caller)
         uid = found.maker if len(owner) == LABEL_CHARACTERS else int(owner)
         above = reserved.directory(owner, uid, USE, shard_of(found.version))
         copy, path = decode_name(join((*above, name.encode()))), decode_name(found.path)
         name = name if is_own else f"{owner}/{name}"
-        return Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
+        run = Run(name, path, copy, found.name, found.created_wall_ns, found.left_s)
+        if path == copy:  # a token cannot give its snapshot a path where it may only read
+            with suppress(NotFound, NotADirectory, PermissionDenied):
+                page = await self._ask(ReadLog(_address(run), found.snapshot), LogReply)
+                for record in page.records:
+                    if record.kind == RecordKind.CLONE and record.source:
+                        return run._replace(path=decode_name(record.source))
+        return run
 
     @asynccontextmanager
     async def working(

@@ -67,7 +67,7 @@ def _for(txn: Txn, caller: Caller, record: FullRecord) -> FullRecord:
     """Return a record without another user's command line, or a source outside the scopes."""
     cover = cover_of(txn.present, caller)
     if cover is not None and not cover.has_path(record.source):
-        return replace(record, source=b"", command=b"")
+        return replace(record, source=b"", command=b"", token="")
     return record if caller.uid in (0, record.command_uid) else replace(record, command=b"")
 
 

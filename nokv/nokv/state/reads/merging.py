@@ -81,6 +81,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     seen = open_target(shard, caller, request.seen, now_ns)
     ignored: tuple[bytes, ...] = ()
     is_confined = is_others = False
+    chowned: tuple[tuple[int, int] | None, tuple[int, int] | None] = None, None
     if request.undoes:
         undone = merge_to_undo(shard, seen, request.undoes)
         clone, source = undone.clone, open_undo(shard, caller, undone.before, now_ns)
@@ -91,6 +92,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
         ignored = cloned.ignored[clone == source.view]
         copy = source if clone == source.view else seen
         base = base_of(shard, caller, cloned, copy, request.start, now_ns)
+        chowned = cloned.chowned[::-1] if clone == source.view else cloned.chowned
         is_confined = is_sandboxed(shard, source)
         is_others = clone == source.view and is_foreign(shard, caller, clone, cloned)
     theirs, ours = (_shown(shard, caller, regions_of(shard, one)) for one in (source, seen))
@@ -98,7 +100,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     is_update = is_own and txn.counters.format >= SAFE_MERGE_FORMAT
     is_marked = not request.undoes and lacks_changes(shard, source)
     marks = is_update, is_marked, is_confined, is_others
-    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, *marks)
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, *marks, chowned)
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:

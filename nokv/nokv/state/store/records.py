@@ -427,6 +427,12 @@ class Cloned(Strict, frozen=True):
     is_merged: Annotated[bool, since(24)] = False
     last_merge: Annotated[int, since(24)] = 0
     """The merge or undo that has set `is_merged`; 0 if a command has begun since."""
+    chowned: Annotated[tuple[tuple[int, int] | None, tuple[int, int] | None], since(24)] = (
+        None,
+        None,
+    )
+    """(uid, gid) of the last merge with `chown`: from the clone, and into it."""
+    token_name: Annotated[str, since(24)] = ""
 
 
 class Log(Strict, frozen=True):

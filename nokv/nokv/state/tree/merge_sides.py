@@ -188,6 +188,8 @@ def source_fields(shard: Shard, source: Snapshot, cloned: Cloned | None) -> dict
     if cloned is not None:
         fields["base"] = cloned.base - 1 if cloned.base else cloned.version
     own = load_cloned(shard, source.view)
-    if own is not None and own.command and source.inode == view_of(shard, source.view).root:
-        fields |= {"command": own.command, "command_uid": own.maker}
+    if own is not None and source.inode == view_of(shard, source.view).root:
+        fields["token"] = own.token_name
+        if own.command:
+            fields |= {"command": own.command, "command_uid": own.maker}
     return fields

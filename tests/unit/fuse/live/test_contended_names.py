@@ -17,8 +17,8 @@ from tests.unit.fuse.writeback.programs import Program
 from nokv.client import AsyncClient
 from nokv.errors import NoAttribute, NotFound, PermissionDenied, Stale
 from nokv.state.tree.acl import allows
+from nokv.types.acls import acl_allows
 from nokv.types.values import ACCESS_LIST, Caller
-from nokv_fuse.kernel.callers import acl_allows
 from nokv_fuse.metadata import lookup
 from nokv_fuse.values import Changes, Who
 

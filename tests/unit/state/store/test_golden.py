@@ -46,6 +46,7 @@ from nokv.state.store.records import (
     TrashEntry,
     Usage,
     View,
+    Work,
     Writer,
     encode,
 )
@@ -106,6 +107,7 @@ RECORDS: dict[str, msgspec.Struct] = {
         9, b"/a", 1, 2, 8, (1, 2), 7, 3, 2**32 + 1, True, (Nested(2, 1, 5, b"n"),), 12
     ),
     "cloned": Cloned((1, 2), b"/a", 3, 4, (Region(1, 2, 4, -1, 5, b"n"),), 6, 7, b"make", 8, 9),
+    "work": Work(2, 1, 3, b"make", 4),
     "log": Log(1, 2, 3),
     "schedule": Schedule(1, (2, 3, 4, 5), 6, 7, b"/a", b"/1", 8, 9, (("s", 10),), (11, 12), "s"),
     "track": Track(1, 2, 3),

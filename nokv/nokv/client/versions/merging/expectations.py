@@ -41,7 +41,7 @@ def digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:DIGITS]
 
 
-def of_result(result: MergeResult, *, git: str = "") -> str:
+def of_result(result: MergeResult, *, git: str, chown: bool) -> str:
     """Return the digest of what a merge does to its target.
 
     With a mode for `git`, the reports count instead of the files in `.git`, which `git status` and
@@ -51,7 +51,7 @@ def of_result(result: MergeResult, *, git: str = "") -> str:
     if git:
         changes = tuple(_without_sums(row) for row in changes if "/.git/" not in f"/{row.path}")
     rows = [(*row[:3], msgspec.msgpack.encode(row[3:])) for row in changes]
-    effect = rows, [tuple(one) for one in result.resolved], result.texts
+    effect = rows, [tuple(one) for one in result.resolved], result.texts, *["chown"] * chown
     return digest((*effect, git, result.repositories) if git else effect)
 
 

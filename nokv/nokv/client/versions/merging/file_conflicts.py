@@ -7,6 +7,7 @@ from typing import Final
 
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.identity import Attributes, MergeFile, MergeFiles, in_order
+from nokv.client.versions.merging.owners import Owners
 from nokv.client.versions.merging.resolution import Conflicts
 from nokv.client.versions.merging.results import (
     CHANGED_TWICE,
@@ -50,7 +51,13 @@ class Comparison:
     """The three-way comparison of single files."""
 
     def __init__(
-        self, files: MergeFiles, contents: Contents, conflicts: Conflicts, *, text: bool
+        self,
+        files: MergeFiles,
+        contents: Contents,
+        conflicts: Conflicts,
+        owners: Owners,
+        *,
+        text: bool,
     ) -> None:
         self.is_empty = True
         """The source has nothing new."""
@@ -61,6 +68,7 @@ class Comparison:
         self._contents = contents
         self._conflicts = conflicts
         self._merges_text = text
+        self._aligned = owners.aligned
         self._changed: dict[MergeFile, None] = {}
         self._saved: list[tuple[MergeFile, int]] = []
         """Removed directories that a side has saved, with everything in them."""
@@ -113,7 +121,7 @@ class Comparison:
     # ------------------------------------------------------------ one file
 
     def _compare(self, file: MergeFile) -> None:
-        base, source, target = file.items
+        base, source, target = self._aligned(file)
         is_touched = base and source and _is_touched(base, source)
         is_moved = file.names[BASE] != file.names[SOURCE]
         if not (is_moved or is_touched or (base and source and self._differ(base, source))):
@@ -137,7 +145,7 @@ class Comparison:
         return self._contents.merged_lines(base, source, target)
 
     def _added(self, file: MergeFile) -> None:
-        _, source, target = file.items
+        _, source, target = self._aligned(file)
         file.final = file.names[SOURCE]
         if source is None or target is None:
             return
@@ -159,7 +167,7 @@ class Comparison:
     def _removed(self, file: MergeFile, base: Item) -> None:
         """Remove a file that one side lacks, unless the other one has changed it."""
         side = TARGET if file.items[SOURCE] is None else SOURCE
-        item = file.items[side]
+        item = self._aligned(file)[side]
         if item is None:
             return
         added = file.names[side] - file.names[BASE]

@@ -29,6 +29,7 @@ from nokv.client.versions.merging import expectations
 from nokv.client.versions.merging.contents import Contents
 from nokv.client.versions.merging.identity import MergeFile, path_of, slot_path
 from nokv.client.versions.merging.loading import Loader
+from nokv.client.versions.merging.owners import Owners
 from nokv.client.versions.merging.patterns import Patterns, relative
 from nokv.client.versions.merging.planning import MergedTree, merged_tree
 from nokv.client.versions.merging.report import changes_of
@@ -280,7 +281,7 @@ class _Attempt(_Pinning):
         ours, theirs, ignore = await self._patterns(sides, tops)
         states, view = await self._states(sides, ignore), sides.source[0].view
         rules = self._policy(source, sides, names_git=ours.names_git or theirs.names_git)
-        tree, left_out = await self._plan(states, ours, theirs, rules)
+        tree, left_out = await self._plan(states, sides, ours, theirs, rules)
         if wishes.dry_run or wishes.expect:
             self.of_source = await expectations.of_source(states, view)
         if wishes.expect and wishes.expect[: expectations.DIGITS] != self.of_source:
@@ -305,6 +306,7 @@ class _Attempt(_Pinning):
             dry_run=wishes.dry_run,
             start=start if sides.is_update else "",
             guards_git=sides.is_sandboxed and rules.mode != policy.FILES,
+            chown=wishes.chown,
         )
         try:
             if self._git and self._git.lacking() and not wishes.dry_run:
@@ -359,11 +361,14 @@ class _Attempt(_Pinning):
         return Policy(*mode, label, is_undo=isinstance(source, int), is_update=sides.is_update)
 
     async def _plan(
-        self, states: States, ours: Patterns, theirs: Patterns, rules: Policy
+        self, states: States, sides: SidesReply, ours: Patterns, theirs: Patterns, rules: Policy
     ) -> tuple[MergedTree, tuple[str, ...]]:
         """Return the merged tree, and the ignored paths."""
         text, keeps_own = self._wishes.text, self._wishes.keeps_own
-        planner = partial(merged_tree, ours=ours, theirs=theirs, text=text, keeps_own=keeps_own)
+        owners = await Owners.load(states, sides, chown=self._wishes.chown)
+        planner = partial(
+            merged_tree, owners=owners, ours=ours, theirs=theirs, text=text, keeps_own=keeps_own
+        )
         if rules.mode == policy.BRANCH:
             states = states.behind(Shield(lists_all=True))
         tree, left_out = await planner(states), states.left_out()
@@ -378,7 +383,7 @@ class _Attempt(_Pinning):
         return tree, left_out
 
     def _steps(self, sides: SidesReply, texts: At) -> Steps:
-        rights = Caller() if sides.is_update else self._core.caller
+        rights = Caller() if sides.is_update and not self._wishes.chown else self._core.caller
         return Steps(self._files, self._contents, rights, texts, {})
 
     def _checks(self, plan: Steps) -> tuple[Check, ...]:
@@ -400,7 +405,8 @@ class _Attempt(_Pinning):
         )
         if not self.of_source:
             return result
-        effect = expectations.of_result(result, git=rules.mode if self._git else "")
+        git = rules.mode if self._git else ""
+        effect = expectations.of_result(result, git=git, chown=self._wishes.chown)
         return result._replace(expect=self.of_source + effect)
 
     def _ways_in_place(self, plan: Steps) -> list[bool]:
@@ -479,6 +485,7 @@ class _Attempt(_Pinning):
         done, count, ranges = 0, BATCH, []
         while done < len(plan.steps):
             some = MergeSteps(source, tuple(plan.steps[done : done + count]), op.dry_run)
+            some = replace(some, chown_to=op.seen if op.chown else "")
             try:
                 last = (await self._send_steps(some, plan.subjects[done : done + count])).version
             except (CopyTooLarge, TooLarge):

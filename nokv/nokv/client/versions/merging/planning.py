@@ -9,6 +9,7 @@ from nokv.client.versions.merging.database_journals import Databases
 from nokv.client.versions.merging.file_conflicts import Comparison
 from nokv.client.versions.merging.identity import MergeFiles
 from nokv.client.versions.merging.mtimes import Times
+from nokv.client.versions.merging.owners import Owners
 from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.resolution import Conflicts
 from nokv.client.versions.merging.states import States
@@ -27,16 +28,17 @@ class MergedTree(NamedTuple):
 
 
 async def merged_tree(
-    states: States, *, ours: Patterns, theirs: Patterns, text: bool, keeps_own: bool
+    states: States, *, owners: Owners, ours: Patterns, theirs: Patterns, text: bool, keeps_own: bool
 ) -> MergedTree:
     """Plan the tree. The options are those of `Wishes`."""
     files, contents = MergeFiles(states), Contents(states.loader)
     conflicts = Conflicts(states, ours, theirs, keeps_own=keeps_own)
-    comparison = Comparison(files, contents, conflicts, text=text)
+    comparison = Comparison(files, contents, conflicts, owners, text=text)
     await comparison.run()
     await TreeConflicts(files, contents, conflicts, comparison.unlisted).run()
     if not conflicts.found(resolved=False):
         await Times(files, contents).run()
         await Databases(files, contents, conflicts).run()
+        owners.settle(files.all)
     await states.loader.each(files.all, lambda file: new_xattrs(file, contents))
     return MergedTree(files, contents, conflicts, comparison.is_empty)

@@ -27,7 +27,7 @@ from nokv.state.ops.merging.merge_locks import locked_below, need_unchanged_lock
 from nokv.state.ops.merging.merge_rights import Update
 from nokv.state.ops.merging.merge_steps import check_steps, run_steps
 from nokv.state.ops.views.rollback import take_copy
-from nokv.state.store.records import Cloned, Snapshot
+from nokv.state.store.records import Cloned, Inode, Snapshot
 from nokv.state.tree.logs import add_record, check_text, load_record
 from nokv.state.tree.merge_sides import (
     base_of,
@@ -42,7 +42,7 @@ from nokv.state.tree.merge_sides import (
     regions_of,
     source_fields,
 )
-from nokv.state.tree.permissions import R, W, X, need, owns
+from nokv.state.tree.permissions import R, W, X, need, need_owner, owns
 from nokv.state.tree.token_cover import cover_of
 from nokv.state.views import snapshots
 from nokv.state.views.lifecycle import subject_of
@@ -85,10 +85,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
     """Apply a merge, or the undo of one."""
     txn, caller, first = ctx.txn, ctx.caller, ctx.version
     ctx.counters.version = last = first + len(op.steps) + 1
-    seen = open_target(txn, caller, op.seen, ctx.cluster_ns)
-    top = need_inode(txn, seen.view, seen.inode)
-    need(top, caller, R | X)
-    snapshots.need_may_hold(top.uid, caller, op.keep_ns)
+    seen, top = _target(ctx, op)
     if op.undoes:
         undone = merge_to_undo(txn, seen, op.undoes)
         source = open_undo(txn, caller, undone.before, ctx.cluster_ns)
@@ -97,7 +94,7 @@ def merge(ctx: Context, op: Merge) -> Merged:
     else:
         source = _own_source(ctx, op)
         (clone, cloned), base = find_clone(txn, source, seen), source.snapshot
-        cloned = _with_ignored(cloned, op.ignored, is_target=clone == seen.view)
+        cloned = _with_options(cloned, op, top, is_target=clone == seen.view)
         fields = source_fields(txn, source, cloned)
     is_author = caller.uid == (undone.uid if op.undoes else cloned and cloned.maker)
     if not (is_author or owns(top, caller)):
@@ -139,6 +136,17 @@ def merge(ctx: Context, op: Merge) -> Merged:
     return Merged(last, cloned is not None)
 
 
+def _target(ctx: Context, op: Merge) -> tuple[Snapshot, Inode]:
+    """Return the snapshot of the target, and its directory as it is now."""
+    seen = open_target(ctx.txn, ctx.caller, op.seen, ctx.cluster_ns)
+    top = need_inode(ctx.txn, seen.view, seen.inode)
+    need(top, ctx.caller, R | X)
+    snapshots.need_may_hold(top.uid, ctx.caller, op.keep_ns)
+    if op.chown:
+        need_owner(top, ctx.caller)
+    return seen, top
+
+
 def _note_merged(ctx: Context, clone: int, target: int, undoes: int) -> None:
     """Record that a clone is merged into its origin, or reverse that with its last merge."""
     if ctx.counters.format < WORK_FORMAT or clone == target:
@@ -152,7 +160,7 @@ def _note_merged(ctx: Context, clone: int, target: int, undoes: int) -> None:
 def _update(ctx: Context, op: Merge, seen: Snapshot, source: Snapshot, clone: int) -> Update | None:
     """Return the changes that a merge into the caller's clone may repeat, or None."""
     txn, caller, now_ns = ctx.txn, ctx.caller, ctx.cluster_ns
-    if ctx.counters.format < SAFE_MERGE_FORMAT or not caller.uid:
+    if ctx.counters.format < SAFE_MERGE_FORMAT or not caller.uid or op.chown:
         return None
     cloned = own_clone(txn, caller, seen, clone)
     if cloned is None:
@@ -185,10 +193,13 @@ def _own_source(ctx: Context, op: Merge) -> Snapshot:
     return source
 
 
-def _with_ignored(cloned: Cloned, more: tuple[bytes, ...], *, is_target: bool) -> Cloned:
-    """Return a clone's record with the patterns of a merge. Raises ResultTooLarge."""
+def _with_options(cloned: Cloned, op: Merge, top: Inode, *, is_target: bool) -> Cloned:
+    """Return a clone's record with the patterns and owner of a merge. Raises ResultTooLarge."""
+    if op.chown:
+        old, new = cloned.chowned, (top.uid, top.gid)
+        cloned = replace(cloned, chowned=(old[0], new) if is_target else (new, old[1]))
     out, back = cloned.ignored
-    patterns = tuple(dict.fromkeys((back if is_target else out) + more))
+    patterns = tuple(dict.fromkeys((back if is_target else out) + op.ignored))
     if sum(len(one) + 1 for one in patterns) > IGNORED_BYTES_MAX:
         message = f"the ignored patterns of this clone would have over {IGNORED_BYTES_MAX} bytes"
         raise ResultTooLarge(message, hint="use fewer and wider patterns, or a new clone")

@@ -15,6 +15,7 @@ from nokv.errors import (
     NokvError,
     NotADirectory,
     NotFound,
+    NotSupported,
     TooLarge,
     VersionNotPinned,
 )
@@ -44,7 +45,7 @@ from nokv.state.store.printable import printable_at
 from nokv.state.store.records import Dentry, Snapshot, body_of, decode_chunk
 from nokv.state.tree.directories import searchable
 from nokv.state.tree.inodes import announce, move_name, touch_directory, xattrs_of
-from nokv.state.tree.merge_sides import open_snapshot
+from nokv.state.tree.merge_sides import open_snapshot, open_target
 from nokv.state.tree.permissions import (
     R,
     X,
@@ -53,6 +54,7 @@ from nokv.state.tree.permissions import (
     may_create,
     may_delete,
     need,
+    need_owner,
 )
 from nokv.state.tree.resolve import Found, resolve, resolve_parent
 from nokv.state.tree.snapshot_access import visit
@@ -63,9 +65,11 @@ from nokv.types.events import EventKind
 from nokv.types.formats import SAFE_MERGE_FORMAT
 from nokv.types.limits import CHUNK_BYTES, COPY_INLINE_BYTES_MAX, MERGE_HOLDS_MAX, MERGE_STEPS_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
+from nokv.types.owners import SET_ID, NewOwner
 from nokv.types.results import Done
 from nokv.types.values import At, Caller, StoredChunk
 
+_CAPABILITIES = b"security.capability"
 _ORDINARY = {**create.HANDLERS, **remove.HANDLERS, **rename.HANDLERS, **set_attr.HANDLERS}
 
 
@@ -99,7 +103,7 @@ def run_steps(
     ctx: Context, source: Snapshot, op: Merge | MergeSteps, first: int, update: Update | None = None
 ) -> None:
     """Apply steps with the versions from `first` on, as the owner of the caller's inodes."""
-    txn, copier = ctx.txn, _Copier(ctx, source, keeps_numbers=not op.dry_run)
+    txn, copier = ctx.txn, _Copier(ctx, source, _new_owner(ctx, op), keeps_numbers=not op.dry_run)
     owner, root = as_owner(ctx.caller), replace(ctx.caller, uid=0)
     copying: dict[type, Callable[[Context, Any], object]] = {
         Bring: copier.bring,
@@ -131,6 +135,17 @@ def run_steps(
         raise InvalidArgument(message)
 
 
+def _new_owner(ctx: Context, op: Merge | MergeSteps) -> NewOwner | None:
+    """Return the owner of the target of a merge with `chown`, who must be the caller."""
+    name = op.chown_to if isinstance(op, MergeSteps) else op.seen if op.chown else ""
+    if not name:
+        return None
+    seen = open_target(ctx.txn, ctx.caller, name, ctx.cluster_ns)
+    top = need_inode(ctx.txn, seen.view, seen.inode)
+    need_owner(top, ctx.caller)
+    return NewOwner(ctx.caller, top.mode, top.uid, top.gid)
+
+
 @contextmanager
 def _acting_as(ctx: Context, caller: Caller) -> Iterator[None]:
     before, ctx.caller = ctx.caller, caller
@@ -143,7 +158,9 @@ def _acting_as(ctx: Context, caller: Caller) -> Iterator[None]:
 class _Copier:
     """The steps that copy from a snapshot, within the limits of one command."""
 
-    def __init__(self, ctx: Context, snapshot: Snapshot, *, keeps_numbers: bool) -> None:
+    def __init__(
+        self, ctx: Context, snapshot: Snapshot, owner: NewOwner | None, *, keeps_numbers: bool
+    ) -> None:
         self.writer = ctx.caller
         """Whose rights the running step changes the target with."""
         self.stages: dict[tuple[int, int], None] = {}
@@ -151,6 +168,7 @@ class _Copier:
         self._snapshot, self._keeps_numbers = snapshot, keeps_numbers
         self._source = visit(ctx.txn, ctx.caller, snapshot.view, snapshot.version)
         self._holds = self._inline_bytes = 0
+        self._owner = owner
         self._directories: dict[At, Found] = {}
         self._brought: dict[tuple[int, int], tuple[int, int]] = {}
         """(view, inode) of each new directory -> those in the source."""
@@ -177,6 +195,10 @@ class _Copier:
         if dentry.view is None:
             inode = need_inode(self._source, there.view, dentry.inode)
             self._make(ctx, Found(there.view, dentry.inode, inode, 0), parent, op)
+        elif self._owner is not None:
+            message = "a new workspace or clone arrives as a whole, so its owners cannot change"
+            hint = "leave it out with --ignore, or merge without --chown"
+            raise NotSupported(message, hint=hint)
         else:
             shown = self._shown(dentry.view)
             root = need_inode(self._source, shown.view, shown.ino)
@@ -247,8 +269,14 @@ class _Copier:
         elif is_directory(old):
             self._brought[view, ino] = found.view, found.ino
         inode = replace(inode, mtime_ns=ctx.wall_ns if op.is_rewritten else old.mtime_ns)
+        xattrs = dict(xattrs_of(self._source, found.view, found.ino)) if old.xattr_bytes else {}
+        if self._owner is not None:
+            acl = old.acls.access if old.acls else b""
+            inode = replace(inode, **self._owner.fields(old.mode, old.uid, old.gid, acl))
+            if xattrs.pop(_CAPABILITIES, None) is not None:  # as chown(2) does
+                inode = replace(inode, xattr_bytes=old.xattr_bytes - len(_CAPABILITIES) - 1)
         ctx.store_inode(view, ino, inode)
-        for key, value in xattrs_of(self._source, found.view, found.ino) if old.xattr_bytes else ():
+        for key, value in xattrs.items():
             self._count(0, len(value))
             ctx.txn.put(Family.XATTR, keys.xattr(view, ino, key), value)
         ctx.put_dentry(view, parent.ino, name, Dentry(old.mode >> 12, ino))
@@ -271,6 +299,8 @@ class _Copier:
         after = copy.write_whole(ctx, new, rows, view, ino, before)
         if ctx.caller.uid and (new.mode, new.uid, new.gid) != (after.mode, after.uid, after.gid):
             after = replace(after, mode=clear_privileges(ctx, after))
+        if self._owner is not None and not (op.is_staged and op.source == op.target):
+            after = replace(after, mode=after.mode & ~SET_ID)
         ctx.store_inode(view, ino, after)
         copy.account(ctx, view, ino, before, after)
         copy.announce(ctx, view, *place_of(ctx, target), ino, after)

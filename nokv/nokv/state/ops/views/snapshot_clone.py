@@ -62,6 +62,7 @@ from nokv.state.views.snapshots import need_snapshot
 from nokv.types.events import EventKind
 from nokv.types.formats import (
     CLONE_MAKER_FORMAT,
+    LOGGED_TOKEN_FORMAT,
     MERGE_FORMAT,
     SNAPSHOT_ACCESS_FORMAT,
 )
@@ -273,7 +274,8 @@ def _record_origin(
         identity, record = identity_of(txn, *there), newest_record(txn, *there)
     else:
         there, identity, record = place_of(txn, snapshot), snapshot.identity, snapshot.snapshot
-    path = path_of(txn, *there)
+    path, grant = path_of(txn, *there), ctx.caller.grant
+    name = grant.name if grant and ctx.counters.format >= LOGGED_TOKEN_FORMAT else ""
     add_record(
         *(ctx, copy.number, shown.ino, RecordKind.CLONE),
         snapshot=op.snapshot,
@@ -282,6 +284,7 @@ def _record_origin(
         base=shown.version,
         command=op.command,
         command_uid=uid if op.command else 0,
+        token=name,
     )
     base = 0
     if op.keep_base:
@@ -294,7 +297,8 @@ def _record_origin(
     cloned = Cloned(identity, path, number, shown.version, regions, created, uid, op.command, base)
     above = load_cloned(txn, there[0])
     is_marked = op.is_sandboxed or (above is not None and above.is_sandboxed)
-    store_cloned(ctx, copy.number, replace(cloned, token=ctx.caller.token, is_sandboxed=is_marked))
+    cloned = replace(cloned, is_sandboxed=is_marked, token_name=name)
+    store_cloned(ctx, copy.number, replace(cloned, token=ctx.caller.token))
 
 
 def _origins(copy: Copy) -> tuple[Region, ...]:

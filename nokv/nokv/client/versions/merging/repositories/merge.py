@@ -114,7 +114,7 @@ class GitMerge:
                 if path == b"config" and file.exists:
                     file.text = harmless_part(repository.sides.source.config)[0]
         target = file.items[TARGET]
-        is_written = file.is_refilled or file.text is not None
+        is_written = file.is_brought or file.is_refilled or file.text is not None
         for name in states.paths(TARGET, target) if target else ():
             is_removed = name[-1:] == (GIT,) and file.item.is_directory and not file.exists
             if is_removed and self._policy.mode == BRANCH:

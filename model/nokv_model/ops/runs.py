@@ -1,0 +1,76 @@
+"""The commands that work in a clone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from nokv.errors import InvalidArgument, NotPermitted
+from nokv.types.locks import LockKind
+from nokv.types.results import Done
+from nokv.types.runs import BeginWork, EndWork, GetWork, WorkReply
+from nokv.types.values import At, Caller
+from nokv_model.core.access import Resolver
+from nokv_model.core.locks import Table
+from nokv_model.core.state import Origin, State
+from nokv_model.core.step import Step
+from nokv_model.core.tree import Key
+
+
+def begin_work(step: Step, op: BeginWork) -> Done:
+    """Record a command. No more are unfinished than hold a lock."""
+    key, origin = _own(step, op.root)
+    step.state.origins[key[0]] = replace(
+        origin,
+        commands=(*origin.commands, (op.command, step.caller.uid)),
+        unfinished=min(origin.unfinished + 1, _sharing(step.state, key) or 1),
+        is_sandboxed=origin.is_sandboxed or op.is_sandboxed,
+        merges=(),
+    )
+    return Done()
+
+
+def end_work(step: Step, op: EndWork) -> Done:
+    """Record an exit code."""
+    key, origin = _own(step, op.root)
+    if origin.commands:
+        left = max(0, origin.unfinished - 1)
+        step.state.origins[key[0]] = replace(origin, unfinished=left, exit_code=op.exit_code)
+    return Done()
+
+
+def get_work(state: State, caller: Caller, read: GetWork) -> WorkReply:
+    """Return what a clone has recorded."""
+    key, origin = _find(state, caller, read.at)
+    if origin is None:
+        return WorkReply(bool(_sharing(state, key)))
+    line, uid = [(origin.command, origin.uid), *(one for one in origin.commands if one[0])][-1]
+    return WorkReply(
+        is_running=bool(_sharing(state, key)),
+        begun=len(origin.commands),
+        exit_code=None if origin.unfinished else origin.exit_code,
+        is_sandboxed=origin.is_sandboxed,
+        is_merged=len(origin.merges) % 2 == 1,
+        command=line if caller.uid in {0, uid} else b"",
+    )
+
+
+def _find(state: State, caller: Caller, at: At) -> tuple[Key, Origin | None]:
+    key = Resolver(state.forest, caller).resolve(at).key
+    return key, state.origins.get(key[0]) if key == state.root_of(key[0]) else None
+
+
+def _own(step: Step, at: At) -> tuple[Key, Origin]:
+    key, origin = _find(step.state, step.caller, at)
+    if origin is None:
+        message = "it is no clone with a record"
+        raise InvalidArgument(message)
+    if step.caller.uid not in {0, origin.uid}:
+        message = "another user has made the clone"
+        raise NotPermitted(message)
+    return key, origin
+
+
+def _sharing(state: State, key: Key) -> int:
+    table = state.locks.get((*key, LockKind.FLOCK), Table())
+    owners = sorted({one.owner for one in table.done})
+    return sum(table.mode(owner, 0) is False for owner in owners)
