@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from nokv.errors import NokvError, NotFound, NotPermitted
 from nokv.types import commands as c
+from nokv.types.formats import CHOWN_FORMAT
 from nokv.types.merges import ASIDE_PREFIX, Bring, BringStaged, Refill
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At
 from nokv_model.core import access, acls
@@ -66,6 +67,8 @@ class Update:
         """Raise NotPermitted if an inode has got only a part of its twin's rights and contents."""
         for key, (before, old, new) in self.regranted.items():
             now = step.forest.inodes.get(key)
+            if now is not None and _is_passed_on(step, before, now, new):
+                continue
             if now is None or _rights(now) != _rights(new):
                 raise NotPermitted
             if now.generation in self.refills or _contents(now) == _contents(new):
@@ -169,6 +172,18 @@ def _searched(step: Step, at: At) -> Inode:
     directory = step.resolver.parent(at)
     access.require(step.caller, directory, X)
     return directory
+
+
+def _is_passed_on(step: Step, before: Inode, now: Inode, new: Inode) -> bool:
+    """Return whether a readable inode keeps its owner, and gets the mode of the caller's twin."""
+    return (
+        step.state.format >= CHOWN_FORMAT
+        and (new.number, new.uid) == (now.number, step.caller.uid)
+        and (now.uid, now.gid) == (before.uid, before.gid)
+        and len({(one.mode, one.access_acl, one.default_acl) for one in (now, new)}) == 1
+        and (now.is_directory or (now.is_regular and not now.mode & (SETUID | SETGID)))
+        and access.allowed(step.caller, before, R | X if now.is_directory else R)
+    )
 
 
 def _rights(inode: Inode) -> object:

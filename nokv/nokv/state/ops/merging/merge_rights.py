@@ -18,6 +18,7 @@ from nokv.state.context import (
     Context,
     enter,
     is_directory,
+    is_regular,
     load_dentry,
     load_inode,
     need_inode,
@@ -50,7 +51,7 @@ from nokv.types.commands import (
     SetAttr,
     SetXattr,
 )
-from nokv.types.formats import RENAMED_TWINS_FORMAT
+from nokv.types.formats import CHOWN_FORMAT, RENAMED_TWINS_FORMAT
 from nokv.types.merges import ASIDE_PREFIX, Bring, BringStaged, Refill, Region
 from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At
 
@@ -204,6 +205,8 @@ class Update:
         caller = self._ctx.caller
         for place, (before, old, (_, ino, new)) in self._regranted.items():
             now = load_inode(self._ctx.txn, *place)
+            if now is not None and ino == place[1] and self._is_passed_on(before, now, new):
+                continue
             if now is None or _rights(now) != _rights(new):
                 raise _partly()
             if now.generation in self._refilled or _contents(now) == _contents(new):
@@ -212,6 +215,15 @@ class Update:
             is_opened = permissions(now, caller) & ~permissions(before, caller) & _reading(now)
             if (is_opened and not is_kept) or (now.mode & _SET_ID and not is_directory(now)):
                 raise _partly()
+
+    def _is_passed_on(self, before: Inode, now: Inode, new: Inode) -> bool:
+        """Whether a readable inode only follows the mode of the caller's twin, as after `chown`."""
+        caller = self._ctx.caller
+        if self._ctx.counters.format < CHOWN_FORMAT or new.uid != caller.uid:
+            return False
+        is_plain = is_directory(now) or (is_regular(now) and not now.mode & _SET_ID)
+        follows = _rights(now) == (new.mode, before.uid, before.gid, new.acls)
+        return is_plain and follows and may(before, caller, _reading(before))
 
     def repeats(self, step: MergeStep) -> bool:
         """Return whether the next step repeats a change. The caller must reach its addresses."""

@@ -57,13 +57,23 @@ async def test_the_clone_is_merged_again(s: Scene, chown: bool, is_updated: bool
     async with team(s, work) as (alice, bob):
         await alice.merge(chown=True)
         if is_updated:
-            await alice.ours("append d/a !")
+            await alice.ours("append d/a !; chmod d/a 744")
             assert [one.path for one in (await alice.fs.merge(REPO, COPY)).changes] == ["d/a"]
         await bob.theirs("append d/a 2; chmod d/a 4755; save d/b 2; rm d/e")
         await alice.merge(chown=chown)
         assert await s.files() == await s.files(COPY)
         assert await rights(s, "d/a") == "1000:1000 755"
         assert await rights(s, "d/b") == ("1000:1000 644" if chown else "1001:1001 644")
+
+
+@in_scene
+async def test_an_update_does_not_open_what_the_clone_has_closed_since(s: Scene) -> None:
+    async with team(s, "put a 1") as (alice, bob):
+        await alice.merge(chown=True)
+        await bob.theirs("chmod a 600; append a secret")
+        await alice.ours("chmod a 666")
+        with pytest.raises(NotPermitted):
+            await alice.fs.merge(REPO, COPY, theirs="a")
 
 
 @in_scene
