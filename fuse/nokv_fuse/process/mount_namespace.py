@@ -26,6 +26,7 @@ CLONE_NEWUSER: Final = 0x10000000
 MS_REC: Final = 1 << 14
 MS_SLAVE: Final = 1 << 19
 PR_SET_PDEATHSIG: Final = 1
+SCM_MAX_FD: Final = 253
 
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
@@ -55,20 +56,31 @@ class Program:
         ConfigError: this machine or user cannot do this.
     """
 
+    is_confined = False
+
     def __init__(self, command: list[str], source: str, directory: str, flags: int) -> None:
+        self._command, self._directory = command, directory
+        self.kernel_checks: Final = not (os.geteuid() or self.is_confined)
+        """Without root's capabilities, all files appear as the user's, and the cluster checks."""
         self._channel, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._supervisor = os.fork()
         if not self._supervisor:
             self._channel.close()
-            _supervise(there, command, source, directory, flags)
+            self._supervise(there, source, flags)
         there.close()
-        message, found, _, _ = socket.recv_fds(self._channel, MESSAGE_BYTES, 1)
+        message, found, _, _ = socket.recv_fds(self._channel, MESSAGE_BYTES, SCM_MAX_FD)
         if not found:
             os.waitpid(self._supervisor, 0)
             text, hint = json.loads(message or '["the namespace could not be made", ""]')
             raise ConfigError(text, hint=hint)
         self.mount: Final = mounts.Made(found[0], message.decode())
+        self._prepared = found[1:]
         self._pid = 0
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the program may have run."""
+        return bool(self._pid)
 
     def start(self, directory: str) -> None:
         """Start the program in a directory. The mount must have begun to answer."""
@@ -98,38 +110,57 @@ class Program:
         self._channel.close()
         return os.waitstatus_to_exitcode(os.waitpid(self._supervisor, 0)[1])
 
+    # ------------------------------------------------------------ in the supervisor
 
-# ---------------------------------------------------------------- the supervisor
-
-
-def _supervise(
-    channel: socket.socket, command: list[str], source: str, directory: str, flags: int
-) -> NoReturn:
-    """Mount the directory, then run the program and end with its exit code."""
-    code = 1
-    try:
-        # Signals of the terminal are for the program. The supervisor only learns of ends.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
+    def _supervise(self, channel: socket.socket, source: str, flags: int) -> NoReturn:
+        """Mount the directory, then run the program and end with its exit code."""
+        code = 1
         try:
-            made = _mount(source, directory, flags)
-        except NokvError as error:
-            channel.send(json.dumps([error.message, error.hint]).encode())
-        else:
-            socket.send_fds(channel, [made.device.encode()], [made.connection])
-            os.close(made.connection)
-            if start := channel.recv(MESSAGE_BYTES):
-                program = os.fork()
-                if not program:
-                    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-                    _execute(command, os.fsdecode(start))
-                channel.send(b"%d" % program)
-                code = _wait(program, directory)
-    finally:
-        os._exit(code)
+            # Signals of the terminal are for the program. The supervisor only learns of ends.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
+            try:
+                made = _mount(source, self._directory, flags, kernel_checks=self.kernel_checks)
+                fds = [made.connection, *self._prepare()]
+            except NokvError as error:
+                channel.send(json.dumps([error.message, error.hint]).encode())
+            else:
+                socket.send_fds(channel, [made.device.encode()], fds)
+                for fd in fds:
+                    os.close(fd)
+                if start := channel.recv(MESSAGE_BYTES):
+                    program = os.fork()
+                    if not program:
+                        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+                        self._execute(os.fsdecode(start))
+                    channel.send(b"%d" % program)
+                    code = _wait(program, self._directory)
+        finally:
+            os._exit(code)
+
+    def _prepare(self) -> list[int]:
+        """Finish the namespaces, and return further descriptors for the mount's process."""
+        return []
+
+    def _execute(self, directory: str) -> NoReturn:
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
+            signal.signal(number, signal.SIG_DFL)
+        try:
+            os.chdir(directory)
+            os.environ["PWD"] = directory
+            _restore_locale()
+            self._replace_process()
+        except OSError as error:
+            what = error.filename or self._command[0]
+            sys.stderr.write(f"nokv: {os.fsdecode(what)}: {os.strerror(error.errno or 0)}\n")
+            sys.stderr.flush()
+            os._exit(NOT_FOUND if error.errno == errno.ENOENT else NOT_EXECUTABLE)
+
+    def _replace_process(self) -> NoReturn:
+        os.execvp(self._command[0], self._command)  # noqa: S606  the user's own command
 
 
-def _mount(source: str, directory: str, flags: int) -> mounts.Made:
+def _mount(source: str, directory: str, flags: int, *, kernel_checks: bool) -> mounts.Made:
     """Enter a new namespace and mount the directory there."""
     uid, gid = os.geteuid(), os.getegid()
     if uid:
@@ -141,7 +172,7 @@ def _mount(source: str, directory: str, flags: int) -> mounts.Made:
             Path("/proc/self/uid_map").write_text(f"{uid} {uid} 1")
             Path("/proc/self/gid_map").write_text(f"{gid} {gid} 1")
         mounts.call("mount", "/", None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None)
-        checks = [] if uid else ["default_permissions"]
+        checks = ["default_permissions"] * kernel_checks
         fd = mounts.mount_directly(source, directory, [*checks, "allow_other"], flags)
     except OSError as error:
         if uid:
@@ -157,26 +188,18 @@ def _mount(source: str, directory: str, flags: int) -> mounts.Made:
 def _forbidden(error: OSError) -> ConfigError:
     """Return why a user other than root cannot have a namespace."""
     message = "this machine does not let you make user namespaces"
-    for name, closed, opened in SETTINGS:
-        path = Path("/proc/sys", *name.split("."))
-        if path.exists() and path.read_text().strip() == closed:
-            return ConfigError(message, hint=f"allow it: sudo sysctl {name}={opened}; or use root")
+    if hint := hint_for_namespaces():
+        return ConfigError(message, hint=f"{hint}; or use root")
     return ConfigError(f"{message}: {error}", hint="use root")
 
 
-def _execute(command: list[str], directory: str) -> NoReturn:
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
-        signal.signal(number, signal.SIG_DFL)
-    try:
-        os.chdir(directory)
-        os.environ["PWD"] = directory
-        _restore_locale()
-        os.execvp(command[0], command)  # noqa: S606  the user's own command
-    except OSError as error:
-        what = error.filename or command[0]
-        sys.stderr.write(f"nokv: {os.fsdecode(what)}: {os.strerror(error.errno or 0)}\n")
-        sys.stderr.flush()
-        os._exit(NOT_FOUND if error.errno == errno.ENOENT else NOT_EXECUTABLE)
+def hint_for_namespaces() -> str:
+    """Return how to allow user namespaces; empty if no sysctl forbids them."""
+    for name, closed, opened in SETTINGS:
+        path = Path("/proc/sys", *name.split("."))
+        if path.exists() and path.read_text().strip() == closed:
+            return f"allow it: sudo sysctl {name}={opened}"
+    return ""
 
 
 def _restore_locale() -> None:

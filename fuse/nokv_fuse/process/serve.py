@@ -137,6 +137,7 @@ async def answer(
     cover: Cover | None = None,
     owner: tuple[int, int] | None = None,
     is_immutable: bool = False,
+    shows_snapshots: bool = True,
     succession: Succession | None = None,
 ) -> Mount:
     """Answer the requests of a mount until its end, and store what programs have written.
@@ -153,6 +154,8 @@ async def answer(
             mount = snapshot_mount(fs, top, how, device.notifications, touch)
         else:
             mount = live_mount(fs, top, how, device.notifications, touch, cover, owner)
+        if not shows_snapshots:
+            mount = mount._replace(snapshots=None)
         if top.snapshot is not None and isinstance(mount.fs, SnapshotFilesystem):
             is_first = succession is None or succession.restorer is None
             if not is_first:  # the snapshot may have been closed

@@ -1,0 +1,1 @@
+"""Confines the command of `nokv run --sandbox` with bubblewrap."""
