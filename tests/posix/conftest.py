@@ -70,6 +70,7 @@ DIRECT_MODULES: Final = {
     "test_comparing_faults",
     "test_fstab",
     "test_runs",
+    "test_sandbox",
     "test_sessions",
     "test_successors",
     "test_unit",

@@ -74,6 +74,14 @@ def test_a_command_gains_no_rights(namespace: Namespace, option: str) -> None:
 
 
 @pytest.mark.mount
+def test_a_resumed_copy_remains_after_its_merge(repo: Namespace) -> None:
+    shown = repo.shell(f"""
+        cd $M/repo; {RUN} --name again -- cp b c; {RUN} --resume again --merge-if-ok -- mv c d
+        {RUN} --discard again; cat d""")
+    assert shown == "b\n"
+
+
+@pytest.mark.mount
 def test_get_into_its_own_source_ends(repo: Namespace) -> None:
     repo.shell(f"{' '.join(NOKV)} get -r /repo $M/repo/src/in", timeout_s=60)
     assert repo.shell("ls $M/repo/src/in/src") == "a\n"

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.cli.conftest import Done
 
 from nokv import Client, connect, connect_sync
 from nokv.cli.main import main
-from nokv.cli.mount import run
+from nokv.cli.mount import run, run_command, run_decisions
 from nokv.client.paths import at
+from nokv.client.versions.private_copies import Runs
 from nokv.types.commands import DelegateWrites
 from nokv.types.values import Caller
 
@@ -30,9 +32,54 @@ def test_the_options_of_the_command_are_its_own(
     before: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: list[list[str]] = []
-    monkeypatch.setattr(run, "_begin", lambda options: begun.append(options.command) or 0)
+    monkeypatch.setattr(run, "begin", lambda options: begun.append(options.command) or 0)
     assert main(["run", *before, "pytest", "-q", "--name", "b", "--", "c"]) == 0
     assert begun == [["pytest", "-q", "--name", "b", "--", "c"]]
+
+
+def test_the_list_shows_the_outcome(nokv: Callable[..., Done], fs: Client) -> None:
+    fs.runs.start("/repo", "a", sandboxed=True)
+    with fs.runs.working("a") as work:
+        work.exit_code = 3
+    [row], line = nokv("run", "--list", "--json").json(), nokv("run", "--list").out
+    fs.runs.discard("a")
+    assert [row[key] for key in ("state", "exit_code", "sandboxed", "merged")] == [
+        "failed",
+        3,
+        True,
+        False,
+    ]
+    assert {"failed", "3", "sandboxed"} <= set(line.split())
+
+
+@pytest.mark.parametrize(("commands", "is_partial"), [(1, False), (2, False), (1, True)])
+def test_merge_if_ok_keeps_a_copy_that_is_still_of_use(
+    fs: Client, loopback: str, monkeypatch: pytest.MonkeyPatch, commands: int, is_partial: bool
+) -> None:
+    async def merge(*arguments, real=Runs.merge, **options):
+        repository = Mock(is_partial=is_partial)
+        return (await real(*arguments, **options))._replace(repositories=(repository,))
+
+    async def perform(merging, *_) -> int:
+        await merging
+        return 0
+
+    async def end(options) -> int:
+        async with connect(loopback) as client:
+            for _ in range(commands):
+                async with client.runs.working(copy.name):
+                    pass
+            return await run_command._merge_at_end(client, copy, options)
+
+    copy = fs.runs.start("/repo")
+    monkeypatch.setattr(Runs, "merge", merge)
+    monkeypatch.setattr("nokv.cli.namespace.merge.perform", perform)
+    monkeypatch.setattr(run, "begin", lambda options: asyncio.run(end(options)))
+    assert main(["run", "--merge-if-ok", "true"]) == 0
+    kept = fs.runs.list()
+    for one in kept:
+        fs.runs.discard(one.name)
+    assert bool(kept) == (commands > 1 or is_partial)
 
 
 def test_every_named_copy_is_discarded(nokv: Callable[..., Done], fs: Client) -> None:
@@ -78,7 +125,7 @@ def test_the_snapshot_of_a_copy_is_not_deleted_by_mistake(nokv) -> None:
 def test_hidden_directories_do_not_displace_other_changes(nokv, fs: Client) -> None:
     fs.mkdir("/busy/.git", parents=True)
     copy = fs.runs.start("/busy")
-    fs.bulk_create("/busy/.git", map(str, range(run.SHOWN_MAX)))
+    fs.bulk_create("/busy/.git", map(str, range(run_decisions.SHOWN_MAX)))
     fs.create("/busy/main.c")
     assert "main.c" in nokv("run", "--accept", copy.name).err
     fs.runs.discard(copy.name)

@@ -1,0 +1,223 @@
+"""`nokv run`: list, compare, accept, merge and discard private copies."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from nokv.cli import mount_paths, output
+from nokv.cli.error_output import complain, each
+from nokv.cli.exit_codes import EXIT_FAILED
+from nokv.cli.hints import hint_of
+from nokv.cli.namespace import merge
+from nokv.cli.namespace.diff import Totals, fields_of, line_of
+from nokv.errors import (
+    NokvError,
+    NotFound,
+    NotPermitted,
+    PredicateFailed,
+    quoted,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from nokv.client import AsyncClient, Difference, MergeResult
+    from nokv.client.inner import Run, RunStatus
+
+SHOWN_MAX: Final = 30
+"""Changes that are printed after a command."""
+
+
+async def list_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Print the copies and their states."""
+    for run in await fs.runs.list(everyone=options.all):
+        try:
+            is_incomplete = await fs.runs.is_incomplete(run.name)
+            status = await fs.runs.status(run.name)
+        except NotFound:  # it was just accepted or discarded
+            continue
+        if options.json:
+            fields = {"name": run.name, **output.named("path", run.path), "copy": run.copy}
+            times = {"created_ns": run.created_ns, "left_s": run.left_s}
+            rest = {"incomplete": is_incomplete, "owner": run.owner, **_status_fields(status)}
+            output.line({**fields, **times, **rest})
+            continue
+        left = "held" if run.left_s is None else f"{output.duration(run.left_s)} left"
+        state = f"failed with {status.exit_code}" if status.exit_code else status.state
+        marks = [state, "merged" * status.is_merged, "sandboxed" * status.is_sandboxed]
+        words = [run.name, output.shown(run.path), left, "incomplete" * is_incomplete, *marks]
+        print("  ".join(filter(None, words)))
+    return 0
+
+
+def _status_fields(status: RunStatus) -> dict[str, object]:
+    return {
+        "state": status.state or None,
+        "exit_code": status.exit_code,
+        "merged": status.is_merged,
+        "resumed": status.is_resumed,
+        "sandboxed": status.is_sandboxed,
+    }
+
+
+async def diff_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Print the changes of a copy."""
+    async for change in fs.runs.diff(options.diff):
+        if options.json:
+            output.line(fields_of(change))
+        else:
+            print(line_of(change, sizes=True))
+    if await fs.runs.is_incomplete(options.diff):
+        sys.stdout.flush()
+        output.warn(incomplete_text(options.diff))
+    return 0
+
+
+def incomplete_text(name: str) -> str:
+    """Return the warning about an incomplete copy."""
+    return f"copy {name} is incomplete: some of what a command wrote was not stored"
+
+
+async def accept_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Accept the copy of `--accept`."""
+    return await try_accept(fs, options.accept, options.original, options)
+
+
+async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Namespace) -> int:
+    """Accept a copy and print how to undo it, or why the copy remains."""
+    run = await fs.runs.get(name)
+    path = path or run.path
+    try:
+        async with mount_paths.awaiting_change(path):
+            undo = await fs.runs.accept(name, path, force=options.force)
+    except NokvError as error:
+        if error.hint and (cluster := options.printed.cluster):
+            error.hint = f"{hint_of(error)}; to a nokv command, add --cluster {quoted(cluster)}"
+        complain(error)
+        if isinstance(error, PredicateFailed) and not await show_changes(
+            fs.runs.conflicts(name, path)
+        ):
+            say("no name or contents that you can read differ: a directory was made anew, or")
+            say("something changed in one that is closed to you")
+        if isinstance(error, NotFound):
+            say(f"if {output.shown(path)} was renamed, add --from and its new path")
+        say(f"copy {name} remains:")
+        is_refused = isinstance(error, NotPermitted) and await fs.runs.is_incomplete(name)
+        await say_next(
+            fs, name, options, force=options.force or is_refused, moved=path * (path != run.path)
+        )
+        return EXIT_FAILED
+    say(f"{output.shown(path)} has the contents of copy {name}")
+    say(f"undo: {output.command(options.printed, 'rollback', path, undo)}")
+    say("programs that work in it must enter it again: cd .")
+    return 0
+
+
+async def merge_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Merge the copy of `--merge`."""
+    run = await fs.runs.get(options.merge)
+    code, _ = await try_merge(fs, run, options.original, options, print)
+    if not (options.json or options.dry_run):
+        sys.stdout.flush()
+        say_kept(run.name, options)
+    return code
+
+
+async def try_merge(
+    fs: AsyncClient,
+    run: Run,
+    path: str | None,
+    options: argparse.Namespace,
+    show: Callable[[str], None],
+) -> tuple[int, bool]:
+    """Merge a copy and print the result, or why it has failed.
+
+    Return the exit code, and whether a part of a repository remains only in the copy.
+    """
+    is_partial, chosen = False, merge.chosen(options)
+
+    async def merging() -> MergeResult:
+        nonlocal is_partial
+        result = await fs.runs.merge(run.name, path, force=options.force, **chosen)
+        is_partial = any(one.is_partial for one in result.repositories)
+        return result
+
+    try:
+        code = await merge.perform(merging(), path or run.path, options, options.printed, show)
+    except NokvError as error:
+        complain(error)
+        if isinstance(error, NotFound) and not await fs.exists(path or run.path):
+            say(f"if {output.shown(path or run.path)} was renamed, add --from and its new path")
+        code = EXIT_FAILED
+    return code, is_partial
+
+
+def say_kept(name: str, options: argparse.Namespace) -> None:
+    """Print how to discard a copy that remains."""
+    discard = output.command(options.printed, "run", "--discard", name)
+    say(f"copy {name} remains; discard: {discard}")
+
+
+async def discard_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
+    """Remove the copies of `--discard`."""
+    return await each(
+        options.discard, lambda name: fs.runs.discard(name, options.original, expect=options.expect)
+    )
+
+
+async def say_next(
+    fs: AsyncClient, name: str, options: argparse.Namespace, *, force: bool = False, moved: str = ""
+) -> None:
+    """Print the commands that decide about a copy. `moved` is the new path of the original."""
+    is_sandboxed = False
+    with suppress(NotFound):  # another command has just removed it
+        is_sandboxed = (await fs.runs.status(name)).is_sandboxed
+    for verb in ("merge",) if is_sandboxed else ("accept", "merge"):
+        words = (f"--{verb}", name, *["--from", moved] * bool(moved), *["--force"] * force)
+        say(f"{verb}: {output.command(options.printed, 'run', *words)}")
+    say(f"discard: {output.command(options.printed, 'run', '--discard', name)}")
+    _warn_if_renewed(name, options)
+
+
+def _warn_if_renewed(name: str, options: argparse.Namespace) -> None:
+    """Say how to reach a copy that belongs to an earlier token than the one in the file."""
+    from nokv.types.tokens import hash_secret, id_of, label_of
+
+    token = getattr(options, "own_token", "")
+    if not isinstance(token, str) and token.first != token.last:
+        label = label_of(id_of(hash_secret(token.first)))
+        text = f"copy {name} belongs to the token with which this run began, not to the renewed one"
+        hint = f"use that token; or an operator can merge it as {label}/{name} for a week"
+        output.warn(text, hint)
+
+
+def say(text: str) -> None:
+    """Print a line beside the output of the command."""
+    sys.stderr.write(f"{text}\n")
+
+
+async def show_changes(changes: AsyncIterator[Difference]) -> int:
+    """Print some changes and the totals. Return how many there are.
+
+    Those below hidden directories, such as .git, come last, so that they do not displace others.
+    """
+    totals, count = Totals(), 0
+    visible: list[Difference] = []
+    hidden: list[Difference] = []
+    async for change in changes:
+        totals.add(change)
+        count += 1
+        some = hidden if re.search(r"(^|/)\.[^/]*/", change.path) else visible
+        if len(some) < SHOWN_MAX:
+            some.append(change)
+    for change in (visible + hidden)[:SHOWN_MAX]:
+        say(line_of(change, sizes=True))
+    if count > SHOWN_MAX:
+        say(f"... and {count - SHOWN_MAX} more")
+    if count:
+        say(totals.text())
+    return count

@@ -1,0 +1,149 @@
+"""`nokv run --sandbox`: its options, and the parts of NoKV that no grant may expose."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from nokv import default_cluster
+from nokv.cli.arguments import add_flag, filled
+from nokv.errors import ConfigError, InvalidArgument, UsageError
+from nokv.user_folders import user_folder
+from nokv.variables import KEY_VARIABLES, KEYS_ENV
+
+if TYPE_CHECKING:
+    from nokv.client.inner import Core
+    from nokv_fuse.sandbox.destinations import Destinations, Endpoint
+    from nokv_fuse.sandbox.files import Files
+
+GRANTS: Final = ("read", "home", "env", "allow")
+
+SECRETS: Final = ("NOKV_TOKEN", "NOKV_CLUSTER_TOKEN")
+SECRET_FILES: Final = (
+    *("NOKV_TOKEN_FILE", "NOKV_TLS_KEY", KEYS_ENV, "AWS_SHARED_CREDENTIALS_FILE"),
+    *("AWS_CONFIG_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+)
+"""The variables that contain credentials, and those that name files with them."""
+
+
+def add_sandbox(parser: argparse._ActionsContainer) -> None:
+    """Add `--sandbox` and `GRANTS`."""
+    add_flag(
+        parser, "--sandbox",
+        "confine the command to its copy, the system's programs and public HTTPS; needs bubblewrap",
+    )  # fmt: skip
+    parser.add_argument(
+        "--home", type=filled, metavar="DIR",
+        help="keep its home in this folder (default: an empty one that is not kept)",
+    )  # fmt: skip
+    for flag, kind, metavar, text in (
+        ("--read", filled, "PATH", "let it read this file or folder of the machine"),
+        ("--env", filled, "NAME", "give it this environment variable"),
+        ("--allow", _endpoint, "HOST:PORT", "let it connect to this server"),
+    ):
+        parser.add_argument(
+            flag, action="append", type=kind, default=[], metavar=metavar,
+            help=f"{text}; repeatable",
+        )  # fmt: skip
+
+
+def _endpoint(text: str) -> Endpoint:
+    from nokv.wire.address import parse_address
+
+    with suppress(InvalidArgument):
+        host, port = parse_address(text.lower())
+        if port and not {"/", "*"} & set(host):
+            return host, port
+    raise argparse.ArgumentTypeError(f"expected HOST:PORT, such as localhost:8000, got {text!r}")
+
+
+def check_options(options: argparse.Namespace) -> None:
+    """Raise UsageError for options that need a sandbox, or that would defeat it."""
+    given = [name for name in GRANTS if getattr(options, name)]
+    if given and not options.sandbox:
+        raise UsageError(
+            f"--{given[0]} needs --sandbox", hint="options of the command come after --"
+        )
+    if options.sandbox and options.accept_if_ok:
+        message = "--accept-if-ok would bring the git hooks of a sandboxed copy"
+        raise UsageError(message, hint="use --merge-if-ok")
+
+
+def find_files(core: Core, options: argparse.Namespace, mounted: str, copy: Path) -> Files:
+    """Return the files that the command sees, with its copy at a path in a mounted directory.
+
+    Raises:
+        UsageError: the command would get a credential, another mount, or the state of NoKV.
+    """
+    from nokv.mounts import FILESYSTEM, mount_table
+    from nokv_fuse.sandbox.files import Files
+
+    uses_keys = core.volume.kind == "s3" and not core.caller.token
+    for name in options.env:
+        if name in SECRETS or (uses_keys and name in KEY_VARIABLES):
+            message = f"--env {name} would give the command a credential of the cluster"
+            raise UsageError(message, hint="leave it out: the copy works without it")
+    protected = {_real(one): "which is for the state of NoKV" for one in _state_folders(core)}
+    for one in map(_real, filter(None, ["~/.aws", *map(os.environ.get, SECRET_FILES)])):
+        if one.is_relative_to(copy) and one.exists():
+            raise UsageError(f"the copy would contain the credentials in {one}", hint="move them")
+        protected[one] = "which is for credentials"
+    others = [path for path, one in mount_table().items() if one.filesystem == FILESYSTEM]
+    protected |= {Path(one): "a mount of NoKV" for one in (mounted, *others)}
+    return Files(copy, options.read, options.home or "", protected)
+
+
+def _real(path: str | Path) -> Path:
+    return Path(os.path.realpath(os.path.expanduser(str(path).strip())))  # noqa: PTH111 - never raises
+
+
+def _state_folders(core: Core) -> list[Path]:
+    found = [Path("/etc/nokv"), Path("/var/lib/nokv"), *_local_clusters(core)]
+    for variable in ("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"):
+        with suppress(ConfigError):
+            found.append(user_folder(variable))
+    if core.volume.kind == "local" and core.volume.bucket:
+        found.append(Path(core.volume.bucket))
+    if core.storage.disk is not None:
+        found.append(core.storage.disk.folder.path)
+    return found
+
+
+def _local_clusters(core: Core) -> list[Path]:
+    """Return the folders of `nokv up`: the usual one, and the one with this volume's objects."""
+    found = [Path(core.volume.bucket).parent] if core.volume.kind == "local" else []
+    with suppress(ConfigError):
+        found.append(default_cluster.default_folder())
+    return [one for one in found if os.access(one / "cluster.json", os.R_OK)]
+
+
+async def find_destinations(core: Core, options: argparse.Namespace) -> Destinations:
+    """Return the servers that the command may connect to."""
+    from nokv.wire.address import parse_address
+    from nokv_fuse.sandbox.destinations import HTTPS, Destinations
+
+    members = (await core.router.leader_status(options.timeout)).members
+    known = {text for one in members for text in (one.rpc, one.peer, one.configured_peer) if text}
+    for folder in _local_clusters(core):  # only there are the ports of the status pages
+        with suppress(ValueError, LookupError, TypeError):
+            for ports in json.loads((folder / "cluster.json").read_bytes())["members"]:
+                known |= {f"127.0.0.1:{ports[name]}" for name in ("rpc", "peer", "http")}
+
+    def nodes() -> list[Endpoint]:
+        return [parse_address(one) for one in known | {node.address for node in core.router.nodes}]
+
+    volume = core.volume
+    urls = [volume.endpoint, *map(os.environ.get, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"))]
+    stores = []
+    for url in filter(None, urls):
+        with suppress(ValueError):
+            parts = urlsplit(url.strip())
+            stores.append(
+                (parts.hostname or "", parts.port or (80 if parts.scheme == "http" else HTTPS))
+            )
+    return Destinations(options.allow, nodes, stores, volume.bucket * (volume.kind == "s3"))
