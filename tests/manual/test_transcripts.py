@@ -30,6 +30,8 @@ def test_a_page(page: str, uid: int) -> None:
     has_programs = all(map(shutil.which, ("fusermount3", "ip")))
     if os.geteuid() or not Path("/dev/fuse").exists() or not has_programs:
         pytest.skip("needs root, /dev/fuse, fuse3 and iproute2")
+    if "$ nokv run --sandbox" in PAGES[page] and not shutil.which("bwrap"):
+        pytest.skip("needs bubblewrap")
     user = ["setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"]
     if subprocess.run([*user, sys.executable, "-Ic", "import nokv.cli"], check=False).returncode:
         pytest.skip("other users cannot run the Python of these tests")
