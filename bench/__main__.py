@@ -85,6 +85,7 @@ GROUPS: Final = {
     "views": Group(features.views),
     "runs": Group(features.runs),
     "merges": Group(features.merged, repeats=7),
+    "coding-agents": Group(features.coding, repeats=7),
     "diff": Group(features.diffs),
     "watch": Group(features.watches),
     "gc": Group(features.collector),

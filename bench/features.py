@@ -15,7 +15,7 @@ from bench.harness.report import Row, save
 from bench.harness.run import Bench, raw_bucket, store_on
 from bench.harness.workloads import each
 from bench.replication import replication
-from bench.versions import merges, private_copies, views_in_apply, views_on_nodes
+from bench.versions import coding_agents, merges, private_copies, views_in_apply, views_on_nodes
 from nokv.objects.stores.local import LocalStore
 
 
@@ -110,6 +110,14 @@ async def merged(bench: Bench) -> None:
         async with nokv.connect(cluster.addresses) as fs:
             found = await merges.rows(fs, bench.directory, bench.repeats)
     bench.show("merges", merges.TITLE, found)
+
+
+async def coding(bench: Bench) -> None:
+    """Merges of one commit in each mode of `--git`, and runs with and without a sandbox."""
+    with ExitStack() as stack:
+        arguments = bench.cluster(stack, 3).addresses, bench.directory, bench.repeats
+        found = await asyncio.to_thread(coding_agents.rows, *arguments)
+    bench.show("coding-agents", coding_agents.TITLE, found)
 
 
 async def watches(bench: Bench) -> None:

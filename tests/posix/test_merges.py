@@ -69,14 +69,14 @@ def test_a_command_is_merged_if_it_succeeds(repo: Namespace, option: str) -> Non
 
 
 @pytest.mark.mount
-def test_the_manual_is_right_about_git(repo: Namespace) -> None:
+def test_the_recipes_of_0_3_0_for_git_work(repo: Namespace) -> None:
     shown = repo.shell(f"""{GIT}
         cd $M/repo; git init -q; git add .; git commit -qm first
         {RUN} --merge-if-ok -- sh -c 'touch alone; git add alone; git commit -qm alone'
         {RUN} --name a1 -- sh -c 'git mv b c; git commit -qm rename'
         {RUN} --name a2 -- sh -c 'echo a2 > src/a; git commit -qam edit'
         echo own > own; git add own; git commit -qm own
-        {RUN} --merge a1 | grep -q 'conflict.*git/index'
+        {RUN} --merge a1 --git files | grep -q 'conflict.*git/index'
         {RUN} --merge a1 --ignore .git > /dev/null; git add -A; git commit -qm a1
         {COMMAND} clone /.nokv/run-0/a2 ../a2 > /dev/null
         git pull -q --no-rebase --no-edit ../a2; {COMMAND} rm -r ../a2

@@ -31,7 +31,7 @@ def new_project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[
             namespace.set_variable(name, value)
         fs.mkdir("/.nokv")
         fs.chmod("/.nokv", 0o1777)
-        namespace.mount("--uncached")  # so that it shows a merge at once
+        namespace.mount("--cache-metadata")
         namespace.shell("""
             git init -qb main $M/first; cd $M/first; mkdir .git/hooks
             for name in a b c; do echo 0 > $name; done; git add .; git commit -qm first""")

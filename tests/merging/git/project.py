@@ -23,6 +23,9 @@ ENVIRONMENT = {
 PRELUDE = 'commit() { echo "$2" > $1; git add $1; git commit -qm "$2"; }'
 """`commit FILE TEXT` commits a file, with its text as the message."""
 
+FORGET = "mount -i -o remount $M"
+"""Makes the kernel drop its names and attributes, so that git sees a merge at once."""
+
 FINGERPRINT = "find .git -type f -o -type l | sort | xargs cksum"
 
 
@@ -41,7 +44,7 @@ class Project:
         self.ours(ours)
 
     def run(self, path: str, script: str) -> str:
-        return script and self.namespace.shell(f"{PRELUDE}; cd $M{path}; {script}").rstrip()
+        return script and self.namespace.shell(f"{FORGET}; {PRELUDE}; cd $M{path}; {script}").rstrip()
 
     def ours(self, script: str) -> str:
         return self.run(self.repo, script)

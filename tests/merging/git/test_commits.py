@@ -257,7 +257,8 @@ def test_a_repository_moves_and_disappears_whole(project: Project) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["auto", "branch"])
 def test_files_of_git_lfs_are_only_added(project: Project, mode: str) -> None:
-    store = r"""p=.git/lfs/objects/$(echo {0} | sha256sum | sed -E 's,(..)(..)\w*,\1/\2/&,; s, .*,,')
+    store = r"""
+        p=.git/lfs/objects/$(echo {0} | sha256sum | sed -E 's,(..)(..)\w*,\1/\2/&,; s, .*,,')
         mkdir -p $(dirname $p); echo {0} > $p"""
     project.begin(f"rm -r .git/lfs; commit a agent; {store.format(2)}", base=store.format(1))
     project.merge(git=mode)

@@ -110,7 +110,8 @@ def test_damaged_commits_are_refused(project: Project, damage: str) -> None:
 
 @pytest.mark.long
 def test_damage_that_no_commit_needs_is_left_behind(project: Project) -> None:
-    forge = "cp -f $(object HEAD:a) $(object HEAD:b); : > $(object $(seq 3 | git hash-object -w --stdin))"
+    forge = "cp -f $(object HEAD:a) $(object HEAD:b)"
+    forge += "; : > $(object $(seq 3 | git hash-object -w --stdin))"
     confined(project, f"{OBJECT} commit a agent; {forge}")
     project.merge(git="auto")
     assert project.ours("git show HEAD:a HEAD:b") == "agent\n0"

@@ -183,6 +183,8 @@ class Runs(Part):
         attr = await self._plain(original)
         if self._core.caller.uid not in (0, attr.uid):
             hint = "make a copy of your own first: nokv cp -r"
+            if self._core.caller.token:
+                hint = "its owner can confine a command without a token: nokv run --sandbox"
             raise NotPermitted("{} belongs to uid {}", shown_path(path), attr.uid, hint=hint)
         if not await self._core.speaks(RUNS_FORMAT):
             message = "this cluster is too old for private copies"
