@@ -19,6 +19,8 @@ import shlex
 from enum import StrEnum
 from typing import Any, ClassVar, Self
 
+from nokv.types.display import is_visible
+
 
 class Remedy(StrEnum):
     """A hint that programs recognise. Its name crosses the wire, and its value is the SDK's text.
@@ -142,7 +144,7 @@ class NokvError(OSError):
 
 def quoted(word: str) -> str:
     """Return a word for a command that users paste into a shell, such as one in a hint."""
-    if word.isprintable():
+    if is_visible(word):
         return shlex.quote(word)
     # $'...' of POSIX shells: write every invisible byte in octal.
     data = word.encode("utf-8", "surrogateescape")

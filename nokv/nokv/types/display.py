@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
+_BLANK: Final = (
+    "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef"
+    "\u2800\ufffc\U00016fe4\U0001d159]"
+)
+"""Unicode's default-ignorable code points that Python calls printable, then some empty glyphs."""
+
+
+def is_visible(text: str) -> bool:
+    """Return whether a reader sees each character of a text."""
+    return text.isprintable() and (text.isascii() or not re.search(_BLANK, text))
+
 
 def shown(name: str) -> str:
-    """Return a name with control characters and bytes that are not UTF-8 escaped: `\\n`, `\\xff`.
+    """Return a name with invisible characters and non-UTF-8 bytes escaped: `\\n`, `\\xff`.
 
     A name can then neither add a line nor control the terminal. JSON output has the original name.
     """
-    return name if name.isprintable() else "".join(map(_escaped, name))
+    return name if is_visible(name) else "".join(map(_escaped, name))
 
 
 def _escaped(character: str) -> str:
-    if character.isprintable():
+    if is_visible(character):
         return character
     if "\udc80" <= character <= "\udcff":  # a byte, by surrogateescape
         return f"\\x{ord(character) - 0xDC00:02x}"
