@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 
 from nokv.agent import arguments
 from nokv.agent.answers import Table
 from nokv.agent.context import Context
 from nokv.agent.index.fields import formats, mlflow
 from nokv.agent.index.fields.documents import is_series
-from nokv.agent.index.fields.series import State
+from nokv.agent.index.fields.series import MISSING, State
 from nokv.agent.index.fields.tensorboard import read_events
 from nokv.agent.index.fields.values import leaves, load_json
 from nokv.agent.index.folder import load_rules
 from nokv.agent.index.sequences import place_of
 from nokv.client.inner import FIELDS, SKIPPED, ReadHandle, components
 from nokv.errors import NoAttribute, NotFound, ResultTooLarge
-from nokv.types.display import plural
+from nokv.types.display import plural, shown
 
 ENTRIES_MAX: Final = 10_000
 """Names below a run that are looked at."""
@@ -31,6 +32,10 @@ BYTES_MAX: Final = 256 << 20
 
 STEPS: Final = ("step", "_step", "global_step", "iteration", "iter", "epoch")
 """Columns that count the steps; the first one that a row has decides for the rest of its file."""
+
+METRICS_LISTED_MAX: Final = 30
+
+_GROUPED: Final = re.compile(r"[1-9]\d{0,2}([,.'\u2019_\s])\d{3}(\1\d{3})*")
 
 Point = tuple[float | None, float]
 """The step, if the row has one, and the value."""
@@ -42,20 +47,56 @@ class _Recorder(State):
     metric: str = ""
     counters: tuple[str, ...] = STEPS
     points: list[Point] = []  # noqa: RUF012 - msgspec copies it
+    step_doubts: dict[str, str] = {}  # noqa: RUF012
+    """The first doubt of each kind."""
+
+    def prepare(self, cells: list[str]) -> None:
+        """Remove thousands separators from steps, unless they may be the file's decimal sign."""
+        for at, (name, cell) in enumerate(zip(self.header, cells, strict=False)):
+            if name.lower() in self.counters and (found := _GROUPED.fullmatch(cell.strip())):
+                value = dict(zip(self.header, cells, strict=False)).get(self.metric, "")
+                signs = self.decimal or {*value} & {*",."} or ",."
+                if found[2] or found[1] not in signs:
+                    cells[at] = found[0].replace(found[1], "")
+                else:
+                    self._doubt_fraction(name, found[0])
+
+    def _doubt_fraction(self, name: str, cell: str) -> None:
+        last = self.points[-1][0] if self.points else None
+        if name.lower() != "epoch" or float(cell.replace(",", ".")) < (last or 0):
+            text = f"row {self.rows + 1}: {name} is {cell!r}, which may be a fraction or thousands"
+            self.step_doubts.setdefault("fraction", text)
+
+    def add_object(self, row: dict[Any, Any]) -> None:
+        for name in self.counters:
+            if isinstance(cell := row.get(name), str) and re.fullmatch(r"[1-9]\d*\.\d{3}", cell):
+                self._doubt_fraction(name, cell)
+        super().add_object(row)
 
     def add(self, row: Iterable[tuple[str, object]]) -> None:
         cells = dict(row)
         super().add(cells.items())
         if (value := _number(cells.get(self.metric))) is not None:
-            self.points.append((self._step(cells), value))
+            self.points += [(step, value) for step in self._step(cells)]
 
-    def _step(self, cells: dict[str, object]) -> float | None:
+    def _step(self, cells: dict[str, object]) -> list[float | None]:
+        """Return the step of a row; nothing if the row must be left out."""
+        last = self.points[-1][0] if self.points else None
         for name in self.counters:
-            step = _number(cells.get(name, cells.get(name.title())))
-            if step is not None and math.isfinite(step):
+            cell = cells.get(name, cells.get(name.title(), cells.get(name.upper(), "")))
+            if (step := _number(cell)) is not None and math.isfinite(step):
                 self.counters = (name,)
-                return step
-        return self.points[-1][0] if self.points else None
+                return [step]
+            text = str(cell).strip()[:40]
+            start = f"row {self.rows}: {name} is {text!r}"
+            if text.lower() not in MISSING:
+                effect = "it is not used" if last is None else "such rows are left out"
+                self.step_doubts.setdefault("text", f"{start}, not a plain number, so {effect}")
+                if last is not None:
+                    return []
+            elif last is not None and _number(cells.get("epoch")) is None:  # not an epoch's summary
+                self.step_doubts.setdefault("gap", f"{start}, so the previous one is repeated")
+        return [last]
 
 
 def _number(value: object) -> float | None:
@@ -77,6 +118,8 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
     found: dict[str, list[tuple[float, float]]] = {}
     abandoned: Counter[str] = Counter()
     left = BYTES_MAX
+    kinds = (kind for _, kind, _ in files if kind.startswith(formats.MLFLOW))
+    metrics = {kind.removeprefix(formats.MLFLOW) for kind in kinds}
     for path, kind, size in sorted(files, key=lambda one: (_rank(*one[:2]), places[one[0]])):
         sequence, numbers = places[path]
         is_other = kind.startswith(formats.MLFLOW) and kind != formats.MLFLOW + metric
@@ -90,7 +133,7 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
             data = await (
                 fs.getxattr(path, FIELDS) if kind == formats.STEP else fs.read(path, 0, size)
             )
-            points, doubt = await asyncio.to_thread(_points, kind, data, metric)
+            points, doubt = await asyncio.to_thread(_points, kind, data, metric, metrics)
         except (NoAttribute, NotFound):
             continue
         except SKIPPED as error:
@@ -101,7 +144,7 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
             points = [(numbers[-1], points[0][1])] if kind == formats.STEP else points
             abandoned[sequence] += _extend(found.setdefault(sequence, []), points)
     if not found:
-        hint = notes[0] if notes else "for the field loss.min of `catalog`, the metric is loss"
+        hint = "; ".join([*notes[:1], _listed(metrics, metric)])
         raise NotFound("{} has no series {}", top, wanted.metric, hint=hint)
     first, *others = found
     if others:
@@ -110,6 +153,15 @@ async def series(context: Context, wanted: arguments.Series) -> Table:
     notes = [*_remarks(metric, every, abandoned[first]), *notes[:3]]
     rows = [(x, y if math.isfinite(y) else None) for x, y in _thinned(every, wanted.limit)]
     return Table(("step", metric), rows, len(every), note="; ".join(notes))
+
+
+def _listed(metrics: set[str], wanted: str) -> str:
+    """Return a hint with the metrics that exist, the most similar ones first."""
+    names = sorted(one for one in metrics if one.lower() not in STEPS)
+    names.sort(key=lambda one: wanted.lower() not in one.lower() and one not in wanted)
+    more = ", ..." * (len(names) > METRICS_LISTED_MAX)
+    listed = shown(", ".join(names[:METRICS_LISTED_MAX]))
+    return f"its metrics are {listed}{more}" if names else "it has no metrics"
 
 
 def _remarks(metric: str, points: list[tuple[float, float]], abandoned: int) -> Iterator[str]:
@@ -165,8 +217,8 @@ def _has_series(kind: str) -> bool:
     return kind in kinds or kind.startswith(formats.MLFLOW)
 
 
-def _points(kind: str, data: bytes, metric: str) -> tuple[list[Point], str]:
-    """Return the values of a metric in a file, and why they may be incomplete."""
+def _points(kind: str, data: bytes, metric: str, metrics: set[str]) -> tuple[list[Point], str]:
+    """Return the values of a metric in a file, and why they may be wrong. Extend `metrics`."""
     state = _Recorder(metric=metric)
     last: State = state
     try:
@@ -178,23 +230,29 @@ def _points(kind: str, data: bytes, metric: str) -> tuple[list[Point], str]:
         elif kind in formats.SERIES:
             last = formats.SERIES[kind](formats.plain_text(data), state)
         elif kind == formats.STEP:
-            _read_lists([load_json(data)], state)
+            _read_lists([load_json(data)], state, metrics)
         elif data:
-            _read_lists(load_json(formats.plain_text(data)), state)
+            _read_lists(load_json(formats.plain_text(data)), state, metrics)
     except Exception as error:  # noqa: BLE001  the parsers are others', and the files hostile
         return [], f"it cannot be read: {type(error).__name__}"
-    return state.points, (last.problem or last.doubts().get(state.metric, "")) * bool(state.points)
+    metrics.update(metric.removesuffix(state.metric) + name for name in last.columns)
+    doubt = last.problem * bool(state.points) or last.doubts().get(state.metric, "")
+    of_steps = state.step_doubts.values() if state.points else ()
+    return state.points, "; ".join(filter(None, (*of_steps, doubt)))
 
 
-def _read_lists(document: object, state: _Recorder) -> None:
+def _read_lists(document: object, state: _Recorder, metrics: set[str]) -> None:
     """Record the list of objects in a document with whose name the metric begins."""
     for name, rows in leaves(document) if isinstance(document, dict) else [("", document)]:
         above = name and f"{name}."
-        if isinstance(rows, list) and is_series(rows) and state.metric.startswith(above):
+        if not (isinstance(rows, list) and is_series(rows)):
+            continue
+        if state.metric.startswith(above):
             state.metric = state.metric.removeprefix(above)
             for row in rows:
                 state.add_object(row)
             return
+        metrics.update(above + key for key, one in leaves(rows[0]) if _number(one) is not None)
 
 
 def _extend(known: list[tuple[float, float]], points: list[Point]) -> int:

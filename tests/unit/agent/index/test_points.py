@@ -97,3 +97,26 @@ def test_resumed_and_diverged_runs_end_at_their_last_value_and_have_a_note():
                 assert (found.rows, bool(found.note)) == (rows, has_note)
 
     asyncio.run(main())
+
+
+def test_a_step_is_read_or_quoted_and_a_hint_lists_the_metrics():
+    cases = (
+        ('step,Loss\n200,0.5\n"1,300",0.4\n', [200, 1300], ""),
+        ("STEP;Loss\n1.000;0,5\n1.300;0,4\n2 400;0,3\n", [1000, 1300, 2400], ""),
+        ("epoch,Loss\n0.500,0.5\n1.300,0.4\n", [0.5, 1.3], ""),
+        ("step,Loss\n200,0.5\n1.3k,0.4\n", [200], "1.3k"),
+        ("step;Loss\n200;5\n1.300;4\n", [1.3], "1.300"),
+    )
+
+    async def main():
+        async with client(count=1) as (_, fs):
+            for text, steps, quoted in cases:
+                await fs.write_text("/m.csv", text)
+                found = await Verbs(fs).series("/m.csv", "Loss")
+                assert [row[0] for row in found.rows] == steps
+                assert quoted in found.note if quoted else not found.note
+            with pytest.raises(NotFound) as caught:
+                await Verbs(fs).series("/m.csv", "loss")
+            assert "Loss" in caught.value.hint
+
+    asyncio.run(main())

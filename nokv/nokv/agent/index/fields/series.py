@@ -78,6 +78,9 @@ class State(msgspec.Struct, array_like=True):
         """Note a problem with the next row."""
         self.problem = self.problem or f"row {self.rows + 1}: {problem}"
 
+    def prepare(self, cells: list[str]) -> None:
+        """Let a subclass rewrite the cells of a table's row before they are read as numbers."""
+
     def add_object(self, row: dict[Any, Any]) -> None:
         """Count an object. A text that is a number counts as one, also `NaN` and `Infinity`."""
         kinds = set(map(type, row.values()))

@@ -166,6 +166,7 @@ def _add_row(cells: list[str], state: State) -> None:
     is_single = len(state.header) == 1
     if is_single and _SEVERAL_NAMES.search(state.header[0]) and _SEVERAL_CELLS.search(cells[0]):
         state.report("it may have columns, but no delimiter fits all rows")
+    state.prepare(cells)
     named = zip(state.header, cells, strict=False)
     row = [(name, _value(cell, state)) for name, cell in named if name]
     if all(isinstance(value, str) for _, value in row) and any(
