@@ -68,6 +68,14 @@ from nokv.client.versions.private_copies import Run, RunStatus
 from nokv.client.versions.snapshots import Snapshots
 from nokv.client.watch import Watch
 
+# Reviews.
+from nokv.client.versions.merging.expectations import DIGITS
+from nokv.client.versions.merging.results import GitRepository
+from nokv.client.versions.review.lines import Hunk, hunks, split_lines
+from nokv.client.versions.review.order import Ordered, in_review_order
+from nokv.client.versions.review.patch import Omitted, patch
+from nokv.client.versions.review.trees import Tree, is_directory
+
 # Without `await`.
 from nokv.client.sync import Client, Connection, SyncReadHandle, run_with
 from nokv.client.sync_files import READ_BUFFER_BYTES, BufferedFile, ReaderFile, open_file

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import re
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,7 @@ from nokv.types.diffs import Changed, Seen
 if TYPE_CHECKING:
     from nokv.client.fs import AsyncClient
     from nokv.client.versions.diff import Difference
+    from nokv.client.versions.private_copies import Run
 
 
 def add_diff(parser: argparse.ArgumentParser) -> None:
@@ -48,6 +51,7 @@ def add_diff(parser: argparse.ArgumentParser) -> None:
         "show an added or deleted directory as one line; --stat adds its totals",
     )  # fmt: skip
     add_flag(parser, "--stat", "show sizes and a summary")
+    add_flag(parser, "--patch", "print the changed lines, as git apply accepts them")
     add_flag(parser, "--json", "print one JSON object per line")
     set_command(parser, _run_diff)
 
@@ -62,6 +66,8 @@ def _run_diff(options: argparse.Namespace) -> int:
     if options.path.startswith("/"):
         message = f"PATH must be relative to the compared directories, got {options.path}"
         raise UsageError(message, hint="leave out the directory's own path")
+    if options.patch and (options.json or options.stat or options.shallow):
+        raise UsageError("--patch cannot be combined with --json, --stat or --shallow")
     options.path = "/".join(name for name in options.path.split("/") if name not in {"", "."})
     return with_client(_diff, only_reads=True)(options)
 
@@ -74,14 +80,14 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
     totals = Totals()
     changes = fs.diff(options.left, options.right, options.path, expand=not options.shallow)
     try:
-        async for change in changes:
-            totals.add(change)
-            if options.json:
-                output.line(fields_of(change))
-                continue
-            is_file = all(one.file_type != 0o4 for one in (change.before, change.after) if one)
-            path = change.path or (options.path if is_file else "")
-            print(line_of(change._replace(path=path), sizes=options.stat))
+        if options.patch:
+            rows = [_below(options.path, change) async for change in changes]
+            new = options.right or (await fs.snapshots.get(options.left)).path_text
+            await _print_patch(fs, rows, options.left, new, options.left)
+        else:
+            async for change in changes:
+                totals.add(change)
+                _print_change(change, options)
     except InvalidArgument as error:
         error.hint = for_part or error.hint
         raise
@@ -95,6 +101,44 @@ async def _diff(fs: AsyncClient, options: argparse.Namespace) -> int:
     if options.stat and not options.json:
         print(totals.text(sizes=not options.shallow))
     return 0
+
+
+def _print_change(change: Difference, options: argparse.Namespace) -> None:
+    if options.json:
+        output.line(fields_of(change))
+        return
+    is_file = all(one.file_type != 0o4 for one in (change.before, change.after) if one)
+    path = change.path or (options.path if is_file else "")
+    print(line_of(change._replace(path=path), sizes=options.stat))
+
+
+def _below(top: str, change: Difference) -> Difference:
+    old = change.old_path and f"{top}/{change.old_path}".strip("/")
+    return change._replace(path=f"{top}/{change.path}".strip("/"), old_path=old)
+
+
+async def print_patch_of_run(fs: AsyncClient, run: Run) -> None:
+    """Print the changes in a private copy as a patch, with the sources first."""
+    changes = [change async for change in fs.runs.diff(run.name)]
+    await _print_patch(fs, changes, run.snapshot, run.copy, run.path)
+
+
+async def _print_patch(
+    fs: AsyncClient, changes: list[Difference], old: str, new: str, target: str
+) -> None:
+    """Print a patch, and name what it omits. The ignore rules of `target` decide the order."""
+    from nokv.client.inner import Omitted, Tree, in_review_order, patch
+
+    sources, ignored, git = await in_review_order(fs, changes, target, new)
+    changes = [one for some in (sources, ignored, *git.values()) for one in some]
+    async for part in patch(changes, await Tree.of(fs, old), await Tree.of(fs, new)):
+        if isinstance(part, Omitted):
+            output.note(f"not in the patch: {part.path or '.'}: {part.reason}")
+        elif sys.stdout.isatty():
+            sys.stdout.write(re.sub(r"[^\t\n]+", lambda found: output.shown(found[0]), part))
+        else:
+            sys.stdout.buffer.write(part.encode(errors="surrogateescape"))
+        sys.stdout.flush()
 
 
 async def _hint_for_part(fs: AsyncClient, options: argparse.Namespace) -> str:

@@ -159,3 +159,21 @@ def test_a_diff_below_a_path_that_one_side_lacks(nokv: Callable[..., Done]) -> N
     assert nokv("diff", "sided", "/sided", "old") == (0, "D  .\nD  in\n", "")
     assert nokv("diff", "sided", "/sided", "never").code == 1
     assert nokv("diff", "sided", "/never", "old").code == 1
+
+
+def test_a_patch_is_exact_in_a_pipe_and_escaped_on_a_terminal(capsysbinary, monkeypatch) -> None:
+    async def test(fs: AsyncClient) -> None:
+        await diff._diff(fs, parsed(diff.add_diff, "one", "/d", "new/h", "--patch"))
+        assert capsysbinary.readouterr().out.startswith(b"diff --git a/new/h b/new/h\n")
+        await fs.mkdir("/.nokv", mode=0o1777)
+        made = await fs.runs.start("/d")
+        files = {"text": b"\t\x1b\xff\r\n", "model.bin": b"\0", ".git/config": b"x"}
+        await fs.publish(f"{made.copy}/e", files)
+        for line in (b"\t\x1b\xff\r", b"\t\\x1b\\xff\\r"):
+            await diff.print_patch_of_run(fs, made)
+            out, err = capsysbinary.readouterr()
+            assert out.endswith(b"\n+" + line + b"\n")
+            assert all(name in err and name not in out for name in (b"e/model.bin", b"e/.git"))
+            monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+
+    run(test)

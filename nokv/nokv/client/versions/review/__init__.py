@@ -1,0 +1,1 @@
+"""Changes as a reviewer reads them, in the console or in a terminal."""

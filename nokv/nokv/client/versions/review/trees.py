@@ -1,0 +1,186 @@
+"""Read one side of a comparison: the present, a snapshot, or the base of a merge."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import AsyncIterator, Container
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.client import reserved
+from nokv.client.cluster.calls import query, snapshot_address
+from nokv.client.cluster.core import Core
+from nokv.client.cluster.options import Options
+from nokv.client.files.read import read_at
+from nokv.client.paths import at as address
+from nokv.client.paths import decode_name, encode_name, plain_path
+from nokv.client.reads import Part, ReadHandle
+from nokv.client.versions.snapshots import Snapshots, send_snapshot, temporary_snapshot
+from nokv.errors import (
+    GenerationMismatch,
+    NoAttribute,
+    NotADirectory,
+    NotFound,
+    Stale,
+    TooManyLinks,
+)
+from nokv.paging import Pages
+from nokv.types.diffs import Seen
+from nokv.types.merges import GetSides, SidesReply
+from nokv.types.reads import (
+    PRESENT,
+    AttrReply,
+    BytesReply,
+    DirPage,
+    GetAttr,
+    GetXattr,
+    ListXattr,
+    NamesReply,
+    ReadDir,
+    ReadLink,
+)
+from nokv.types.shards import shard_of
+from nokv.types.values import ACCESS_LIST, DEFAULT_LIST, At, Attr, FileType, InodeFlag
+
+COMPARED_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Larger files are not compared by lines."""
+
+PIN_S: Final = 60.0
+"""Lease of the snapshots with which the base is found."""
+
+_ACLS: Final = {ACCESS_LIST: "ACL", DEFAULT_LIST: "Default ACL"}
+_TAGS: Final = {1: "user:", 2: "user:{}", 4: "group:", 8: "group:{}", 16: "mask:", 32: "other:"}
+
+
+class Tree(Part):
+    """A state of a directory. It reads files by inode, so renames do not matter."""
+
+    def __init__(self, fs: ReadHandle, path: str, top: At, version: int = PRESENT) -> None:
+        core, options = _parts(fs)
+        super().__init__(core, options._replace(at_version=version))
+        self.path, self._top, self._version = path, top, version
+
+    @classmethod
+    async def of(cls, fs: ReadHandle, side: str) -> Tree:
+        """Return a directory by its absolute path, or a snapshot by its name."""
+        if side.startswith("/"):
+            return cls(fs, side, address(side))
+        core, options = _parts(fs)
+        found = await Snapshots(core, options).get(side)
+        return cls(fs, found.path_text, snapshot_address(core, found, ()), found.version)
+
+    @classmethod
+    async def of_base(cls, fs: ReadHandle, clone: str, origin: str) -> Tree:
+        """Return the state with which a merge compares both sides. Raises as `fs.merge`."""
+        seen, source = (f"merging-{os.urandom(8).hex()}" for _ in range(2))
+        core, options = _parts(fs)
+        async with AsyncExitStack() as stack:
+            for name, path in ((seen, origin), (source, clone)):
+                op = temporary_snapshot(address(path), name, path, PIN_S)
+                made = await send_snapshot(core, options, op)
+                stack.push_async_callback(Snapshots(core, options).delete, name)
+            copy = reserved.copy_at(plain_path(clone))
+            read = GetSides(seen, source, reserved.snapshot_of(*copy) if copy else "")
+            home = await core.shards.core(shard_of(made.version))
+            top = (await query(home, options, read, SidesReply)).base[0]
+        return cls(fs, origin, At(top.view, top.inode), top.version)
+
+    async def find(self, where: str | int) -> Seen | None:
+        """Return the entry at a relative path or, in a pinned state, with an inode number."""
+        if isinstance(where, int):
+            at = At(self._top.view, where, follow=False)
+        else:
+            names = [encode_name(one) for one in where.split("/") if one not in {"", "."}]
+            at = replace(self._top, path=(*self._top.path, *names), follow=not names)
+        with suppress(NotFound, NotADirectory, Stale, TooManyLinks):
+            return _seen((await self._ask(GetAttr(at, self._version), AttrReply)).attr)
+        return None
+
+    async def walk(
+        self, path: str, top: Seen, skipped: Container[str] = ()
+    ) -> AsyncIterator[tuple[str, Seen]]:
+        """Yield everything below a directory, except the subtrees in `skipped`."""
+
+        async def read(directory: Seen, after: bytes) -> DirPage:
+            request = ReadDir(_at(directory), after, plus=True, at_version=self._version)
+            return await self._ask(request, DirPage)
+
+        waiting = [(path, top)]
+        while waiting:
+            above, directory = waiting.pop()
+            async for page in Pages(partial(read, directory), b""):
+                for entry in page.entries:
+                    assert entry.attr is not None, "a listing with attributes has them"
+                    found = f"{above}/{decode_name(entry.name)}", _seen(entry.attr)
+                    if found[0] not in skipped:
+                        yield found
+                        waiting += [found] * is_directory(found[1])
+
+    async def read(self, seen: Seen, bytes_max: int = COMPARED_BYTES_MAX) -> bytes | None:
+        """Return the contents of a file or link; None if too large. Raises GenerationMismatch."""
+        if seen.file_type == FileType.SYMLINK:
+            return (await self._ask(ReadLink(_at(seen), self._version), BytesReply)).data
+        if seen.file_type != FileType.REGULAR or not seen.size:
+            return b""
+        if seen.size > bytes_max:
+            return None
+        core = await self._core.shards.core(shard_of(seen.view, seen.inode))
+        attr, data = await read_at(core, self._options, _at(seen), 0, seen.size)
+        if attr.generation != seen.generation:
+            raise GenerationMismatch("the file has changed since the comparison")
+        return data
+
+    async def attributes(self, seen: Seen) -> dict[str, str]:
+        """Return the attributes that `Seen` lacks, as labels and texts. A plain file has none."""
+        at, found = _at(seen), {}
+        attr = (await self._ask(GetAttr(at, self._version), AttrReply)).attr
+        if attr.flags:
+            found["Flags"] = str(InodeFlag(attr.flags).name).lower()
+        if seen.file_type in {FileType.BLOCK, FileType.CHARACTER}:
+            found["Device"] = f"{os.major(attr.rdev)}:{os.minor(attr.rdev)}"
+        if attr.nlink > 1 and not is_directory(seen):
+            found["Hard links"] = f"{attr.nlink} names share inode {attr.inode}"
+        for name in (await self._ask(ListXattr(at, self._version), NamesReply)).names:
+            label = _ACLS.get(name) or f"Extended attribute {decode_name(name)}"
+            try:
+                data = (await self._ask(GetXattr(at, name, self._version), BytesReply)).data
+                found[label] = _acl_text(data) if name in _ACLS else f'"{decode_name(data)}"'
+            except (PermissionError, NoAttribute):
+                found[label] = "unreadable"
+        return found
+
+
+def is_directory(seen: Seen | None) -> bool:
+    """Return whether a side of a change is a directory."""
+    return seen is not None and seen.file_type == FileType.DIRECTORY
+
+
+def ancestors(path: str) -> list[str]:
+    """Return the directories above a path, the outermost first, without the top."""
+    return [path[:at] for at, character in enumerate(path) if character == "/" and at]
+
+
+def _parts(fs: ReadHandle) -> tuple[Core, Options]:
+    return fs._core, fs._options  # noqa: SLF001
+
+
+def _at(seen: Seen) -> At:
+    return At(seen.view, seen.inode, follow=False)
+
+
+def _seen(one: Attr) -> Seen:
+    kind, mode = divmod(one.mode, 0o10000)
+    counts = one.size, one.generation, one.children
+    return Seen(one.view, one.inode, kind, *counts, mode, one.uid, one.gid)
+
+
+def _acl_text(data: bytes) -> str:
+    """Return an ACL as getfacl(1) writes it."""
+    return ", ".join(
+        f"{_TAGS[tag].format(who)}:{'-r'[bits >> 2]}{'-w'[bits >> 1 & 1]}{'-x'[bits & 1]}"
+        for tag, bits, who in struct.iter_unpack("<HHI", data[4:])
+    )
