@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 import tarfile
 import tempfile
-from contextlib import contextmanager
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 
 from playwright.sync_api import sync_playwright
@@ -44,6 +48,36 @@ def console(cluster, *options, token=""):
             log.seek(0)
             text = log.read()
             assert "Traceback" not in text, text
+
+
+@contextmanager
+def tls_proxy(listen, port, certificate, rewrite):
+    """Forward HTTPS from a socket to a port on loopback. `rewrite` edits each request's head."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate.cert, certificate.key)
+
+    async def forward(reader, writer):
+        with closing(writer), suppress(OSError, EOFError):
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = head.lower().partition(b"content-length:")[2].partition(b"\r")[0]
+            body = await reader.readexactly(int(length or 0))
+            answer, request = await asyncio.open_connection("127.0.0.1", port)
+            with closing(request):
+                request.write(rewrite(head).replace(b"keep-alive", b"close") + body)
+                writer.write(await answer.read())
+
+    async def serve():
+        with closing(await asyncio.start_server(forward, sock=listen, ssl=context)):
+            await asyncio.to_thread(done.wait)
+
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(asyncio.run, serve())
+        try:
+            yield
+        finally:
+            done.set()
+            running.result()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 
@@ -63,6 +64,42 @@ def test_other_sites_and_gets_change_nothing(tab, agent, root):
     assert post(tab, "/review/merge", **fields) == 400  # without `expect`
     assert ([one.name for one in root.snapshots.list()], root.log(agent.path)) == before
     assert tab.page.request.get(tab.link, headers={"host": "site.invalid"}).status == 421
+
+
+@pytest.mark.parametrize("way", ["name", "header", "url"])
+def test_a_local_console_works_behind_an_https_proxy(visit, cluster, agent, tmp_path, way):
+    certs.make_authority(tmp_path, "0" * 32)
+    listen = socket.create_server(("127.0.0.1", 0))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    host, prefix = f"127.0.0.1:{listen.getsockname()[1]}", "/a/nokv" * (way != "name")
+    public, heads = f"https://{host}{prefix}", []
+
+    def rewrite(head):
+        heads.append(text := head.decode())
+        if way == "url":  # it keeps the path, replaces Host, and adds nothing
+            return text.replace(f"Host: {host}", f"Host: localhost:{port}").encode()
+        added = f"\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Prefix: {prefix}\r\n"
+        return text.replace(prefix, "", 1).replace("\r\n", added, 1).encode()
+
+    options = ("--url", public) if way == "url" else ("--name", "127.0.0.1")
+    with (
+        driving.console(
+            cluster, f"--listen=127.0.0.1:{port}", *options, token=agent.secret
+        ) as link,
+        driving.tls_proxy(listen, port, certs.make_node(tmp_path, 1), rewrite),
+    ):
+        tab = visit(link.replace(f"http://127.0.0.1:{port}", public))
+        (cookie,) = tab.page.context.cookies()
+        assert (cookie["secure"], cookie["path"]) == (True, prefix or "/")
+        for origin in ("https://127.0.0.1:1", f"http://{host}"):
+            assert (
+                post(tab, f"{prefix}/review/discard", origin, copy=agent.name, unchecked=1) == 403
+            )
+        tab.click("Files", "Runs", "Review", agent.name, "Merge")
+        tab.page.context.close()
+    assert "0.001" in agent.fs.read_text(f"{agent.path}/config.yaml")
+    assert all(head.split()[1].startswith(f"{prefix}/") for head in heads)
 
 
 def test_a_read_only_console_refuses_every_change(visit, cluster, agent):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import stat
+import struct
+
 import pytest
 from playwright.sync_api import expect
 from tests.console import scene
+from tests.unit.client.versions.test_review import git
 
 pytestmark = pytest.mark.console
 
@@ -203,3 +207,130 @@ def test_the_keyboard_is_enough(tab, agent, root):
         with tab.page.expect_navigation():
             tab.page.keyboard.press("Enter")
     assert "0.001" in root.read_text(f"{agent.path}/config.yaml")
+
+
+def test_a_conflict_shows_each_side_against_the_newest_base(tab, agent):
+    agent.fs.runs.merge(agent.name)
+    for top, lr in ((agent.path, "1"), (agent.copy, "2")):
+        agent.fs.write_text(f"{top}/config.yaml", scene.CONFIG.replace("0.03", lr))
+    tab.click("Review", agent.name)
+    assert tab.texts(":is(.del, .add) .text") == ["lr: 0.001", "lr: 1", "lr: 0.001", "lr: 2"]
+    tab.click("Undo…")
+    assert tab.texts("#conflict-1 .del .text") == ["lr: 0.001"] * 2
+    tab.open("/files/history", path=agent.path)
+    tab.click("Changes")
+    assert tab.texts("#change-1 :is(.del, .add) .text") == ["lr: 0.03", "lr: 0.001"]
+    tab.audit("past-merge")
+
+
+@pytest.mark.parametrize("buttons", [["Merge"], ["Discard…", "Discard permanently"]])
+def test_left_out_paths_remain_so_and_decisions_remain_guarded(tab, agent, root, buttons):
+    tab.click("Review", agent.name, "Leave out")
+    tab.page.get_by_label("Pattern to leave out").fill("*.png")
+    tab.click("Leave out matches")
+    is_merge = buttons == ["Merge"]
+    agent.fs.write_text(f"{agent.copy}/{'src/train.py' if is_merge else 'config.yaml'}", "late")
+    tab.click(*buttons)
+    expect(tab.page.get_by_role("alert")).to_be_visible()
+    assert tab.texts("summary code") == ["src/train.py"]
+    tab.click(*buttons)
+    assert root.read_text(f"{agent.path}/config.yaml") == scene.CONFIG
+    assert root.exists(agent.copy) == is_merge
+    assert (root.read_text(f"{agent.path}/src/train.py") == "late") == is_merge
+
+
+def test_the_list_and_the_review_show_the_state(tab, agent, root):
+    with agent.fs.runs.working(agent.name) as work:
+        tab.click("Review", agent.name)
+        assert "running" in tab.texts(".badge")
+        assert not tab.control("Merge").count()
+        work.exit_code = 3
+    tab.page.reload()
+    assert "3" in tab.texts(".badge.bad")[0]
+    assert not tab.texts(".light.good")
+    clone = f"{agent.path}-clone"
+    root.clone(agent.path, clone)
+    root.create(f"{clone}/new")
+    tab.click("Merge", "Review", clone, "Merge", "Review")
+    for name in (agent.name, clone):
+        assert tab.page.locator("li", has=tab.control(name)).locator(".merged").count() == 1
+    tab.audit("review-states")
+
+
+def test_attributes_and_disguised_contents_are_shown(tab, agent, root):
+    def acl(uid):
+        rows = (1, 7, -1), (2, 4, uid), (4, 5, -1), (16, 5, -1), (32, 0, -1)
+        return b"\2\0\0\0" + b"".join(struct.pack("<HHi", *one) for one in rows)
+
+    copy = agent.copy
+    root.publish(f"{copy}/new", {"run.png": b"echo hidden\r\n", "a\ufe0f.bin": b"\0"})
+    root.setxattr(f"{copy}/config.yaml", "system.posix_acl_access", acl(41))
+    root.setxattr(f"{copy}/src", "system.posix_acl_default", acl(42))
+    root.setxattr(f"{copy}/new", "system.posix_acl_access", acl(43))
+    root.setxattr(f"{copy}/new/run.png", "user.note", b"payload")
+    root.setxattr(f"{agent.path}/src", "user.ours", b"remains")
+    root.link(f"{copy}/src/train.py", f"{copy}/same")
+    root.mknod(f"{copy}/disk", stat.S_IFBLK | 0o666, rdev=0x801)
+    root.remove_tree(f"{copy}/val")
+    tab.click("Review", agent.name)
+    notes = " ".join(tab.texts(".note"))
+    for wanted in (":41:r--", ":42:r--", ":43:r--", "payload", "link", "8:1", "0:0", "CRLF"):
+        assert wanted in notes
+    assert "user.ours" not in notes
+    assert "echo hidden" in tab.texts(".add .text")
+    assert "val/confusion.png" in tab.texts("summary code")
+    assert tab.texts("#unseen .escape") == ["\\ufe0f"]
+    tab.audit("review-attributes")
+
+
+@pytest.mark.parametrize("is_ticked", [True, False])
+def test_merged_files_pass_to_the_owner_unless_the_box_is_cleared(tab, agent, root, is_ticked):
+    root.create(f"{agent.copy}/new")
+    tab.click("Review", agent.name)
+    if not is_ticked:
+        tab.page.get_by_role("checkbox").uncheck()
+    tab.click("Merge")
+    assert root.stat(f"{agent.path}/new").uid == 1000 * is_ticked
+
+
+def test_commits_have_a_card_and_ignored_files_are_collapsed(tab, agent, root, tmp_path):
+    def commit(top, subject, files):
+        for name, text in files.items():
+            (tmp_path / name).write_text(text)
+        git(tmp_path, "add", "-A")
+        git(tmp_path, "-c", "user.name=Agent", "-c", "user.email=a@b.c", "commit", "-m", subject)
+        for one in sorted(tmp_path.rglob("*")):
+            path = f"{top}/{one.relative_to(tmp_path)}"
+            if one.is_dir():
+                root.mkdir(path, exist_ok=True)
+            elif not root.exists(path) or root.read_bytes(path) != one.read_bytes():
+                root.write_bytes(path, one.read_bytes())
+
+    git(tmp_path, "init", "--template=", "-b", "main")
+    commit(agent.path, "Start", {".gitignore": "*.log\n", "parser.py": "limit = 1\n"})
+    head, copy = git(tmp_path, "rev-parse", "HEAD"), root.runs.start(agent.path, "parser").copy
+    files = {"parser.py": "limit = 2\n", "key.txt": "secret\n", "a.log": "passed\n"}
+    commit(copy, "Raise the limit\ufe0f", files)
+    root.publish(f"{copy}/.git/hooks", {"pre-commit": b"true\n"})
+    tab.click("Review", "parser")
+    assert tab.texts(".card summary code") == ["key.txt", "parser.py"]
+    assert tab.texts(".commits .grow") == ["Raise the limit\\ufe0f"]
+    tab.page.locator(".box.group summary").click()
+    tab.click("Show their contents")
+    assert tab.texts(".add .text") == ["passed"]
+    tab.click("← All files", "Leave out")
+    assert all(name in " ".join(tab.texts(".warning")) for name in ("hooks", "key.txt"))
+    tab.audit("review-git")
+    assert tab.open("/review", copy="parser", theirs=".git/HEAD") == 400
+    tab.page.go_back()
+    tab.click("Merge")
+    expect(tab.page.locator(".repository .command").first).to_be_visible()
+    tab.audit("review-git-merged")
+    assert root.read_bytes(f"{agent.path}/.git/refs/heads/main") == head
+    names = "a.log", "key.txt", ".git/hooks"
+    assert [root.exists(f"{agent.path}/{name}") for name in names] == [True, False, False]
+
+    root.write_bytes(f"{copy}/.git/shallow", head)
+    commit(copy, "More", {"parser.py": "limit = 3\n"})
+    tab.click("Review", "parser", "Leave .git out", "Merge")
+    assert root.read_text(f"{agent.path}/parser.py") == "limit = 3\n"

@@ -30,6 +30,10 @@ def add_console(parser: argparse.ArgumentParser) -> None:
         parser, "--operator",
         "let the link act as root, with the admin secret of NOKV_TOKEN or of nokv up",
     )  # fmt: skip
+    parser.add_argument(
+        "--url", default="", metavar="URL",
+        help="the console's address at an HTTPS proxy, such as https://example.org/nokv",
+    )  # fmt: skip
     add_tls(parser)
     set_command(parser, _run)
 
@@ -66,12 +70,9 @@ async def _serve(options: argparse.Namespace) -> None:
         clients = visitors if options.tls_cert else await connect()
         try:
             access = Access(clients)
-            print(
-                address.url + ("/" if access.is_shared else f"/sign-in?key={access.key}"),
-                flush=True,
-            )
-            await serve(
-                Console(access, address, is_read_only=options.read_only), address, lifespan="off"
-            )
+            console = Console(access, address, is_read_only=options.read_only, public=options.url)
+            start = "/" if access.is_shared else f"/sign-in?key={access.key}"
+            print((options.url.rstrip("/") or address.url) + start, flush=True)
+            await serve(console, address, lifespan="off")
         finally:
             await clients.close()

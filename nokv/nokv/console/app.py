@@ -7,6 +7,7 @@ import re
 from collections.abc import Awaitable, Callable
 from importlib.resources import files as resources
 from typing import Final
+from urllib.parse import urlsplit
 
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
@@ -15,7 +16,7 @@ from starlette.types import Receive, Scope, Send
 from nokv import errors
 from nokv.console import cluster, downloads, files, review, runs, versions
 from nokv.console.access import Access
-from nokv.console.visits import Visit, fields_of, go
+from nokv.console.visits import PREFIX, Visit, fields_of, go, url
 from nokv.serving.asgi import SILENCE_S, Address
 
 Handler = Callable[[Visit], Awaitable[Response]]
@@ -28,6 +29,7 @@ VIEWS: Final[dict[str, Handler]] = {
     "/files/citation": files.citation,
     "/files/raw": downloads.download,
     "/files/history": versions.history,
+    "/files/merge": versions.past_merge,
     "/files/snapshots": versions.snapshots,
     "/files/rollback": versions.before_rollback,
     "/files/trash": versions.trash,
@@ -39,6 +41,7 @@ VIEWS: Final[dict[str, Handler]] = {
 
 CHANGES: Final[dict[str, Handler]] = {
     "/review/merge": review.merge,
+    "/review/leave-out": review.leave_out,
     "/review/discard": review.discard,
     "/files/snapshots": versions.take_snapshot,
     "/files/rollback": versions.roll_back,
@@ -65,6 +68,9 @@ HEADERS: Final = {
 
 FORM_BYTES_MAX: Final = 32 * 1024
 
+_LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "[::1]"})
+_PREFIX: Final = re.compile(r"(/[\w@~+=:-][\w@~+=:.-]*)+", re.ASCII)
+
 _FAILURES: Final = (
     ((errors.NotFound, errors.SnapshotGone, errors.EvidenceGone), 404, "Not found"),
     ((PermissionError, errors.ReadOnly), 403, "Not allowed"),
@@ -76,19 +82,30 @@ _FAILURES: Final = (
 
 
 class Console:
-    """The application."""
+    """The application. `public` is its URL at an HTTPS proxy. Raises UsageError for a wrong one."""
 
-    def __init__(self, access: Access, address: Address, *, is_read_only: bool = False) -> None:
+    def __init__(
+        self, access: Access, address: Address, *, is_read_only: bool = False, public: str = ""
+    ) -> None:
         assert access.is_shared == bool(address.certificate), "tokens need TLS, the link loopback"
         self._access, self._is_read_only = access, is_read_only
-        self._scheme = "https" if access.is_shared else "http"
-        self._hosts = {address.name.lower(), "localhost", "127.0.0.1", "[::1]"}
+        name = address.name.lower()
+        found = re.fullmatch(rf"https://([\w.-]+|\[[\w:]+\])(:\d+)?({_PREFIX.pattern})?/?", public)
+        if public and not (found and public.isascii()):
+            raise errors.UsageError(f"--url must be https://HOST[:PORT][/PATH], got {public!r}")
+        self._hosts = {name, found[1].lower() if found else name, *_LOOPBACK}
+        self._public = urlsplit(public.rstrip("/"))
+        proxy = self._public.netloc.lower().removesuffix(":443") or name
+        self._origins = {f"https://{proxy}"} if public or name not in _LOOPBACK else set()
+        """The origin of a proxy, which may replace the header Host."""
         # Browsers share cookies between the ports of a host.
         self._cookie = f"{'__Host-' * access.is_shared}nokv-{address.listen.getsockname()[1]}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request."""
         request, is_shared = Request(scope, receive), self._access.is_shared
+        prefix = self._public.path or request.headers.get("x-forwarded-prefix", "").rstrip("/")
+        PREFIX.set(prefix if _PREFIX.fullmatch(prefix) else "")
         visit = Visit(request, is_shared=is_shared, is_read_only=self._is_read_only)
         async with visit.stack:
             try:
@@ -106,9 +123,16 @@ class Console:
             return PlainTextResponse("This console has another name: see its option --name.", 421)
         if request.method not in {"GET", "HEAD", "POST"}:
             return Response(status_code=405, headers={"allow": "GET, HEAD, POST"})
-        if (origin or request.method == "POST") and origin != f"{self._scheme}://{host}":
+        schemes = {"https"} if self._is_secure(request) else {"http", "https"}
+        own = self._origins | {f"{scheme}://{host}" for scheme in schemes}
+        if (origin or request.method == "POST") and origin not in own:
             return PlainTextResponse("This request comes from another site.", 403)
         return None
+
+    def _is_secure(self, request: Request) -> bool:
+        """Return whether the browser is known to use HTTPS."""
+        is_forwarded = request.headers.get("x-forwarded-proto", "").startswith("https")
+        return self._access.is_shared or bool(self._public.netloc) or is_forwarded
 
     async def _answer(self, visit: Visit) -> Response:
         route, is_change = visit.route, visit.request.method == "POST"
@@ -122,7 +146,7 @@ class Console:
             return await self._sign_in(visit)
         if route == "/sign-out" and is_change:
             self._access.sign_out(cookie)
-            return go("/")
+            return go(url("/"))
         if (client := self._access.client(cookie)) is None:
             return visit.page("sign_in", 401, error=None)
         visit.fs = await visit.stack.enter_async_context(client)
@@ -135,8 +159,11 @@ class Console:
     async def _sign_in(self, visit: Visit) -> Response:
         cookie = await self._access.sign_in(visit.get("token" if visit.is_shared else "key"))
         wanted = visit.get("next")
-        response = go(wanted if wanted.isascii() and wanted.partition("?")[0] in VIEWS else "/")
-        response.set_cookie(self._cookie, cookie, secure=visit.is_shared, httponly=True)
+        is_view = wanted.isascii() and wanted.partition("?")[0] in map(url, VIEWS)
+        response = go(wanted if is_view else url("/"))
+        path = "/" if visit.is_shared else PREFIX.get() or "/"  # __Host- allows no other path
+        is_secure = self._is_secure(visit.request)
+        response.set_cookie(self._cookie, cookie, path=path, secure=is_secure, httponly=True)
         return response
 
     def _failure(self, visit: Visit, error: errors.NokvError) -> Response:

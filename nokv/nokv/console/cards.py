@@ -1,34 +1,33 @@
-"""The card of a changed file: its lines, or both versions of an image."""
+"""The card of a changed file: its lines or images, and its other changes."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from nokv import errors
 from nokv.agent.text.charsets import wide_encoding
 from nokv.client import Conflict, Difference
-from nokv.client.inner import attr_of
-from nokv.concurrency.tasks import in_parallel
+from nokv.client.inner import Tree, is_directory
 from nokv.console import text
-from nokv.console.downloads import IMAGE_BYTES_MAX, image_type
-from nokv.console.visits import Reader, Visit, child, url
-from nokv.errors import GenerationMismatch, NotADirectory, NotFound, ObjectStoreError, Stale
+from nokv.console.downloads import IMAGE_BYTES_MAX, is_image
+from nokv.console.visits import Visit, child, url
 from nokv.types.diffs import Changed, Seen
-from nokv.types.values import Attr, FileType
-
-PAGE: Final = 25
-"""Cards of a page."""
-
-TEXT_BYTES_MAX: Final = 512 * 1024
-LINES_MAX: Final = 20_000
-"""Larger files are not compared by lines."""
+from nokv.types.values import FileType
 
 ROWS_MAX: Final = 300
-"""Rows of a card, unless it is alone on its page."""
+CHARACTERS_MAX: Final = 200_000
+"""The size of a diff among other cards."""
+
+ALONE_ROWS_MAX: Final = 50_000
+ALONE_CHARACTERS_MAX: Final = 4_000_000
+"""The size of a diff that is alone on its page."""
+
+_CHANGED: Final = (errors.GenerationMismatch, errors.NotFound, errors.NotADirectory, errors.Stale)
 
 
 class Side(NamedTuple):
@@ -36,6 +35,11 @@ class Side(NamedTuple):
 
     path: str
     at: str = ""
+
+    @property
+    def name(self) -> str:
+        """The side as `fs.diff` takes it."""
+        return self.at or self.path
 
 
 @dataclass
@@ -51,115 +55,171 @@ class Card:
     added: int = 0
     deleted: int = 0
     is_cut: bool = False
+    is_whole: bool = True
+    """Whether it shows all of the change."""
+    has_base: bool = False
+
+    def omit(self, reason: str) -> None:
+        """Note that a part of the change is not shown."""
+        self.is_whole = False
+        self.notes += [reason] * (reason not in self.notes)
 
 
 class Cards:
-    """Makes the cards between two directories. `texts` replaces new contents, by their path."""
+    """Makes the cards between two directories.
+
+    For a merge, `texts` replaces new contents by their path, and `base` finds the common state.
+    """
 
     def __init__(
-        self, visit: Visit, old: Side, new: Side, texts: Sequence[tuple[str, bytes]] = ()
+        self,
+        visit: Visit,
+        old: Side,
+        new: Side,
+        texts: Sequence[tuple[str, bytes]] = (),
+        base: Callable[[], Awaitable[Tree]] | None = None,
     ) -> None:
         self._visit, self._old, self._new, self._texts = visit, old, new, dict(texts)
+        self._find_base = base
+        self._base: Tree | None = None
+        self._trees: dict[Side, Tree] = {}
         self._paths: dict[Side, dict[int, str]] = {}
         self._finding = asyncio.Lock()
 
-    async def page(self, changes: Sequence[Difference]) -> dict[str, Any]:
-        """Return the values that the template `cards` needs for the page or file of the visit."""
-        only = self._visit.get("file")
-        wanted = [one for one in changes if one.path == only] if only else changes
-        part, pages = self._visit.part(len(wanted), PAGE)
-        cards = [Card(change, _notes(change)) for change in wanted[part]]
-        await in_parallel(cards, self._fill, 4)
-        return {"cards": cards, "pages": pages, "total": len(changes)}
+    async def fill(self, card: Card) -> None:
+        """Read both sides of a change."""
+        change = card.change
+        with _noting_failures(card):
+            await self._describe(card)
+            if not (change.before and change.after) or Changed.DATA in change.what:
+                await self._compare(card, *await self._contents(card))
 
     async def of_conflict(self, conflict: Conflict) -> Card:
-        """Return a card from our version of a file to theirs."""
-        there = conflict.their_path or conflict.path
-        ours = await self._seen(self._old, conflict.path, conflict.ours)
-        theirs = await self._seen(self._new, there, conflict.theirs)
-        change = Difference("C", there, conflict.path, ours, theirs, Changed.DATA)
-        card = Card(change, _notes(change))
-        await self._fill(card)
+        """Return a card with each side's changes to the base; without one, from ours to theirs."""
+        there, ours, theirs = conflict.their_path or conflict.path, None, None
+        with suppress(PermissionError):
+            if conflict.ours is not None:
+                ours = await (await self._tree(self._old)).find(conflict.path)
+            if conflict.theirs is not None:
+                theirs = await (await self._tree(self._new)).find(there)
+        card = Card(Difference("C", there, conflict.path, ours, theirs, Changed.DATA))
+        with _noting_failures(card):
+            await self._describe(card)
+            old, new = await self._contents(card)
+            inodes = [one.inode for one in (ours, theirs) if one]
+            first, base = await self._in_base(*inodes, conflict.path, there), None
+            if first and self._base:
+                if any(one and one.mode != first.mode for one in (ours, theirs)):
+                    card.notes.append(f"Mode of the base: {first.mode:o}")
+                base = None if is_directory(first) else await _read(self._base, first)
+            if base is None or text.decoded(base) is None:
+                await self._compare(card, old, new)
+                return card
+            card.has_base = True
+            for name, data in (("ours", old), ("theirs", new)):
+                title = f"From the base to {name}" + ": the same lines" * (data == base)
+                card.rows.append(text.Row("side", 0, 0, title))
+                await self._compare(card, base, data)
         return card
 
-    async def with_workspaces(self, changes: Sequence[Difference]) -> AsyncIterator[Difference]:
-        """Yield changes, and the contents of each new workspace, for which a merge has one row."""
-        listed = {one.path.rpartition("/")[0] for one in changes if one.after}
-        for one in changes:
-            yield one
-            if one.kind in "AT" and one.after and one.after.entries and one.path not in listed:
-                top = child(self._new.path, await self._find(self._new, one.path, one.after))
-                async for _, directories, others in self._reader(self._new).walk(top):
-                    for entry in (*directories, *others):
-                        path = one.path + entry.path.removeprefix(top)
-                        yield Difference(
-                            "A", path, None, None, _as_seen(attr_of(entry)), Changed(0)
-                        )
+    async def _tree(self, side: Side) -> Tree:
+        if side not in self._trees:
+            self._trees[side] = await Tree.of(self._visit.fs, side.name)
+        return self._trees[side]
 
-    def _reader(self, side: Side) -> Reader:
-        return self._visit.fs.at(side.at) if side.at else self._visit.fs
-
-    async def _seen(self, side: Side, path: str, generation: int | None) -> Seen | None:
-        if generation is not None:
-            with suppress(NotFound, NotADirectory, PermissionError):
-                return _as_seen(await self._reader(side).lstat(child(side.path, path)))
+    async def _in_base(self, *places: str | int) -> Seen | None:
+        """Return the first of some paths or inodes that the base has."""
+        async with self._finding:
+            if find := self._find_base:
+                self._find_base = None
+                with suppress(errors.NotFound, errors.InvalidArgument, PermissionError):
+                    self._base = await find()
+        for place in places:
+            with suppress(PermissionError, errors.VersionNotPinned):
+                if self._base and (seen := await self._base.find(place)):
+                    return seen
         return None
 
-    async def _fill(self, card: Card) -> None:
-        try:
-            await self._compare(card)
-        except (GenerationMismatch, NotFound, NotADirectory, Stale):
-            card.notes.append("This file has just changed. Reload the page.")
-        except (PermissionError, ObjectStoreError) as error:
-            card.notes.append(f"Its contents cannot be read: {error.strerror}")
-
-    async def _compare(self, card: Card) -> None:
-        change = card.change
-        if change.before and change.after and Changed.DATA not in change.what:
+    async def _describe(self, card: Card) -> None:
+        """Note the changes that lines do not show."""
+        change, old, new = card.change, await self._tree(self._old), await self._tree(self._new)
+        was, now = change.before, change.after
+        card.notes += _notes(was, now, was or await old.find(""))
+        if now is None:
             return
-        contents = {"old": b"", "new": b""}
-        is_image, is_large = bool(image_type(change.path)), False
-        for name, side, seen in (
-            ("old", self._old, change.before),
-            ("new", self._new, change.after),
-        ):
-            if name == "new" and seen and change.path in self._texts:
-                contents[name] = self._texts[change.path]
-            elif seen:
-                below = change.path if name == "new" else change.old_path or change.path
-                path = child(side.path, await self._find(side, below, seen))
-                card.link = url("/files", path=path, at=side.at)
-                if seen.size > (IMAGE_BYTES_MAX if is_image else TEXT_BYTES_MAX):
-                    is_large |= seen.file_type == FileType.REGULAR
-                elif is_image and seen.file_type == FileType.REGULAR:
-                    card.images[name] = url(
-                        "/files/raw", path=path, at=side.at, generation=seen.generation
-                    )
-                else:
-                    contents[name] = await _read(self._reader(side), path, seen)
-        was, now = (wide_encoding(one) or "utf-8" for one in contents.values())
-        card.notes += [f"Encoding: {was} → {now}"] * (was != now and all(contents.values()))
-        old, new = map(text.decoded, contents.values())
-        if old is None or new is None:
-            card.notes.append("Binary contents are not shown.")
-        elif is_large or max(old.count("\n"), new.count("\n")) > LINES_MAX:
-            card.notes.append("This file is too large to compare here.")
-        else:
-            rows = await asyncio.to_thread(lambda: [*text.differences(change.path, old, new)])
-            kinds = [row.kind for row in rows]
-            card.added, card.deleted = kinds.count("add"), kinds.count("del")
-            card.is_cut = len(rows) > ROWS_MAX and not self._visit.get("file")
-            card.rows = rows[:ROWS_MAX] if card.is_cut else rows
+        # A merge may report the target's inode, which does not have the new attributes yet.
+        theirs = await new.find(await self._path(self._new, change.path, now)) or now
+        a, b = await old.attributes(was) if was else {}, await new.attributes(theirs)
+        labels = [label for label in a | b if a.get(label) != b.get(label)]
+        if labels and was and change.kind != "C" and (first := await self._in_base(was.inode)):
+            assert self._base is not None
+            if first.mode == theirs.mode:  # the target keeps what only it has changed
+                base = await self._base.attributes(first)
+                labels = [label for label in labels if base.get(label) != b.get(label)]
+        for label in labels:
+            before = f"{a.get(label, 'none')} → " if was else ""
+            card.notes.append(f"{label}: {before}{b.get(label, 'none')}")
+        if change.what and Changed.DATA not in change.what and not card.notes:
+            is_plain = Changed.XATTRS not in change.what
+            card.notes.append(
+                "Its time changes." if is_plain else "Its extended attributes change."
+            )
 
-    async def _find(self, side: Side, path: str, seen: Seen) -> str:
+    async def _contents(self, card: Card) -> list[bytes | None]:
+        """Return the old and the new contents; None if too large. Images go into the card."""
+        change, found = card.change, list[bytes | None]()
+        for name, side, below, seen in (
+            ("old", self._old, change.old_path or change.path, change.before),
+            ("new", self._new, change.path, change.after),
+        ):
+            data: bytes | None = b""
+            if name == "new" and seen and below in self._texts:
+                data = self._texts[below]
+            elif seen:
+                where = {
+                    "path": child(side.path, await self._path(side, below, seen)),
+                    "at": side.at,
+                }
+                card.link = url("/files", **where)
+                data = await _read(await self._tree(side), seen)
+                if data and len(data) <= IMAGE_BYTES_MAX and is_image(where["path"], data):
+                    card.images[name] = url("/files/raw", **where, generation=seen.generation)
+                    data = b""
+            found.append(data)
+        return found
+
+    async def _compare(self, card: Card, was: bytes | None, now: bytes | None) -> None:
+        """Add the changed lines. If only the new side is a text, add all of it."""
+        old, new = (None if one is None else text.decoded(one) for one in (was, now))
+        if was is None or now is None:
+            card.omit("This file is too large to compare here.")
+        elif old is None or new is None:
+            card.omit("Binary contents are not shown.")
+        if new is None:
+            return
+        old = old or ""
+        encodings = dict.fromkeys(
+            (b"\0" in one and wide_encoding(one)) or "utf-8" for one in (was, now) if one
+        )
+        card.notes += ["Encoding: " + " → ".join(encodings)] * bool(encodings.keys() - {"utf-8"})
+        card.notes += ["Line ends: CRLF"] * text.has_only_crlf(old + new)
+        is_alone = self._visit.get("file")
+        limits = (ALONE_ROWS_MAX, ALONE_CHARACTERS_MAX) if is_alone else (ROWS_MAX, CHARACTERS_MAX)
+        found = await asyncio.to_thread(text.compare, card.change.path, old, new, *limits)
+        card.rows += found.rows
+        card.added, card.deleted = found.added, found.deleted
+        if found.is_cut:
+            card.is_cut, card.is_whole = True, False
+
+    async def _path(self, side: Side, path: str, seen: Seen) -> str:
         """Return the path of a file on one side. It differs if the other side has renamed it."""
-        there = await self._seen(side, path, 0)
+        there = await (await self._tree(side)).find(path)
         if there and there.inode == seen.inode:
             return path
         async with self._finding:
             if side not in self._paths:
                 other = self._old if side is self._new else self._new
-                rows = self._visit.fs.diff(other.at or other.path, side.at or side.path)
+                rows = self._visit.fs.diff(other.name, side.name)
                 self._paths[side] = {one.after.inode: one.path async for one in rows if one.after}
         return self._paths[side].get(seen.inode, path)
 
@@ -169,39 +229,29 @@ def digest(shown: object) -> str:
     return hashlib.sha256(repr(shown).encode()).hexdigest()[:32]
 
 
-def _as_seen(one: Attr) -> Seen:
-    kind, mode = divmod(one.mode, 0o10000)
-    counts = one.size, one.generation, one.children
-    return Seen(one.view, one.inode, kind, *counts, mode, one.uid, one.gid)
+@contextmanager
+def _noting_failures(card: Card) -> Iterator[None]:
+    try:
+        yield
+    except _CHANGED:
+        card.omit("This file has just changed. Reload the page.")
+    except (PermissionError, errors.ObjectStoreError, errors.NameTooLong) as error:
+        card.omit(f"Its contents cannot be read: {error.strerror}")
 
 
-async def _read(reader: Reader, path: str, seen: Seen) -> bytes:
-    """Return the contents that a comparison has seen. Raises GenerationMismatch."""
-    if seen.file_type == FileType.SYMLINK:
-        return f"{await reader.readlink(path)}\n".encode(errors="surrogateescape")
-    if seen.file_type != FileType.REGULAR or not seen.size:
-        return b""
-    async with reader.open(path) as file:
-        if file.attr.generation != seen.generation:
-            raise GenerationMismatch("{} has changed", path)
-        return await file.read(TEXT_BYTES_MAX)
+async def _read(tree: Tree, seen: Seen) -> bytes | None:
+    data = await tree.read(seen)
+    return data + b"\n" if data and seen.file_type == FileType.SYMLINK else data
 
 
-def _notes(change: Difference) -> list[str]:
-    """Describe what the lines do not show."""
-    old, new, notes = change.before, change.after, []
+def _notes(old: Seen | None, new: Seen | None, usual: Seen | None) -> Iterator[str]:
+    """Describe the type and mode, and an owner that differs from that of `usual`."""
     kinds = dict.fromkeys(FileType(one.file_type).name.lower() for one in (old, new) if one)
     if kinds.keys() - {"regular"}:
-        notes.append("Type: " + " → ".join(kinds))
-    if old and new:
-        if old.mode != new.mode:
-            notes.append(f"Mode: {old.mode:o} → {new.mode:o}")
-        if (old.uid, old.gid) != (new.uid, new.gid):
-            notes.append(f"Owner: {old.uid}:{old.gid} → {new.uid}:{new.gid}")
-        if change.what == Changed.ATTRIBUTES and not notes:
-            notes.append("Its time, flags or ACL change.")
-    elif new and new.file_type != FileType.SYMLINK and new.mode != 0o644:
-        notes.append(f"Mode: {new.mode:o}")
-    if Changed.XATTRS in change.what:
-        notes.append("Its extended attributes change.")
-    return notes
+        yield "Type: " + " → ".join(kinds)
+    if old and new and old.mode != new.mode:
+        yield f"Mode: {old.mode:o} → {new.mode:o}"
+    elif new and not old and new.file_type != FileType.SYMLINK and new.mode != 0o644:
+        yield f"Mode: {new.mode:o}"
+    if new and usual and (usual.uid, usual.gid) != (new.uid, new.gid):
+        yield f"Owner: {f'{old.uid}:{old.gid} → ' if old else ''}{new.uid}:{new.gid}"

@@ -19,6 +19,14 @@ IMAGE_BYTES_MAX: Final = 4 << 20
 """Larger images are not part of a page."""
 
 _IMAGES: Final = {name: f"image/{name}" for name in ("png", "jpeg", "gif", "webp", "avif", "bmp")}
+_IMAGE_START: Final = re.compile(
+    rb"\x89PNG\r\n\x1a\n\0|\xff\xd8\xff|GIF8[79]a|RIFF....WEBP|\0...ftyp|BM....\0{4}", re.DOTALL
+)
+
+
+def is_image(path: str, data: bytes) -> bool:
+    """Return whether both the name and the first bytes are those of an image."""
+    return bool(image_type(path) and _IMAGE_START.match(data)) and b"\0" in data
 
 
 def image_type(path: str) -> str:

@@ -16,7 +16,7 @@ from nokv.agent.index.fields.formats import plain_text
 from nokv.agent.index.fields.tables import read_cells
 from nokv.agent.text.charsets import is_utf8
 from nokv.console import text
-from nokv.console.downloads import IMAGE_BYTES_MAX, image_type
+from nokv.console.downloads import IMAGE_BYTES_MAX, is_image
 from nokv.console.visits import Reader
 from nokv.types.display import plural
 
@@ -53,10 +53,10 @@ async def preview(reader: Reader, path: str, size: int, *, is_plain: bool) -> Pr
     """Return the preview of a regular file. `is_plain`: do not format JSON and tables."""
     if not size:
         return Preview(note="This file is empty.")
-    if image_type(path):
+    data = await reader.read(path, 0, FIRST_BYTES)
+    if is_image(path, data):
         is_small = size <= IMAGE_BYTES_MAX
         return Preview(is_image=is_small, note="" if is_small else "This image is too large.")
-    data = await reader.read(path, 0, FIRST_BYTES)
     if path.endswith(".safetensors"):
         end = 8 + int.from_bytes(data[:8], "little")
         if len(data) < end <= HEADER_BYTES_MAX:

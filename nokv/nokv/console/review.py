@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import PurePosixPath
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from starlette.responses import Response
 
 from nokv import errors
-from nokv.client import AsyncClient, Conflict, LogEntry, MergeResult
+from nokv.client import AsyncClient, LogEntry
+from nokv.client.inner import GitRepository, Ordered, Tree
 from nokv.concurrency.tasks import in_parallel
-from nokv.console.cards import PAGE, Cards, Side, digest
-from nokv.console.visits import Visit, go, url, user
+from nokv.console.cards import Cards, Side
+from nokv.console.changes import PAGE, arranged, page_of
+from nokv.console.plans import Merge, Plan, choices_of, plan_of
+from nokv.console.versions import merge_in_log
+from nokv.console.visits import Visit, go, query_of, url, user
 
 LISTED: Final = 50
 """Copies on a page of the list."""
 
-_NO_ANSWER: Final = (errors.TokenRefused, errors.Unavailable, errors.OutcomeUnknown, TimeoutError)
 _GONE: Final = (errors.NotFound, errors.InvalidArgument, errors.PermissionDenied)
 
 
@@ -37,22 +39,16 @@ class Subject(NamedTuple):
     command: str
     source: Side
     target: str
-    merge: Callable[..., Awaitable[MergeResult]]
+    merge: Merge
+    base: Callable[[], Awaitable[Tree]]
     discard: Callable[..., Awaitable[None]] | None = None
     start: str = ""
     """The snapshot with which a private copy began."""
-
-
-class Plan(NamedTuple):
-    """The outcome of a dry run."""
-
-    result: MergeResult | None = None
-    """With conflicts: the other changes."""
-    expect: str = ""
-    conflicts: tuple[Conflict, ...] = ()
-    error: errors.NokvError | None = None
-    seen: str = ""
-    """Names the copy's changes and their conflicts before any choice. Choices hold only for it."""
+    state: str = ""
+    """Of a private copy's command, as in `RunStatus`."""
+    exit_code: int | None = None
+    is_sandboxed: bool = False
+    is_merged: bool = False
 
 
 class History(NamedTuple):
@@ -62,10 +58,14 @@ class History(NamedTuple):
     """Those that can be undone, the newest first."""
     rollback: int = 0
     """The id of the last rollback that went back before a merge of the copy."""
+    is_merged: bool = False
 
 
-_PAGED: Final[WeakKeyDictionary[AsyncClient, tuple[str, Plan]]] = WeakKeyDictionary()
+_PAGED: Final[WeakKeyDictionary[AsyncClient, tuple[str, Plan, Ordered]]] = WeakKeyDictionary()
 """Each client's last plan with several pages, and its URL. A large dry run takes seconds."""
+
+_MERGED: Final = WeakKeyDictionary[AsyncClient, dict[str, tuple[GitRepository, ...]]]()
+"""The repositories of each client's last merge, by the link of its review."""
 
 
 async def listing(visit: Visit) -> Response:
@@ -92,24 +92,27 @@ async def listing(visit: Visit) -> Response:
 
 async def changes(visit: Visit) -> Response:
     """Show what a merge would do, with the visitor's choices for its conflicts."""
-    subject, key = await _subject(visit), visit.but(page=None, file=None, expect=None)
-    known, plan = _PAGED.get(visit.fs, ("", Plan()))
+    fs, subject = visit.fs, await _subject(visit)
+    key = visit.but(page=None, file=None, collapsed=None, expect=None)
+    known, plan, every = _PAGED.get(fs, ("", Plan(), Ordered([], [], {})))
     if known != key or plan.expect != visit.get("expect", "none"):
-        plan = await _whole_plan(visit, subject)
+        plan, every = await _compared(visit, subject)
     if (visit.get("expect", plan.expect), visit.get("seen", plan.seen)) != (plan.expect, plan.seen):
-        return _again(subject)  # earlier pages showed something else
-    old, rows = Side(subject.target), plan.result.changes if plan.result else ()
-    cards = Cards(visit, old, subject.source, plan.result.texts if plan.result else ())
+        return _again(visit, subject)  # earlier pages showed something else
+    texts = plan.result.texts if plan.result else ()
+    cards = Cards(visit, Side(subject.target), subject.source, texts, subject.base)
     wanted = [one for one in plan.conflicts if visit.get("file") in {"", one.path, one.their_path}]
+    wanted = [one for one in wanted if ".git" not in one.path.split("/")]
     conflicts = [(one, await cards.of_conflict(one)) for one in wanted[:PAGE]]
-    if plan.result is None:  # show at least how the copy differs
-        with suppress(*_GONE):
-            sides = subject.start or subject.target, subject.source.at or subject.source.path
-            rows = tuple([one async for one in visit.fs.diff(*sides)])
-        cards = Cards(visit, old._replace(at=subject.start), subject.source)
-    elif len(rows) > PAGE:
-        _PAGED[visit.fs] = key, plan
-    values = await cards.page(rows) | (await _history(visit.fs, subject))._asdict()
+    if plan.result is None:
+        cards = Cards(visit, Side(subject.target, subject.start), subject.source)
+    elif plan.result.resolved:  # a choice can also undo attributes that only the target has changed
+        cards = Cards(visit, Side(subject.target), subject.source, texts)
+    page = await page_of(visit, every, cards)
+    if plan.result and page.total > PAGE:
+        _PAGED[fs] = key, plan, every
+    values = (await _history(fs, subject))._asdict() | {"page": page}
+    values["arrived"] = _MERGED.get(fs, {}).get(subject.link, ()) if values["is_merged"] else ()
     # A choice for a directory would also settle everything in it.
     values["outer"] = {
         one.path
@@ -120,14 +123,37 @@ async def changes(visit: Visit) -> Response:
     return visit.page("review", subject=subject, plan=plan, conflicts=conflicts, **values)
 
 
+async def _compared(visit: Visit, subject: Subject) -> tuple[Plan, Ordered]:
+    fs, old, owner = visit.fs, Side(subject.target), None
+    with suppress(*_GONE, errors.NotADirectory):
+        top = await fs.stat(subject.target)
+        owner = top if subject.kind != "undo" and fs.core.caller.uid in {0, top.uid} else None
+    plan = await plan_of(visit, subject.merge, owner)
+    rows = plan.result.changes if plan.result else ()
+    if plan.result is None:  # show at least how the copy differs
+        old = old._replace(at=subject.start)
+        with suppress(*_GONE):
+            rows = tuple([one async for one in fs.diff(old.name, subject.source.name)])
+    return plan, await arranged(fs, rows, old, subject.source)
+
+
+async def leave_out(visit: Visit) -> Response:
+    """Add a pattern to the URL of a review. A form with GET would alter the names in it."""
+    patterns = [*visit.query.get("without_all", ()), visit.get("pattern").strip()]
+    return go(visit.but("/review", without_all=patterns))
+
+
 async def merge(visit: Visit) -> Response:
     """Make the changes that the page has shown, or else show the present ones."""
     subject = await _subject(visit)
     options = {"replace": bool(visit.get("replace")), "message": visit.get("message")}
+    options |= {"chown": True} if visit.get("chown") and subject.kind != "undo" else {}
+    expect = visit.get("chown") or visit.get("expect")
     try:
-        await subject.merge(expect=visit.get("expect"), **options, **_choices(visit))
+        result = await subject.merge(expect=expect, **options, **choices_of(visit))
     except (errors.PredicateFailed, errors.MergeConflict):
-        return _again(subject)
+        return _again(visit, subject)
+    _MERGED[visit.fs] = {subject.link: result.repositories}
     if subject.kind == "undo":
         return go(url("/files/history", path=subject.target, done="undone"))
     return go(f"{subject.link}&done=merged")
@@ -139,62 +165,18 @@ async def discard(visit: Visit) -> Response:
     if subject.discard is None:
         raise errors.InvalidArgument("only a private copy or a clone can be discarded")
     if (await _history(visit.fs, subject)).rollback > visit.number("rollback"):
-        return _again(subject)
+        return _again(visit, subject)
     try:
         await subject.discard(expect=None if visit.get("unchecked") else visit.get("expect"))
     except errors.PredicateFailed:
-        return _again(subject)
+        return _again(visit, subject)
     return go(url("/", done="discarded"))
 
 
-def _again(subject: Subject) -> Response:
-    return go(f"{subject.link}&done=changed")
-
-
-def _choices(visit: Visit) -> dict[str, Any]:
-    """Return the options of a merge that settle its conflicts."""
-    found: dict[str, Any] = {"text": bool(visit.get("text"))}
-    for side in ("ours", "theirs"):
-        found[side] = [*map(_pattern, visit.query.get(side, ()))] + ["*"] * (
-            visit.get("all") == side
-        )
-    return found
-
-
-def _pattern(path: str) -> str:
-    """Return the pattern that matches this path. Sets protect what the end of a line would lose."""
-    escaped = re.sub(r"[*?[\\]", r"\\\g<0>", path)
-    return "./" + re.sub(r"[ \r\n]\Z", r"[\g<0>]", escaped)
-
-
-async def _whole_plan(visit: Visit, subject: Subject) -> Plan:
-    choices = _choices(visit)
-    plan = first = await _plan(subject, choices)
-    if any(choices.values()):
-        first = await _plan(subject, {"ours": []})
-    if plan.result and plan.expect:
-        cards = Cards(visit, Side(subject.target), subject.source)
-        rows = tuple([one async for one in cards.with_workspaces(plan.result.changes)])
-        plan = plan._replace(result=plan.result._replace(changes=rows))
-    return plan._replace(seen=digest((first.expect, first.conflicts)))
-
-
-async def _plan(subject: Subject, choices: dict[str, Any]) -> Plan:
-    attempt = partial(subject.merge, dry_run=True, replace=True, **choices)
-    try:
-        result = await attempt()
-    except errors.MergeConflict as error:
-        with suppress(errors.NokvError):
-            others = await attempt(ours=[*choices["ours"], "*", ".git"])
-            paths = {one.path for one in error.conflicts}
-            chosen = tuple(one for one in others.resolved if one.path not in paths)
-            return Plan(others._replace(resolved=chosen), error.expect, error.conflicts)
-        return Plan(None, error.expect, error.conflicts, error)
-    except _NO_ANSWER:
-        raise
-    except errors.NokvError as error:
-        return Plan(error=error)
-    return Plan(result, result.expect)
+def _again(visit: Visit, subject: Subject) -> Response:
+    """Show the present state. Conflicts need new choices, but left-out paths remain so."""
+    kept = {name: visit.query.get(name) for name in ("without", "without_all")}
+    return go(f"{subject.link}&{query_of(**kept, done='changed')}")
 
 
 async def _history(fs: AsyncClient, subject: Subject) -> History:
@@ -207,7 +189,7 @@ async def _history(fs: AsyncClient, subject: Subject) -> History:
     own = [one for one in own if one.id not in undone and one.wall_ns >= subject.created_ns]
     rollbacks = (one for one in log.entries if one.kind == "rollback")
     losing = (one.id for one in rollbacks if any(one.base < it.id < one.id for it in own))
-    return History([one for one in own if one.id in log.kept], next(losing, 0))
+    return History([one for one in own if one.id in log.kept], next(losing, 0), bool(own))
 
 
 async def _owners(visit: Visit) -> dict[str, str]:
@@ -228,16 +210,19 @@ async def _subject(visit: Visit) -> Subject:
 
 
 async def _copy(fs: AsyncClient, name: str, owners: dict[str, str]) -> Subject:
-    run, made = await fs.runs.get(name), None
+    run, status, made = await fs.runs.get(name), await fs.runs.status(name), None
     with suppress(*_GONE):
         made = await fs.workspaces.origin(run.copy)
     target = made.source if made and made.source else run.path
+    command = status.command or (made.command if made else "")
     owner = f"token {run.owner}" if f"/token-{run.owner}/" in run.copy else user(int(run.owner))
     return Subject(
         "private copy", name.rpartition("/")[2], url("/review", copy=name),
-        owners.get(run.owner, owner), run.created_ns, made.command if made else "",
+        owners.get(run.owner, owner), run.created_ns, command,
         Side(run.copy), target,
-        partial(fs.runs.merge, name, target), partial(fs.runs.discard, name, target), run.snapshot,
+        partial(fs.runs.merge, name, target, git="branch"),
+        partial(Tree.of_base, fs, run.copy, target), partial(fs.runs.discard, name, target),
+        run.snapshot, status.state, status.exit_code, status.is_sandboxed, status.is_merged,
     )  # fmt: skip
 
 
@@ -245,20 +230,19 @@ async def _clone(fs: AsyncClient, path: str) -> Subject:
     made = await fs.workspaces.origin(path)
     if made is None or not made.source:
         raise errors.NotFound("{} is not a clone of a directory that you can reach", path)
-    return Subject(
-        "clone", path, url("/review", clone=path), user(made.uid), made.wall_ns, made.command,
-        Side(path), made.source,
-        partial(fs.merge, path, made.source), partial(fs.workspaces.delete, path),
+    subject = Subject(
+        "clone", path, url("/review", clone=path), made.token or user(made.uid), made.wall_ns,
+        made.command, Side(path), made.source,
+        partial(fs.merge, path, made.source, git="branch"),
+        partial(Tree.of_base, fs, path, made.source), partial(fs.workspaces.delete, path),
     )  # fmt: skip
+    return subject._replace(is_merged=(await _history(fs, subject)).is_merged)
 
 
 async def _undo(fs: AsyncClient, path: str, number: int) -> Subject:
-    entries = (await fs.log(path)).entries
-    one = next((one for one in entries if (one.kind, one.id) == ("merge", number)), None)
-    if one is None:
-        raise errors.NotFound("the log of {} has no merge {}", path, number)
-    before = Side((await fs.snapshots.get(one.before)).path_text, one.before)
+    one, before, after = await merge_in_log(fs, path, number)
     return Subject(
         "undo", f"Undo merge {number}", url("/review", path=path, undo=number), user(one.uid),
-        one.wall_ns, one.command, before, path, partial(fs.undo_merge, path, number),
+        one.wall_ns, one.command, before, path, partial(fs.undo_merge, path, number, git="branch"),
+        partial(Tree.of, fs, after.name),
     )  # fmt: skip

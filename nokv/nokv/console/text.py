@@ -5,27 +5,25 @@ from __future__ import annotations
 import codecs
 import re
 import time
-from collections.abc import Iterator
-from difflib import Match, SequenceMatcher
-from itertools import takewhile
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate, groupby, takewhile
 from typing import Final, NamedTuple
 
-from markupsafe import Markup
+from markupsafe import Markup, escape
 from pygments.lexers import get_lexer_for_filename
 from pygments.token import Token
 from pygments.util import ClassNotFound
 
 from nokv.agent.text.charsets import wide_encoding
-from nokv.types.display import shown
+from nokv.client.inner import Hunk, hunks, split_lines
+from nokv.types.display import is_visible, shown
 
-CONTEXT: Final = 3
-"""Unchanged lines around a change."""
-
+COLOURED_LINES_MAX: Final = 20_000
 COLOURED_LINE_MAX: Final = 1000
 COLOUR_S: Final = 0.3
-"""A text with longer lines, or one that takes longer, remains plain."""
+"""A text with more or longer lines, or one that takes longer, remains plain."""
 
-MATCH_S: Final = 1.0
+MATCH_S: Final = 2.0
 """After this time, the lines that are not matched yet count as replaced."""
 
 _COLOURED: Final = re.compile(
@@ -34,6 +32,7 @@ _COLOURED: Final = re.compile(
 )
 """Agents choose the names, and a pattern of a rarely used lexer may take exponential time."""
 
+_UNUSUAL: Final = re.compile(r"[^\t -~]")
 _WORD: Final = re.compile(r"\d[\d.]*|\w+|.")
 
 _CLASSES: Final = (
@@ -55,99 +54,136 @@ _CLASSES: Final = (
 Line = list[tuple[str, str]]
 """The class and text of each token."""
 
+_Draft = tuple[str, int, int, Line, Line]
+"""A row with its line and the counterpart of that, instead of HTML."""
+
 
 class Row(NamedTuple):
     """One line of a diff."""
 
     kind: str
-    """add, del, same or hunk."""
+    """add, del, same, hunk, or side for the title of one side of a conflict."""
     old: int
     new: int
     """Its numbers in both texts; 0 where it is missing."""
     html: str
 
 
+class Compared(NamedTuple):
+    """The first rows of a diff, and the numbers of all its changed lines."""
+
+    rows: list[Row]
+    added: int
+    deleted: int
+    is_cut: bool
+
+
+def marked(text: str) -> Markup:
+    """Return a text as HTML. Invisible characters become escapes that differ from typed ones."""
+    if is_visible(text):
+        return escape(text)
+    # Single quotes cannot end an attribute, if a template forgets the filter `plain` there.
+    span = Markup("<span class='escape'>{}</span>")
+    runs = ((is_seen, "".join(some)) for is_seen, some in groupby(text, is_visible))
+    return Markup().join(run if is_seen else span.format(shown(run)) for is_seen, run in runs)
+
+
 def decoded(data: bytes, *, is_whole: bool = True) -> str | None:
     """Return bytes as text; None if they are binary."""
-    encoding = wide_encoding(data)
-    if not encoding and b"\0" in data:
+    # Without a NUL, a byte order mark would only disguise a script.
+    if not (encoding := wide_encoding(data) if b"\0" in data else "utf-8"):
         return None
-    decoder = codecs.getincrementaldecoder(encoding or "utf-8")
-    return decoder("replace" if encoding else "surrogateescape").decode(data, final=is_whole)
+    decoder = codecs.getincrementaldecoder(encoding)
+    try:
+        return decoder("surrogateescape").decode(data, final=is_whole)
+    except UnicodeDecodeError:
+        return None
 
 
 def coloured(name: str, lines: list[str]) -> list[Markup]:
     """Return lines as HTML, in the colours of the language that a file name suggests."""
-    return [_html(line) for line in _tokens(name, [line.removesuffix("\r") for line in lines])]
+    tokens = _tokens(name, [line.removesuffix("\r") for line in lines])
+    return [_html(tokens(at)) for at in range(len(lines))]
 
 
-def differences(name: str, old: str, new: str) -> Iterator[Row]:
-    """Yield the changed lines with their context."""
-    if (old + new).count("\n") == (old + new).count("\r\n"):
+def has_only_crlf(text: str) -> bool:
+    """Return whether all lines end with CRLF. A diff then omits the CR, and needs a note."""
+    return text.count("\n") == text.count("\r\n") > 0
+
+
+def compare(name: str, old: str, new: str, rows_max: int, characters_max: int) -> Compared:
+    """Return the changed lines with their context, up to a size."""
+    if has_only_crlf(old + new):
         old, new = old.replace("\r\n", "\n"), new.replace("\r\n", "\n")
-    a, b = _lines(old), _lines(new)
-    left, right = (_tokens(name, [line.removesuffix("\n") for line in one]) for one in (a, b))
-    for group in _Matcher(a, b).get_grouped_opcodes(CONTEXT):
-        (_, i, _, j, _), (_, _, i_end, _, j_end) = group[0], group[-1]
-        yield Row("hunk", 0, 0, f"@@ -{i + bool(a)},{i_end - i} +{j + bool(b)},{j_end - j} @@")
-        for tag, i, i_end, j, j_end in group:
+    a, b = split_lines(old), split_lines(new)
+    found = list(hunks(a, b, MATCH_S))
+    parts = [part for hunk in found for part in hunk.parts if part[0] != "equal"]
+    counts = sum(one[4] - one[3] for one in parts), sum(one[2] - one[1] for one in parts)
+    rows: list[Row] = []
+    for kind, i, j, line, other in _rows(name, a, b, found):
+        characters_max -= len(_text(line))
+        if len(rows) == rows_max or characters_max < 0:
+            return Compared(rows, *counts, is_cut=True)
+        rows.append(Row(kind, i, j, _html(line, other)))
+    return Compared(rows, *counts, is_cut=False)
+
+
+def _rows(name: str, a: list[str], b: list[str], found: Sequence[Hunk]) -> Iterator[_Draft]:
+    left, right = _tokens(name, a), _tokens(name, b)
+    for hunk in found:
+        yield "hunk", 0, 0, [("", hunk.header)], []
+        for tag, i, i_end, j, j_end in hunk.parts:
             if tag == "equal":
                 for at in range(j, j_end):
-                    yield Row("same", at - j + i + 1, at + 1, _html(right[at]))
+                    yield "same", at - j + i + 1, at + 1, right(at), []
                 continue
             is_paired = i_end - i == j_end - j
             for at in range(i, i_end):
-                yield Row("del", at + 1, 0, _html(left[at], right[at - i + j] if is_paired else []))
+                yield "del", at + 1, 0, left(at), right(at - i + j) if is_paired else []
                 yield from _ending(a[at])
             for at in range(j, j_end):
-                yield Row("add", 0, at + 1, _html(right[at], left[at - j + i] if is_paired else []))
+                yield "add", 0, at + 1, right(at), left(at - j + i) if is_paired else []
                 yield from _ending(b[at])
 
 
-class _Matcher(SequenceMatcher[str]):
-    """Gives up after MATCH_S, because some texts take cubic time."""
-
-    def __init__(self, a: list[str], b: list[str]) -> None:
-        super().__init__(None, a, b)
-        self._end_s = time.thread_time() + MATCH_S
-
-    def find_longest_match(
-        self, alo: int = 0, ahi: int | None = None, blo: int = 0, bhi: int | None = None
-    ) -> Match:
-        if time.thread_time() > self._end_s:
-            return Match(alo, blo, 0)
-        return super().find_longest_match(alo, ahi, blo, bhi)
+def _ending(line: str) -> list[_Draft]:
+    return [] if line.endswith("\n") else [("hunk", 0, 0, [("", "No newline at the end")], [])]
 
 
-def _lines(text: str) -> list[str]:
-    *whole, last = text.split("\n")
-    return [f"{line}\n" for line in whole] + [last] * bool(last)
+def _tokens(name: str, lines: list[str]) -> Callable[[int], Line]:
+    """Return a function that splits a line into tokens, by its index."""
+    lexed = []
+    if 0 < len(lines) <= COLOURED_LINES_MAX and max(map(len, lines)) <= COLOURED_LINE_MAX:
+        # Lexers would drop or rewrite some characters.
+        lexed = _lexed(name, [_UNUSUAL.sub("_", line.removesuffix("\n")) for line in lines])
+
+    def tokens(at: int) -> Line:
+        line = lines[at].removesuffix("\n")
+        parts = lexed[at] if lexed else [("", line)]
+        ends = zip(parts, accumulate(len(text) for _, text in parts), strict=True)
+        return [(kind, line[end - len(text) : end]) for (kind, text), end in ends]
+
+    return tokens
 
 
-def _ending(line: str) -> list[Row]:
-    return [] if line.endswith("\n") else [Row("hunk", 0, 0, "No newline at the end")]
-
-
-def _tokens(name: str, lines: list[str]) -> list[Line]:
-    """Split lines into tokens. Invisible characters become escapes, so that no code can hide."""
-    lines = ["\t".join(map(shown, line.split("\t"))) for line in lines]
-    plain = [[("", line)] for line in lines]
-    if not (lines and _COLOURED.search(name)) or max(map(len, lines)) > COLOURED_LINE_MAX:
-        return plain
+def _lexed(name: str, lines: list[str]) -> list[Line]:
+    """Return the tokens of each line; nothing if the text remains plain."""
+    if not _COLOURED.search(name):
+        return []
     try:
         lexer = get_lexer_for_filename(name, stripnl=False, handlecodeblocks=False)
     except ClassNotFound:
-        return plain
+        return []
     found: list[Line] = [[]]
     end_s = time.thread_time() + COLOUR_S
     for token, text in lexer.get_tokens("\n".join(lines) + "\n"):
         if time.thread_time() > end_s:
-            return plain
+            return []
         kind = next((kind for family, kind in _CLASSES if token[: len(family)] == family), "")
         first, *others = text.split("\n")
         found[-1].append((kind, first))
         found += [[(kind, one)] for one in others]
-    return found[:-1] if [*map(_text, found[:-1])] == lines else plain  # some lexers drop text
+    return found[:-1] if [*map(_text, found[:-1])] == lines else []  # some lexers drop text
 
 
 def _text(line: Line) -> str:
@@ -176,6 +212,7 @@ def _spans(line: Line, first: int, end: int) -> Markup:
     parts, at = [], 0
     for kind, text in line:
         if part := text[max(0, first - at) : max(0, end - at)]:
+            part = Markup("\t").join(map(marked, part.split("\t")))
             parts.append(Markup('<span class="{}">{}</span>').format(kind, part) if kind else part)
         at += len(text)
     return Markup().join(parts)

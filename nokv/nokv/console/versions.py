@@ -7,9 +7,12 @@ from typing import Final
 from starlette.responses import Response
 
 from nokv.agent.citations import Citation
-from nokv.client import Difference
+from nokv.client import AsyncClient, Difference, LogEntry
 from nokv.console.cards import Cards, Side, digest
+from nokv.console.changes import arranged, page_of
 from nokv.console.visits import Visit, go, url
+from nokv.errors import NotFound
+from nokv.types.merges import UNDO_PREFIX
 
 PAGE: Final = 100
 
@@ -25,6 +28,24 @@ async def history(visit: Visit) -> Response:
     part, pages = visit.part(len(every), PAGE)
     rows = [(one, str(Citation(path, one.generation))) for one in every[part]]
     return visit.page("history", generations=rows, pages=pages, lineage=await fs.lineage(path))
+
+
+async def merge_in_log(fs: AsyncClient, path: str, number: int) -> tuple[LogEntry, Side, Side]:
+    """Return the record of a merge, and the directory before and after it. Raises NotFound."""
+    entries = (await fs.log(path)).entries
+    one = next((one for one in entries if (one.kind, one.id) == ("merge", number)), None)
+    if one is None:
+        raise NotFound("the log of {} has no merge {}", path, number)
+    then = (await fs.snapshots.get(one.before)).path_text
+    return one, Side(then, one.before), Side(then, f"{UNDO_PREFIX}{number}")
+
+
+async def past_merge(visit: Visit) -> Response:
+    """Show what a merge has changed, while its snapshots exist."""
+    entry, old, new = await merge_in_log(visit.fs, visit.path, visit.number("id"))
+    rows = [one async for one in visit.fs.diff(old.name, new.name)]
+    page = await page_of(visit, await arranged(visit.fs, rows, old, new), Cards(visit, old, new))
+    return visit.page("merge", entry=entry, page=page)
 
 
 async def snapshots(visit: Visit) -> Response:
@@ -53,8 +74,9 @@ async def before_rollback(visit: Visit) -> Response:
     snapshot = await visit.fs.snapshots.get(visit.get("to"))
     changes = await _lost_by_rollback(visit)
     expect = visit.get("expect", digest(changes))  # of the first page
-    cards = Cards(visit, Side(visit.path), Side(snapshot.path_text, snapshot.name))
-    return visit.page("rollback", snapshot=snapshot, expect=expect, **await cards.page(changes))
+    old, new = Side(visit.path), Side(snapshot.path_text, snapshot.name)
+    page = await page_of(visit, await arranged(visit.fs, changes, old, new), Cards(visit, old, new))
+    return visit.page("rollback", snapshot=snapshot, expect=expect, page=page)
 
 
 async def roll_back(visit: Visit) -> Response:

@@ -5,19 +5,25 @@ from __future__ import annotations
 import stat
 import time
 from contextlib import AsyncExitStack
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import parse_qs, urlencode
 
 import jinja2
+from markupsafe import escape
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from nokv.client import AsyncClient, SnapshotView
+from nokv.console.text import marked
 from nokv.errors import InvalidArgument
 from nokv.types.display import duration, plural, shown, size
 
 Reader = AsyncClient | SnapshotView
+
+PREFIX: Final = ContextVar("prefix", default="")
+"""The path below which a proxy serves the console for the present request."""
 
 
 class Visit:
@@ -29,6 +35,8 @@ class Visit:
     def __init__(self, request: Request, *, is_shared: bool, is_read_only: bool) -> None:
         self.request, self.is_shared, self.is_read_only = request, is_shared, is_read_only
         self.route: str = request.scope["path"]
+        if f"{self.route}/".startswith(f"{PREFIX.get()}/"):  # some proxies remove it
+            self.route = self.route.removeprefix(PREFIX.get()) or "/"
         self.query = fields_of(request.scope["query_string"])
         self.form: dict[str, list[str]] = {}
         self.stack = AsyncExitStack()
@@ -91,9 +99,13 @@ def fields_of(encoded: bytes) -> dict[str, list[str]]:
 
 def url(route: str, /, **fields: object) -> str:
     """Return the URL of a view, without the empty fields."""
+    return f"{PREFIX.get()}{route}?{query_of(**fields)}".removesuffix("?")
+
+
+def query_of(**fields: object) -> str:
+    """Return the query of a URL, without the empty fields."""
     given = {name: value for name, value in fields.items() if value}
-    query = urlencode(given, doseq=True, safe="/", errors="surrogateescape")
-    return f"{route}?{query}" if query else route
+    return urlencode(given, doseq=True, safe="/", errors="surrogateescape")
 
 
 def go(where: str) -> Response:
@@ -134,8 +146,9 @@ _TEMPLATES: Final = jinja2.Environment(
     lstrip_blocks=True,
     undefined=jinja2.StrictUndefined,
     # No name can hide characters, or reverse the text around it.
-    finalize=lambda value: shown(value) if type(value) is str else value,
+    finalize=lambda value: marked(value) if type(value) is str else value,
 )
 _TEMPLATES.globals.update(url=url, child=child)
 _TEMPLATES.filters.update(age=_age, moment=_moment, duration=duration, plural=plural, size=size)
 _TEMPLATES.filters.update(user=user, filemode=stat.filemode)
+_TEMPLATES.filters.update(plain=lambda text: escape(shown(text)))  # where HTML allows no element

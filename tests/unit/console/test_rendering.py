@@ -14,7 +14,8 @@ from nokv.console.previews import preview
 
 
 def changed(old, new):
-    rows = [row for row in text.differences("a.py", old, new) if row.kind in {"add", "del"}]
+    rows = text.compare("a.py", old, new, 100, 1000).rows
+    rows = [row for row in rows if row.kind in {"add", "del"}]
     return [html.unescape(re.sub("<[^>]*>", "", row.html)) for row in rows]
 
 
@@ -30,6 +31,19 @@ def changed(old, new):
 )
 def test_a_diff_hides_no_change(old, new, lines):
     assert changed(old, new) == lines
+
+
+@pytest.mark.parametrize("code", [0xAD, 0x34F, 0x115F, 0x17B4, 0x180F, 0x3164, 0xFE0F, 0xE01EF])
+def test_an_escape_differs_from_typed_text(code):
+    typed = chr(code).encode("unicode_escape").decode()
+    assert changed("", f"'{chr(code)}'\n") == [f"'{typed}'"]
+    assert len(set(text.coloured("a.txt", [chr(code), typed]))) == 2
+
+
+def test_many_changes_in_a_large_file_remain_small():
+    old = "".join(f"name {n}\n}}\n" for n in range(10_000))
+    found = text.compare("lock", old, old.replace("0\n", "x\n"), 100, 10_000)
+    assert (len(found.rows), *found[1:]) == (100, 1000, 1000, True)
 
 
 def test_a_diff_that_takes_too_long_is_coarse_but_complete(monkeypatch):
