@@ -56,7 +56,7 @@ def rows(addresses: str, directory: Path, repeats: int) -> list[Row]:
         return partial(command, *words.split(), "--from", "/git", "--on", on, "--", "true")
 
     with nokv.connect_sync(addresses) as fs, tempfile.TemporaryDirectory(dir=directory) as on:
-        fs.publish("/git", _make_repository(Path(on, "repo")))
+        command("publish", str(_make_repository(Path(on, "repo"))), "/git")
         return [
             *_compare("nokv run --merge --git {}", by_command, MODES, "3", repeats),
             *_compare("fs.runs.merge(git={})", by_sdk, MODES, "3", repeats),
@@ -88,7 +88,11 @@ def _compare(
 def _make_repository(repo: Path) -> Path:
     lines = []
     for version in range(VERSIONS):
-        lines += ["commit refs/heads/main", f"committer a <a@example.org> {version} +0000", "data 0"]
+        lines += [
+            "commit refs/heads/main",
+            f"committer a <a@example.org> {version} +0000",
+            "data 0",
+        ]
         for number in range(FILES):
             path, text = f"dir-{number // 100}/file-{number % 100}", f"{number} {version}"
             lines += [f"M 644 inline {path}", f"data {len(text)}", text]

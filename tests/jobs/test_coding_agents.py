@@ -28,7 +28,7 @@ PROJECT = """
     printf 'def parse(text):\\n    return text.split(" ")\\n' > calc/parser.py
     printf 'def total(words):\\n    return sum(map(int, words))\\n' > calc/total.py
     printf 'from calc.parser import parse\\nfrom calc.total import total\\n' > calc/__init__.py
-    printf 'from calc import *\\ndef test():\\n    assert total(parse("1 2")) == 3\\n' > tests/test_a.py
+    printf 'from calc import *\\ndef test(): assert total(parse("1 2")) == 3\\n' > tests/test_a.py
     echo Calc > README; echo old > NOTES; git add .; git commit -qm start"""
 
 AGENT = r"""#!/bin/sh -e

@@ -44,7 +44,9 @@ class Project:
         self.ours(ours)
 
     def run(self, path: str, script: str) -> str:
-        return script and self.namespace.shell(f"{FORGET}; {PRELUDE}; cd $M{path}; {script}").rstrip()
+        return (
+            script and self.namespace.shell(f"{FORGET}; {PRELUDE}; cd $M{path}; {script}").rstrip()
+        )
 
     def ours(self, script: str) -> str:
         return self.run(self.repo, script)

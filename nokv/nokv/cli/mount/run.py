@@ -52,6 +52,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     what.add_argument(
         "--resume", type=filled, metavar="NAME", help="run a further command in a copy"
     )
+    add_flag(parser, "--patch", "with --diff: print the changed lines, as git apply accepts them")
     add_flag(
         parser, "--all",
         "with --list, for the operator: also the copies of others, which are named OWNER/NAME",
@@ -113,6 +114,8 @@ def _run(options: argparse.Namespace) -> int:
         hint = "check the copy first, then: nokv run --accept NAME --force"
         raise UsageError("--force needs --accept or --merge", hint=hint)
     given = [name for name in merge.OPTIONS if getattr(options, name)]
+    if options.patch and (options.json or not options.diff):
+        raise UsageError("--patch needs --diff, and cannot be combined with --json")
     if options.all and not options.list:
         raise UsageError("--all needs --list")
     is_guarded = options.discard and given == ["expect"]

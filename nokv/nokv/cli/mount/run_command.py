@@ -213,7 +213,7 @@ async def _work(program: Program, options: argparse.Namespace, place: Place) -> 
         is_marked = await fs.runs.is_incomplete(run.name)
         if options.merge_if_ok and not (code or is_lost or is_marked):
             return await _merge_at_end(fs, run, options)
-        count = await show_changes(fs.runs.diff(run.name))
+        count = await show_changes(fs, run, fs.runs.diff(run.name))
         if is_lost or is_marked:
             if not is_lost:
                 say(incomplete_text(run.name))
@@ -246,12 +246,17 @@ async def _run_in_copy(
     run = resumed or await fs.runs.start(
         options.original, options.name, at=options.at, command=command, sandboxed=sandboxed
     )
+    # A look into a copy must not turn a failed command into a successful one.
+    before = await fs.runs.status(run.name) if options.shell else None
+    working = fs.runs.working(run.name, () if before else command, sandboxed=sandboxed)
     try:
-        async with fs.runs.working(run.name, command, sandboxed=sandboxed) as work, sandbox:
+        async with working as work, sandbox:
             if resumed and not sandboxed and (await fs.runs.status(run.name)).is_sandboxed:
                 raise NotPermitted(f"copy {run.name} has just been sandboxed", hint="try again")
             code, is_lost = await _serve(program, fs, mount, run, place, below, options)
-            work.exit_code = code or EXIT_FAILED * is_lost
+            work.exit_code = (
+                before.exit_code if before and before.state else code or EXIT_FAILED * is_lost
+            )
     except ConfigError:
         if not (resumed or program.has_started):
             await fs.runs.discard(run.name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -13,7 +12,7 @@ from nokv.cli.error_output import complain, each
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.hints import hint_of
 from nokv.cli.namespace import merge
-from nokv.cli.namespace.diff import Totals, fields_of, line_of
+from nokv.cli.namespace.diff import Totals, fields_of, line_of, print_patch_of_run
 from nokv.errors import (
     NokvError,
     NotFound,
@@ -21,6 +20,7 @@ from nokv.errors import (
     PredicateFailed,
     quoted,
 )
+from nokv.types.values import FileType
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 30
 """Changes that are printed after a command."""
+
+ORDERED_MAX: Final = 100_000
+"""Changes among which these are chosen."""
 
 
 async def list_copies(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -66,11 +69,14 @@ def _status_fields(status: RunStatus) -> dict[str, object]:
 
 async def diff_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
     """Print the changes of a copy."""
-    async for change in fs.runs.diff(options.diff):
-        if options.json:
-            output.line(fields_of(change))
-        else:
-            print(line_of(change, sizes=True))
+    if options.patch:
+        await print_patch_of_run(fs, await fs.runs.get(options.diff))
+    else:
+        async for change in fs.runs.diff(options.diff):
+            if options.json:
+                output.line(fields_of(change))
+            else:
+                print(line_of(change, sizes=True))
     if await fs.runs.is_incomplete(options.diff):
         sys.stdout.flush()
         output.warn(incomplete_text(options.diff))
@@ -90,7 +96,7 @@ async def accept_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
 async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Namespace) -> int:
     """Accept a copy and print how to undo it, or why the copy remains."""
     run = await fs.runs.get(name)
-    path = path or run.path
+    path, settings = path or run.path, await _git_settings(fs, name)
     try:
         async with mount_paths.awaiting_change(path):
             undo = await fs.runs.accept(name, path, force=options.force)
@@ -99,7 +105,7 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
             error.hint = f"{hint_of(error)}; to a nokv command, add --cluster {quoted(cluster)}"
         complain(error)
         if isinstance(error, PredicateFailed) and not await show_changes(
-            fs.runs.conflicts(name, path)
+            fs, run, fs.runs.conflicts(name, path)
         ):
             say("no name or contents that you can read differ: a directory was made anew, or")
             say("something changed in one that is closed to you")
@@ -111,10 +117,28 @@ async def try_accept(fs: AsyncClient, name: str, path: str, options: argparse.Na
             fs, name, options, force=options.force or is_refused, moved=path * (path != run.path)
         )
         return EXIT_FAILED
+    if settings:
+        output.warn(f"hooks and config of git have arrived, and can run commands: {settings}")
     say(f"{output.shown(path)} has the contents of copy {name}")
     say(f"undo: {output.command(options.printed, 'rollback', path, undo)}")
     say("programs that work in it must enter it again: cd .")
     return 0
+
+
+async def _git_settings(fs: AsyncClient, name: str) -> str:
+    """Name the hooks and config of git that a copy has changed."""
+    paths: list[str] = []
+    with suppress(NokvError):  # an accept does not need to read the changes
+        async for change in fs.runs.diff(name):
+            paths += [change.path] * (len(paths) < SHOWN_MAX and _is_git_setting(change))
+    return output.shown(", ".join(paths))
+
+
+def _is_git_setting(change: Difference) -> bool:
+    from nokv.client.inner import encode_name, is_setting_of_tree
+
+    is_file = change.after is not None and change.after.file_type != FileType.DIRECTORY
+    return is_file and is_setting_of_tree(encode_name(change.path))
 
 
 async def merge_copy(fs: AsyncClient, options: argparse.Namespace) -> int:
@@ -200,24 +224,32 @@ def say(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 
-async def show_changes(changes: AsyncIterator[Difference]) -> int:
-    """Print some changes and the totals. Return how many there are.
+async def show_changes(fs: AsyncClient, run: Run, changes: AsyncIterator[Difference]) -> int:
+    """Print some changes in the order of a review, and the totals. Return how many there are."""
+    from nokv.client.inner import in_review_order
 
-    Those below hidden directories, such as .git, come last, so that they do not displace others.
-    """
-    totals, count = Totals(), 0
-    visible: list[Difference] = []
-    hidden: list[Difference] = []
+    totals, count, of_git = Totals(), 0, 0
+    rows: list[Difference] = []
+    ignored: list[Difference] = []
     async for change in changes:
+        if "/.git/" in f"/{change.path}" and not _is_git_setting(change):
+            of_git += 1
+            continue
         totals.add(change)
         count += 1
-        some = hidden if re.search(r"(^|/)\.[^/]*/", change.path) else visible
-        if len(some) < SHOWN_MAX:
-            some.append(change)
-    for change in (visible + hidden)[:SHOWN_MAX]:
+        rows += [change] * (count <= ORDERED_MAX)
+    if rows:
+        sources, ignored, git = await in_review_order(fs, rows, run.snapshot, run.copy)
+        sources, ignored = (sources, ignored) if sources else (ignored, [])
+        rows = [one for some in (sources, *git.values()) for one in some][:SHOWN_MAX]
+    for change in rows:
         say(line_of(change, sizes=True))
-    if count > SHOWN_MAX:
-        say(f"... and {count - SHOWN_MAX} more")
+    if more := count - len(rows) - len(ignored):
+        say(f"... and {more} more")
+    if ignored:
+        say(f"{output.plural(len(ignored), 'change')} of files that git ignores")
     if count:
         say(totals.text())
-    return count
+    if of_git:
+        say(f"{output.plural(of_git, 'change')} of git's own files")
+    return count + of_git

@@ -367,7 +367,13 @@ class _Attempt(_Pinning):
         text, keeps_own = self._wishes.text, self._wishes.keeps_own
         owners = await Owners.load(states, sides, chown=self._wishes.chown)
         planner = partial(
-            merged_tree, owners=owners, ours=ours, theirs=theirs, text=text, keeps_own=keeps_own
+            merged_tree,
+            owners=owners,
+            ours=ours,
+            theirs=theirs,
+            text=text,
+            keeps_own=keeps_own,
+            drops_caches=self._wishes.git != policy.FILES,
         )
         if rules.mode == policy.BRANCH:
             states = states.behind(Shield(lists_all=True))

@@ -28,11 +28,18 @@ class MergedTree(NamedTuple):
 
 
 async def merged_tree(
-    states: States, *, owners: Owners, ours: Patterns, theirs: Patterns, text: bool, keeps_own: bool
+    states: States,
+    *,
+    owners: Owners,
+    ours: Patterns,
+    theirs: Patterns,
+    text: bool,
+    keeps_own: bool,
+    drops_caches: bool,
 ) -> MergedTree:
-    """Plan the tree. The options are those of `Wishes`."""
+    """Plan the tree. See `Wishes`, and `Conflicts.is_cache` for `drops_caches`."""
     files, contents = MergeFiles(states), Contents(states.loader)
-    conflicts = Conflicts(states, ours, theirs, keeps_own=keeps_own)
+    conflicts = Conflicts(states, ours, theirs, keeps_own=keeps_own, drops_caches=drops_caches)
     comparison = Comparison(files, contents, conflicts, owners, text=text)
     await comparison.run()
     await TreeConflicts(files, contents, conflicts, comparison.unlisted).run()

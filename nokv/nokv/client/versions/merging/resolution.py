@@ -18,6 +18,9 @@ from nokv.client.versions.merging.states import States
 from nokv.client.versions.merging.view_matching import BASE, SIDES, SOURCE, TARGET
 from nokv.errors import MergeConflict
 
+CACHES: Final = frozenset({b"__pycache__", b".pytest_cache", b".mypy_cache", b".ruff_cache"})
+"""Their tools check each entry against the sources, so any mixture of two sides is valid."""
+
 _RESOLUTIONS: Final = {None: "", SOURCE: "theirs", TARGET: "ours"}
 
 _HINTS: Final = {
@@ -32,12 +35,19 @@ class Conflicts:
     """The conflicts that were found. The files must have their names."""
 
     def __init__(
-        self, states: States, ours: Patterns, theirs: Patterns, *, keeps_own: bool
+        self,
+        states: States,
+        ours: Patterns,
+        theirs: Patterns,
+        *,
+        keeps_own: bool,
+        drops_caches: bool,
     ) -> None:
         self.default_winner: Final = TARGET if keeps_own else None
         """Wins the conflicts that `Wishes.keeps_own` describes, unless a pattern matches."""
         self._states = states
         self._patterns = ours, theirs
+        self._drops_caches = drops_caches
         self._found: dict[tuple[str, MergeFile, MergeFile], Conflict] = {}
 
     def found(self, *, resolved: bool) -> tuple[Conflict, ...]:
@@ -79,6 +89,8 @@ class Conflicts:
         side = self.winner(file)
         if side is None and kind == REMOVED_AND_CHANGED and file.items[TARGET] is None:
             side = self.default_winner
+        if side is None and self.is_cache(file):
+            return TARGET if file.items[SOURCE] else SOURCE
         self.add(kind, file, side)
         return side
 
@@ -100,6 +112,11 @@ class Conflicts:
         path = here or there or self._text(ours, SOURCE) or self._text(ours, BASE) or "."
         one, other = _generations(ours, theirs)
         self._found[kind, ours, theirs] = Conflict(kind, path, there, one, other, resolution)
+
+    def is_cache(self, file: MergeFile) -> bool:
+        """Return whether a conflict of a file can be settled silently, because tools rebuild it."""
+        paths = (path for side in SIDES for path in self._paths(file, side))
+        return self._drops_caches and not any(map(CACHES.isdisjoint, paths))
 
     def _is_bookkeeping(self, file: MergeFile) -> bool:
         wins = self._states.shield.source_wins

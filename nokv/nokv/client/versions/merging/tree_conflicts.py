@@ -98,6 +98,8 @@ class TreeConflicts:
             is_decided = directory.forced is not None
             side = directory.forced if is_decided else self._winner(file)
             side = self._conflicts.default_winner if side is None else side
+            if side is None and self._conflicts.is_cache(file):  # it ends with its directory
+                is_decided, side = True, TARGET if is_theirs else SOURCE
             comes_back = side is not None and directory.items[side] is not None
             if is_decided and not comes_back and side is not None and force(file, side):
                 self._has_moved = True

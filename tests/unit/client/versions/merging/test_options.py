@@ -310,3 +310,24 @@ async def test_text_is_merged_if_editors_keep_backups(scene: Scene, theirs: str,
     assert [(one.path, one.their_path) for one in await scene.conflicts()] == [("a", "a")]
     await scene.merge(text=True)
     assert await scene.fs.read_text(f"{REPO}/a") == "T\n2\n3\nO"
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours", "left"),
+    [
+        ("put C/a 1; put C/b 1", "put C/a 2; put C/b 2", "d/ C/ C/a=2 C/b=2"),
+        ("rm d", "put C/a 2; put C/b 2; mkdir d/.ruff_cache/x", ""),
+        ("put C/a 2; put C/b 2; mkdir d/.ruff_cache/x", "rm d", ""),
+        ("rm d", "put C/a 2; put C/b 2; put d/work 2", None),
+    ],
+)
+@in_scene
+async def test_caches_do_not_conflict(scene: Scene, theirs, ours, left) -> None:
+    scripts = "mkdir C; put C/a 0", theirs, ours
+    await scene.begin(*(one.replace("C", "d/__pycache__") for one in scripts))
+    assert len(await scene.conflicts(git="files")) > 1
+    if left is None:
+        assert [one.path for one in await scene.conflicts()] == ["d/work"]
+    else:
+        assert not (await scene.merge()).resolved
+        assert await scene.files() == left.replace("C", "d/__pycache__")
