@@ -313,7 +313,8 @@ class _Attempt(_Pinning):
                 if self._is_safe:
                     await self._apply(replace(op, dry_run=True), plan, ways, sides, target)
                 await self._git.add(self._options)
-                raise PredicateFailed("{} has got further git objects", tops[0])  # so plan again
+                if ways[:1] != [False] or self.is_replacing:  # drop what the dry run has built
+                    raise PredicateFailed("{} has got further git objects", tops[0])
             done = await self._apply(op, plan, ways, sides, target)
         except LockHeld as error:
             raise tree.conflicts.of_locks(tops[0], error.paths, self._files) from None
@@ -324,7 +325,8 @@ class _Attempt(_Pinning):
         )
 
     def _send(self, op: Op) -> Awaitable[Result]:
-        return self._home.propose(op, (), self._options.deadline_s, local=True)
+        packs = tuple(self._git.packs if self._git else ())
+        return self._home.propose(op, packs, self._options.deadline_s, local=True)
 
     # ------------------------------------------------------------ planning
 

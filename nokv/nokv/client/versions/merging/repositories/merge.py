@@ -5,9 +5,13 @@ from __future__ import annotations
 import tempfile
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from nokv.client.cluster.options import Options
 from nokv.client.paths import decode_name
@@ -27,10 +31,13 @@ from nokv.client.versions.merging.repositories.writing import Writer
 from nokv.client.versions.merging.results import GitRepository
 from nokv.client.versions.merging.states import TOP, States
 from nokv.client.versions.merging.view_matching import BASE, SOURCE, TARGET
-from nokv.errors import InvalidArgument, ResultTooLarge
+from nokv.errors import InvalidArgument, PermissionDenied, ResultTooLarge
+from nokv.types.commands import Exists
 from nokv.types.merges import Aspect, Check
 
 T = TypeVar("T")
+
+_LISTED: Final = (b"", b"objects", b"objects/pack", b"refs", b"refs/heads")
 
 _WATCHED: Final = (b"HEAD", b"index", b"packed-refs")
 """With their lock files, the entries on which the decision to follow depends."""
@@ -43,6 +50,8 @@ class GitMerge:
         """Take the plan that treats `.git` as ordinary files."""
         self.checks: list[Check] = []
         """The parts of the target on which following depends."""
+        self.packs: list[Exists] = []
+        """The added packs. Until refs name their objects, `git repack` may remove them."""
         self._states, self._policy, self._reading = tree.files.states, policy, Reading()
         self._places = Places(tree, policy, self._reading)
         self._commits: dict[Repository, Commits] = {}
@@ -50,6 +59,11 @@ class GitMerge:
     async def plan(self, planner: Callable[[States], Awaitable[MergedTree]]) -> MergedTree:
         """Return the plan to apply. Raises NotSupported or InvalidArgument, as `refusal`."""
         await self._places.find()
+        folders = (folder for one in self._places.repositories for folder in one.folders)
+        with suppress(PermissionDenied):  # together, these take fewer round trips
+            await self._states.loader.each(
+                product(folders, _LISTED), lambda at: at[0].entries(at[1])
+            )
         for one in self._places.repositories:
             await self._read(one, partial(one.choose, self._states.loader.core.caller))
         tree = await planner(self._states.behind(self._places))
@@ -180,8 +194,8 @@ class GitMerge:
 
     def _add(self, repository: Repository, options: Options, scratch: Path) -> None:
         commits, wait, file = self._commits[repository], self._reading.wait, scratch / "file"
-        git, objects = repository.folders[TARGET].items([b"", b"objects"]).values()
-        writer = Writer(self._states.loader.core, options, git.at, objects.node)
+        known = repository.folders[TARGET].items(_LISTED)
+        git, writer = known[b""], Writer(self._states.loader.core, options, known)
         for path in commits.large_files:
             with file.open("wb") as copy:
                 copy.writelines(commits.blocks(path))
@@ -190,5 +204,8 @@ class GitMerge:
             name, index = commits.transfer.write_pack(file)
             wait(writer.add(name + b".pack", file))
             wait(writer.add(name + b".idx", index))
+            self.packs.append(Exists(replace(git.at, path=(*(name + b".idx").split(b"/"),))))
+            if changed := known.get(b"objects/pack"):
+                self.checks = [one for one in self.checks if one.inode != changed.node.inode]
         for name, value in commits.missing_refs().items():
             wait(writer.add(name, value + b"\n"))

@@ -97,19 +97,22 @@ class PinnedFolder:
 
     def listing(self, paths: Iterable[bytes]) -> dict[bytes, Node]:
         """See `Folder`."""
-        states, side, found = self._states, self._side, {}
-
-        def add(path: bytes) -> None:
-            above, start = self._item(path), path + b"/" * bool(path)
-            if above is not None and above.is_directory:
-                for item in filter(
-                    None, (states.item(side, k) for k in states.listing(side, above))
-                ):
-                    names = (name for directory, name in item.names if directory == above.key)
-                    found.update({start + name: item.node for name in names})
-
-        self._each([*paths], add)
+        found: dict[bytes, Node] = {}
+        self._each([*paths], lambda path: found.update(self.entries(path)))
         return dict(sorted(found.items()))
+
+    def entries(self, path: bytes) -> dict[bytes, Node]:
+        """Return the listing of one directory. It raises Missing instead of blocking."""
+        states, side, above = self._states, self._side, self._item(path)
+        if above is None or not above.node.entries:
+            return {}
+        return {
+            path + b"/" * bool(path) + name: item.node
+            for key in states.listing(side, above)
+            if (item := states.item(side, key))
+            for directory, name in item.names
+            if directory == above.key
+        }
 
     def read_many(self, paths: Iterable[bytes], limit: int) -> dict[bytes, bytes]:
         """See `Folder`."""
@@ -137,7 +140,7 @@ class PinnedFolder:
         item = self._top
         for name in path.split(b"/") if path else ():
             is_name = name not in (b"", b".", b"..") and len(name) <= NAME_BYTES_MAX
-            if item is None or not item.is_directory or not is_name:
+            if item is None or not item.node.entries or not is_name:
                 return None
             item = self._states.entry(self._side, item, name)
         return item

@@ -14,9 +14,9 @@ from nokv.client.cluster.options import Options
 from nokv.client.files.upload import uploading
 from nokv.client.paths import decode_name
 from nokv.client.versions.git.folder import Folder
+from nokv.client.versions.merging.states import Item
 from nokv.errors import AlreadyExists, NotADirectory, NotFound
 from nokv.types.commands import Atomic, Mkdir, Publish, PublishMode, SetAttr
-from nokv.types.merges import Node
 from nokv.types.reads import AttrReply, GetAttr
 from nokv.types.values import At, Caller
 from nokv.wire.codec import checked
@@ -33,9 +33,10 @@ def may_add(git: Folder, caller: Caller) -> bool:
 class Writer:
     """Creates entries with the mode of `objects`; for root, also with its owner and group."""
 
-    def __init__(self, core: Core, options: Options, git: At, objects: Node) -> None:
-        self._core, self._options, self._like = core, options, objects
-        self._directories = {b"": git}
+    def __init__(self, core: Core, options: Options, known: dict[bytes, Item]) -> None:
+        """`known` has at least `.git` and `objects`, by their paths in `.git`."""
+        self._core, self._options, self._like = core, options, known[b"objects"].node
+        self._directories = {path: one.at for path, one in known.items() if one.is_directory}
 
     async def add(self, path: bytes, contents: bytes | Path) -> None:
         """Create a file, unless another merge has just done so."""
