@@ -50,6 +50,7 @@ def compare_sides(
     snapshots = world.model.state.snapshots
     is_target = clone == snapshots[seen].root[0]
     assert set(reply.ignored) == {one for side, one in origin.ignored if side != is_target}
+    assert set(reply.left_out) == {one for side, one in origin.ignored if side == is_target}
     assert reply.chowned == tuple(map(dict(origin.chowned).get, (not is_target, is_target)))
     base = snapshots[f"{BASE_PREFIX}{origin.base}"] if origin.base else origin
     if _is_buried(world.model.state.forest) or _is_buried(base.shown):

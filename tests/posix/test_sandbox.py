@@ -132,6 +132,24 @@ def test_three_commands_commit_at_once(repo: Namespace) -> None:
 
 
 @pytest.mark.mount
+def test_git_adds_what_it_adds_outside(repo: Namespace) -> None:
+    work = sh("git add .env model || true; git ls-files; git show :model; ! git config a.secret")
+    shown = repo.shell(f"""
+        cd $R; git init -q; echo key > .env; echo large > model
+        echo 'model filter=lfs' > .gitattributes; git config --global filter.lfs.clean 'wc -c'
+        echo .env > ~/ignore; git config --global core.excludesFile '~/ignore'
+        git config --global a.secret hidden; {BOX} {work}""")
+    assert shown.split() == ["model", "6"]
+
+
+@pytest.mark.mount
+def test_a_shell_does_not_hide_a_failure(repo: Namespace) -> None:
+    shown = repo.shell(f"""
+        cd $R; ! {BOX} --name a sh -c 'exit 3'; {RUN} --shell a < /dev/null; {RUN} --list --json""")
+    assert {row["name"]: row["exit_code"] for row in map(json.loads, shown.splitlines())}["a"] == 3
+
+
+@pytest.mark.mount
 @pytest.mark.parametrize("uid", [0, UID])
 def test_it_works_with_a_token(repo: Namespace, fs: nokv.Client, uid: int) -> None:
     user = f"setpriv --reuid={uid} --regid={uid} --clear-groups"

@@ -1,4 +1,4 @@
-"""The variables and the git identity of a confined command."""
+"""The variables and the git settings of a confined command."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from nokv.errors import UsageError
@@ -18,7 +20,9 @@ KEPT: Final = (
 PROXIES: Final = ("HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy")
 DIRECT: Final = ("NO_PROXY", "no_proxy")
 GIT_CONFIG: Final = "/etc/gitconfig"
-"""Has the identity, so that the settings of a repository or of `--home` take precedence."""
+"""Here, the settings of a repository or of `--home` take precedence."""
+GIT_IGNORE: Final = "/etc/gitignore"
+GIT_SETTINGS: Final = rb"user\.(name|email)|core\.(autocrlf|eol)|filter\.lfs\.\w+"
 
 
 def inherited(granted: Sequence[str]) -> dict[str, str]:
@@ -49,15 +53,29 @@ def own_variables(home: str, proxy_port: int) -> dict[str, str]:
     }
 
 
-def git_identity() -> bytes:
-    """Return a git config with only the name and address that git uses in the present directory."""
+def git_files() -> tuple[bytes, bytes]:
+    """Return a config with the user's `GIT_SETTINGS`, and the user's own ignore rules.
+
+    Without them, `git add` would take ignored secrets, and the contents of git-lfs.
+    """
     if (git := find_tool("git")) is None:
-        return b""
-    command = [git, "config", "--null", "--get-regexp", r"^user\.(name|email)$"]
+        return b"", b""
+    command = [git, "config", "--null", "--show-scope", "--list"]
     found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    values = dict(re.findall(rb"user\.(name|email)\n([^\0\n]{1,500})\0", found.stdout))
-    escaped = ((key, re.sub(rb'["\\]', rb"\\\g<0>", value)) for key, value in values.items())
-    return b"[user]\n" + b"".join(b'%s = "%s"\n' % pair for pair in escaped)
+    fields, config, rules = found.stdout.split(b"\0"), b"", b""
+    path = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/git/ignore"
+    for scope, field in zip(fields[::2], fields[1::2], strict=False):
+        name, _, value = field.partition(b"\n")
+        if name == b"core.excludesfile" and scope in (b"system", b"global"):
+            path = os.fsdecode(value)
+        elif re.fullmatch(GIT_SETTINGS, name) and value and b"\n" not in value:
+            escaped = re.sub(rb'["\\]', rb"\\\g<0>", value)
+            config += b'[%b]\n%b = "%b"\n' % (*name.rsplit(b".", 1), escaped)
+    with suppress(OSError, RuntimeError):
+        if (file := Path(path).expanduser()).is_absolute():  # the copy has a relative one
+            rules = file.read_bytes()
+            config += f"[core]\nexcludesFile = {GIT_IGNORE}\n".encode()
+    return config, rules
 
 
 def find_tool(name: str) -> str | None:

@@ -34,14 +34,15 @@ MS_BIND: Final = 4096
 DEVICES: Final = ("null", "zero", "full", "random", "urandom", "tty")
 """The devices that bwrap shares with the machine."""
 
-INPUT, STARTED, ARGUMENTS, FILTER, IDENTITY = range(3, 8)
+INPUT, STARTED, ARGUMENTS, FILTER, GIT_CONFIG, GIT_IGNORE = range(3, 9)
 """The descriptors that bwrap gets after the standard streams. The command gets none of them."""
 
 ISOLATION: Final = (
     *("--unshare-all", "--unshare-user", "--share-net", "--cap-drop", "ALL"),
     *("--die-with-parent", "--new-session", "--seccomp", str(FILTER)),
     *("--proc", "/proc", "--remount-ro", "/proc", "--dev", "/dev"),
-    *("--file", str(IDENTITY), environment.GIT_CONFIG),
+    *("--file", str(GIT_CONFIG), environment.GIT_CONFIG),
+    *("--file", str(GIT_IGNORE), environment.GIT_IGNORE),
 )
 """The shared network is the supervisor's, which has only loopback."""
 
@@ -84,7 +85,7 @@ class Confined(Program):
             *(terminal or [stdin]),
             *(stdout, stderr, stdin, started.detach(), arguments),
             _readable(build_filter(os.uname().machine, is_root=not os.geteuid())),
-            _readable(environment.git_identity()),
+            *map(_readable, environment.git_files()),
         ]
         launch = [*bwrap, *session, "/bin/sh", "-c", LAUNCH, "sandbox", *command]
         super().__init__(launch, source, directory, flags)
@@ -192,11 +193,10 @@ def _listen(host: str, port: int) -> int:
 
 
 def _readable(data: bytes) -> int:
-    """Return a pipe that contains up to a page of data."""
-    read, write = os.pipe()
-    os.write(write, data)
-    os.close(write)
-    return read
+    """Return a descriptor from which the data can be read."""
+    fd = os.memfd_create("sandbox")
+    os.pwrite(fd, data, 0)
+    return fd
 
 
 def _protect_devices() -> None:

@@ -131,7 +131,8 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])
         notes += [f"{one.path}: {one.summary}", *kept, *one.warnings]
     note = "; ".join(notes)
-    found = _changes(done.changes, ROWS_MAX)
+    described = tuple(f"{one.path}/" for one in done.repositories)
+    found = _changes([one for one in done.changes if not one.path.startswith(described)], ROWS_MAX)
     return Merged(not wanted.dry_run, done.id, found, resolved=resolved, note=note)
 
 

@@ -214,11 +214,11 @@ async def _copy(fs: AsyncClient, name: str, owners: dict[str, str]) -> Subject:
     with suppress(*_GONE):
         made = await fs.workspaces.origin(run.copy)
     target = made.source if made and made.source else run.path
-    command = status.command or (made.command if made else "")
+    commands = dict.fromkeys(filter(None, (made.command if made else "", status.command)))
     owner = f"token {run.owner}" if f"/token-{run.owner}/" in run.copy else user(int(run.owner))
     return Subject(
         "private copy", name.rpartition("/")[2], url("/review", copy=name),
-        owners.get(run.owner, owner), run.created_ns, command,
+        owners.get(run.owner, owner), run.created_ns, " … ".join(commands),
         Side(run.copy), target,
         partial(fs.runs.merge, name, target, git="branch"),
         partial(Tree.of_base, fs, run.copy, target), partial(fs.runs.discard, name, target),

@@ -147,6 +147,8 @@ class SidesReply(Lenient, frozen=True, tag=43):
     """The source is a clone of the target, and belongs to somebody else than the caller."""
     chowned: tuple[tuple[int, int] | None, tuple[int, int] | None] = (None, None)
     """(uid, gid) of the last merge with `chown` into the source, and into the target."""
+    left_out: tuple[bytes, ...] = ()
+    """`Merge.ignored` of earlier merges in this direction. Commits may still contain such paths."""
 
 
 class FindChanges(Strict, frozen=True, tag=68):

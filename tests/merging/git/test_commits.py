@@ -65,6 +65,7 @@ def test_both_sides_commit(project: Project, base: str, theirs: str, ours: str) 
         ("", "git branch -m main other/name; touch d; git add -N d"),
         ("", "git worktree add -q ../tree; git sparse-checkout set --sparse-index x"),
         ("", CLASH),
+        ("touch .git/gc.log.lock", "commit a agent"),
         (CLASH, "commit a solved"),
         (SHA256, "git rm -q b; commit a agent"),
         ("git update-index --index-version 4", "mkdir d; commit d/a 1; commit d/b 2"),
@@ -226,8 +227,7 @@ def test_what_is_not_parsed_is_merged_by_files(project, base, theirs, monkeypatc
     project.refused(NotSupported, git="branch")
     done = project.merge()
     assert (done.repositories[0].outcome, project.ours(STATE)) == ("files", project.theirs(STATE))
-    if theirs != SHALLOW:
-        project.ours("git branch keep")
+    project.ours("git branch keep")
     project.fs.undo_merge(project.repo, done.id)
     assert project.ours("git fsck --no-dangling; git status -s; cat a") == "0"
 
@@ -239,7 +239,7 @@ def test_submodules(project: Project, mode: str) -> None:
     work = "(cd lib/old; commit a inner; git config core.pager x); git add lib; commit a outer"
     project.begin(f"{add} lib/new; {work}", base=f"{add} lib/old; git commit -qm first")
     paths = [one.path for one in project.merge(git=mode).repositories]
-    assert paths == [".git", ".git/modules/lib/new", ".git/modules/lib/old"]
+    assert paths == [".git/modules/lib/new", ".git/modules/lib/old", ".git"]
     inner = project.ours("cd lib/old; git fsck; git log --all --format=%s; git config -l")
     assert ("inner" in inner, "pager" in inner) == (True, mode == "auto")
     assert project.ours("cd lib/new; git fsck; git status -s; git ls-files").split() == [*"abc"]
@@ -281,3 +281,13 @@ def test_contents_that_no_file_shows_are_named(project: Project) -> None:
 
     assert named() == {"hidden", "staged"}
     assert named(git="branch", ignore="secret") == {"secret", "staged"}
+    project.merge(git="branch", ignore="secret")
+    project.theirs("commit a again; echo 3 > staged; git add staged; echo 4 > staged")
+    assert named(git="branch") == {"secret", "staged"}
+
+
+@pytest.mark.long
+def test_a_repair_arrives(project: Project) -> None:
+    project.begin("rm .git/packed-refs", base="echo text > .git/packed-refs")
+    project.merge()
+    assert project.ours(STATE) == project.theirs(STATE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from tests.merging.git.project import Project
+from tests.merging.git.project import FINGERPRINT, Project
 
 from nokv.client.versions.merging import file_conflicts
 from nokv.errors import InvalidArgument, MergeConflict, NotPermitted, NotSupported
@@ -15,6 +15,7 @@ pytestmark = pytest.mark.fuse
 PLANT = r"""plant() { mkdir -p $1/hooks; echo planted > $1/hooks/pre-commit
     printf '[core]\npager = planted\n' >> $1/config; }
     """
+WRITE = "git hash-object -w --literally --stdin -t"
 OBJECT = "object() { echo .git/objects/$(git rev-parse $1 | sed 's,..,&/,'); }; "
 
 
@@ -55,6 +56,12 @@ def planted(project: Project) -> str:
         "rm -rf .git; git init -q; plant .git",
         "mkdir new; mv .git new; plant new/.git",
         "echo planted > .git/HEAD",
+        "echo planted > .git/index",
+        "echo planted > .git/logs/refs/config",
+        f"{OBJECT} echo 5 > b; git add b; rm -f $(object :b)",
+        f"{OBJECT} old=$(object HEAD); git commit -q --amend -m new; rm -f $old",
+        "git rev-parse HEAD:a > .git/refs/heads/x",
+        "git rev-parse HEAD > .git/refs/remotes",
         "chmod 777 .git .git/hooks",
     ],
 )
@@ -73,7 +80,7 @@ def test_the_working_files_arrive_alone(project: Project, script: str, mode: str
         ("git init -q --bare bare; plant bare", "mkdir new; mv bare new/.git"),
         ("", "git init -q new; ln new/.git/config new/notes"),
         ("", "git clone -q --shared . new"),
-        ("ln b .git/hooks/pre-push", "echo planted >> b"),
+        ("", "commit a agent; mkdir .git/reftable"),
     ],
 )
 def test_detours_are_refused(project: Project, base: str, script: str, mode: str | None) -> None:
@@ -99,7 +106,10 @@ def test_a_repository_in_a_new_workspace_is_refused(project: Project) -> None:
         "git gc -q; truncate -s 150 .git/objects/pack/*.pack",
         "git gc -q; truncate -s 1040 .git/objects/pack/*.idx",
         "echo text > .git/packed-refs",
-        "echo text | git hash-object -w -t commit --literally --stdin > .git/refs/heads/x",
+        f"echo text | {WRITE} commit > .git/refs/heads/x",
+        f'git cat-file -p @ | sed "1s/ .*/ $(git rev-parse @:b)/" | {WRITE} commit',
+        f"git cat-file tree @ | sed 's/100644 c/40000 c/' | {WRITE} tree",
+        "git init -q new; plant new/.git/logs/refs/x",
     ],
 )
 def test_damaged_commits_are_refused(project: Project, damage: str) -> None:
@@ -144,3 +154,40 @@ def test_hooks_need_force(project: Project) -> None:
     project.refused(NotPermitted, theirs=".git")
     project.merge(git="files", force=True)
     assert planted(project)
+
+
+@pytest.mark.long(keep=1)
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("mv .git/hooks tools", "echo planted > tools/pre-commit"),
+        ("mv .git old; git init -q", "rm -rf old"),
+        ("mv .git/refs/heads heads", "rm heads/main"),
+        ("mkdir new; mv .git new", "cd new; commit d agent"),
+        ("ln .git/config notes", "echo '#planted' >> notes"),
+    ],
+)
+def test_a_second_merge_does_not_follow_an_inode_into_git(project, first, second) -> None:
+    confined(project, first)
+    before = project.ours(FINGERPRINT)
+    project.merge()
+    project.theirs(second)
+    project.merge(git="auto")
+    assert project.ours(FINGERPRINT) == before
+    project.ours(f"diff -r -x .git . $M{project.copy}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("base", "theirs", "ours"),
+    [
+        ("ln b .git/hooks/pre-push", "echo planted >> b", ""),
+        ("echo 'gitdir: ../r/.git' > n", "git init -q r; mkdir d; mv n d/.git", "echo other > n"),
+    ],
+)
+def test_a_working_file_does_not_become_one_of_git(project, base, theirs, ours) -> None:
+    confined(project, theirs, base)
+    project.ours(ours)
+    with suppress(MergeConflict):
+        project.merge(theirs="*")
+    assert not planted(project)

@@ -58,7 +58,7 @@ def test_merge_if_ok_keeps_a_copy_that_is_still_of_use(
 ) -> None:
     async def merge(*arguments, real=Runs.merge, **options):
         repository = Mock(is_partial=is_partial)
-        return (await real(*arguments, **options))._replace(repositories=(repository,))
+        return (await real(*arguments, **options))._replace(left_out=(), repositories=(repository,))
 
     async def perform(merging, *_) -> int:
         await merging

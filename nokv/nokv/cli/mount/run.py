@@ -83,7 +83,7 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     add_flag(
         after, "--merge-if-ok",
         "merge the copy if the command exits with 0, and then discard it unless it has a name,"
-        " was resumed, or has git state that the merge left out",
+        " was resumed, or has hooks, config or staged work of git that did not arrive",
     )  # fmt: skip
     add_flag(parser, "--force", "with --accept or --merge: take the copy even if it is incomplete")
     merge.add_merging(

@@ -168,6 +168,8 @@ async def try_merge(
         nonlocal is_partial
         result = await fs.runs.merge(run.name, path, force=options.force, **chosen)
         is_partial = any(one.is_partial for one in result.repositories)
+        if any(f"/{path}".endswith("/.git") for path in result.left_out):
+            is_partial |= (await fs.runs.status(run.name)).is_sandboxed
         return result
 
     try:

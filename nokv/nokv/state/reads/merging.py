@@ -80,6 +80,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     shard, now_ns = txn.present, txn.counters.cluster_ns
     seen = open_target(shard, caller, request.seen, now_ns)
     ignored: tuple[bytes, ...] = ()
+    left_out: tuple[bytes, ...] = ()
     is_confined = is_others = False
     chowned: tuple[tuple[int, int] | None, tuple[int, int] | None] = None, None
     if request.undoes:
@@ -89,7 +90,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     else:
         source = open_snapshot(shard, caller, request.source, now_ns)
         clone, cloned = find_clone(shard, source, seen)
-        ignored = cloned.ignored[clone == source.view]
+        left_out, ignored = cloned.ignored if clone == source.view else cloned.ignored[::-1]
         copy = source if clone == source.view else seen
         base = base_of(shard, caller, cloned, copy, request.start, now_ns)
         chowned = cloned.chowned[::-1] if clone == source.view else cloned.chowned
@@ -100,7 +101,7 @@ def get_sides(txn: Txn, caller: Caller, request: GetSides) -> SidesReply:
     is_update = is_own and txn.counters.format >= SAFE_MERGE_FORMAT
     is_marked = not request.undoes and lacks_changes(shard, source)
     marks = is_update, is_marked, is_confined, is_others
-    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, *marks, chowned)
+    return SidesReply(_shown(shard, caller, base), theirs, ours, ignored, *marks, chowned, left_out)
 
 
 def _shown(shard: Shard, caller: Caller, regions: list[Region]) -> tuple[Region, ...]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
@@ -15,13 +16,15 @@ from dulwich.refs import Ref, check_ref_format, read_packed_refs_with_peeled
 from nokv.client.paths import decode_name
 from nokv.client.versions.git import layout
 from nokv.client.versions.git.config import CONFIG_BYTES_MAX, parse_config, value_of
-from nokv.client.versions.git.folder import Folder, is_directory, is_file
+from nokv.client.versions.git.folder import Folder, is_directory
 from nokv.client.versions.git.index import INDEX_BYTES_MAX, Index, parse_index
 from nokv.errors import ResultTooLarge
 
 HEAD: Final = b"HEAD"
 LOOSE_REFS_MAX: Final = 100_000
-REFS_BYTES_MAX: Final = 256 * 1024 * 1024
+REFS_BYTES_MAX: Final = 128 * 1024 * 1024
+LIST_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Of a reflog, and of the list of shallow commits."""
 
 _REF_BYTES: Final = 4096
 _SYMBOLIC: Final = b"ref: "
@@ -40,16 +43,16 @@ class Checkout:
         is_long = value_of(self.config, b"extensions", b"objectformat") == b"sha256"
         self.form = SHA256 if is_long else SHA1
         self.unfinished = layout.UNFINISHED & self.entries.keys()
-        self.shallow = set(folder.read(b"shallow", REFS_BYTES_MAX).split())
+        self.shallow = set(folder.read(b"shallow", LIST_BYTES_MAX).split())
         names = self._loose_names()
-        self.is_locked = any(name.endswith(b".lock") for name in (*names, *self.entries))
+        self.is_locked = any(map(layout.is_lock, (*names, *self.entries)))
         found = {name: text.strip() for name, text in folder.read_many(names, _REF_BYTES).items()}
         self.loose = {name: text for name, text in found.items() if self._is_ref(name, text)}
         """Name -> an id, or `ref: ` and another name. The HEADs of all worktrees are included."""
         self.is_damaged = len(self.loose) < len(names) or not self.is_repository
         self.packed = self._packed()
         self.refs = self.packed | self.loose
-        lines = folder.read(b"logs/refs/stash", REFS_BYTES_MAX).splitlines()
+        lines = folder.read(b"logs/refs/stash", LIST_BYTES_MAX).splitlines()
         self.stashes = [one for line in lines for one in line.split()[1:2] if self._is_id(one)]
 
     @property
@@ -57,7 +60,8 @@ class Checkout:
         """Whether git would recognise it."""
         entries = self.entries
         has_directories = all(is_directory(entries.get(one)) for one in (b"objects", b"refs"))
-        return is_file(entries.get(HEAD)) and has_directories
+        head = self.folder.read_many([HEAD], _REF_BYTES).get(HEAD, b"")
+        return has_directories and (head.startswith(b"ref: refs/") or self._is_id(head.rstrip()))
 
     @cached_property
     def index(self) -> Index:
@@ -104,14 +108,15 @@ class Checkout:
             found = self.folder.listing(level)
             level = [path for path, node in found.items() if node.entries]
             names += [path for path, node in found.items() if not is_directory(node)]
-        return names
+        return [name for name in names if b"/." not in name]  # git skips these, such as .DS_Store
 
     def _packed(self) -> dict[bytes, bytes]:
         text = io.BytesIO(self.folder.read(b"packed-refs", REFS_BYTES_MAX))
-        try:
-            return {name: value for value, name, _ in read_packed_refs_with_peeled(text)}
-        except PackedRefsException:
-            raise ValueError("packed-refs is damaged") from None
+        with suppress(PackedRefsException):
+            found = {name: value for value, name, _ in read_packed_refs_with_peeled(text)}
+            if all(len(name) <= _REF_BYTES for name in found):
+                return found
+        raise ValueError("packed-refs is damaged")
 
     def _is_id(self, text: bytes) -> bool:
         return len(text) == self.form.hex_length and re.fullmatch(rb"[0-9a-f]+", text) is not None

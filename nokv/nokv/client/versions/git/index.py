@@ -11,6 +11,9 @@ INDEX_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _EXTENDED: Final = 0x40
 _PREFIXED_VERSION: Final = 4
+_SUBMODULE: Final = (0o160000).to_bytes(4)
+_INTENDED: Final = b"\x20\x00"
+"""Ends the flags of a file after `git add --intent-to-add`."""
 
 
 class Index(NamedTuple):
@@ -20,6 +23,14 @@ class Index(NamedTuple):
     """Path, object id, mode and flags. A sparse directory has a path that ends with a slash."""
     shared: str = ""
     """For a split index: the file beside it that has the other entries."""
+
+    def staged_since(self, older: Index) -> dict[bytes, bytes]:
+        """Return the path and the hexadecimal id of each file that has new contents."""
+        return {
+            path: name.hex().encode()
+            for path, name, mode, flags in sorted(self.entries - older.entries)
+            if path[-1:] not in b"/" and mode != _SUBMODULE and flags[2:] != _INTENDED
+        }
 
 
 def parse_index(data: bytes, id_bytes: int) -> Index:

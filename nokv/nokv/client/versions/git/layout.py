@@ -19,6 +19,7 @@ UNFINISHED: Final = frozenset(
 )
 
 is_kept_ref: Final = _rule(KEPT_REFS + rb"(/.*)?")
+is_lock: Final = _rule(rb"(HEAD|index|packed-refs|refs/.*)\.lock")
 is_index: Final = _rule(rb"index|sharedindex\.\w+")
 
 is_checkout: Final = _rule(

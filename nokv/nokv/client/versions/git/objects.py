@@ -71,6 +71,8 @@ class Objects:
 
     def __init__(self, folder: Folder, form: ObjectFormat) -> None:
         self.form = form
+        self.inflated_bytes = 0
+        """Of all reads, also the failed ones."""
         self._folder = folder
         self._empty_tree = Raw(TREE, b"").id(form)
         """Git knows this object without storing it."""
@@ -98,7 +100,8 @@ class Objects:
     def lacking(self, ids: Iterable[bytes]) -> list[bytes]:
         """Return the ids that this repository does not have."""
         unpacked = [one for one in dict.fromkeys(ids) if self._place(one) is None]
-        found = self._folder.find(map(_loose_path, unpacked))
+        nodes = self._folder.find(map(_loose_path, unpacked))
+        found = {path for path, node in nodes.items() if node.size}  # a crash leaves empty files
         return [one for one in unpacked if _loose_path(one) not in found]
 
     def is_implicit(self, name: bytes) -> bool:
@@ -127,6 +130,7 @@ class Objects:
             return None
         whole = zlib.decompressobj().decompress(stored, OBJECT_BYTES_MAX + 64)
         head, _, data = whole.partition(b"\0")
+        self.inflated_bytes += len(whole)
         _limit(len(data))
         return Raw(_KINDS.index(head.split()[0]), data)
 
@@ -160,6 +164,7 @@ class Objects:
             _limit(sum(len(one) for _, one in deltas) + (first >> 7 and _number(iter(more)) << 4))
             one, _ = unpack_object(_Stream(self._folder, pack, offset).read, self.form.hash_func)
             data, base = b"".join(one.decomp_chunks), one.delta_base
+            self.inflated_bytes += len(data)
             if base is None:
                 found = self._bases[pack, offset] = Raw(_kind(one.pack_type_num), data)
                 break
@@ -174,6 +179,7 @@ class Objects:
             sizes = iter(delta[:32])
             _limit(max(_number(sizes), _number(sizes)))
             data = b"".join(apply_delta(found.data, delta))
+            self.inflated_bytes += len(data)
             found = self._bases[pack, at] = Raw(found.kind, data)
         return found
 

@@ -180,10 +180,13 @@ class MergeFiles:
         return file if file.items[side] is item else None
 
     def _counterpart(self, side: int, base: Item) -> Item | None:
-        found = self.states.item(side, base.key)
-        if found is None:
+        states = self.states
+        found = states.item(side, base.key)
+        # A merge does not repeat `mv .git/hooks tools`, but adds a new `tools` to the target.
+        # By its key, the next merge would then put the files of `tools` into `.git/hooks`.
+        if found is None or (side == TARGET and states.is_of_git(side, found)):
             found = self._namesake(side, BASE, base)
-            if found is not None and self.states.item(BASE, found.key) is not None:
+            if found and found.key != base.key and states.item(BASE, found.key) is not None:
                 return None
         return found
 

@@ -347,7 +347,7 @@ class _Attempt(_Pinning):
             every = [one for one in every if one.strip("\ufeff \r\n")] or every
             return [await relative(one, tops, exists, ignores=ignores) for one in every]
 
-        wishes, stored = self._wishes, policy.inherited_patterns(sides, self._wishes.git)
+        wishes, stored = self._wishes, policy.inherited_patterns(sides)
         ignore = Patterns(await texts(wishes.ignore, ignores=True), stored)
         return [Patterns(await texts(wishes.ours)), Patterns(await texts(wishes.theirs)), ignore]
 
@@ -360,7 +360,7 @@ class _Attempt(_Pinning):
             self._wishes.git, sides, names_git=names_git, is_foreign=is_foreign
         )
         label = decode_name(path.rpartition(b"/")[2])
-        return Policy(*mode, label, is_undo=isinstance(source, int), is_update=sides.is_update)
+        return Policy(*mode, label, isinstance(source, int), sides.is_update, sides.left_out)
 
     async def _plan(
         self, states: States, sides: SidesReply, ours: Patterns, theirs: Patterns, rules: Policy
@@ -377,8 +377,7 @@ class _Attempt(_Pinning):
             keeps_own=keeps_own,
             drops_caches=self._wishes.git != policy.FILES,
         )
-        if rules.mode == policy.BRANCH:
-            states = states.behind(Shield(lists_all=True))
+        states = states.behind(Shield(not rules.is_off, lists_all=rules.mode == policy.BRANCH))
         tree, left_out = await planner(states), states.left_out()
         if not rules.is_off and any(map(policy.is_named_git, tree.files.all)):
             from nokv.client.versions.merging.repositories.merge import GitMerge

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from nokv.client.paths import Components, decode_name
@@ -48,12 +49,15 @@ def _closed() -> PermissionDenied:
     return PermissionDenied(message, hint="leave that directory out with --ignore")
 
 
+@dataclass
 class Shield:
-    """Rules for the files of git, beside the caller's patterns. This one has none."""
+    """Rules for the files of git, beside the caller's patterns. This one hides nothing."""
 
-    def __init__(self, *, lists_all: bool = False) -> None:
-        self.lists_all = lists_all
-        """Even a large removed directory is listed, because it may contain a repository."""
+    knows_git: bool = False
+    """In `.git`, only the name decides which entry of the target is that of the base."""
+    lists_all: bool = False
+    """Even a large removed directory is listed, because it may contain a repository."""
+    may_hide: bool = False
 
     def hides(self, side: int, path: Components) -> bool:  # noqa: ARG002
         """Return whether a path of one side is ignored."""
@@ -73,7 +77,7 @@ class States:
         self.loader = loader
         self.ignored = ignored
         self.shield = shield or Shield()
-        self._is_filtered = bool(ignored or shield)
+        self._is_filtered = bool(ignored) or self.shield.may_hide
         self._parts = parts
         self._items: dict[tuple[int, Key], Item | None] = {}
         self._paths: dict[tuple[int, Key], tuple[Components, bool]] = {}
@@ -244,6 +248,10 @@ class States:
             yield ()
         for directory, name in item.names:
             yield (*self._path(side, directory)[0], name)
+
+    def is_of_git(self, side: int, item: Item) -> bool:
+        """Whether an inode has a name in `.git`, and that makes a difference."""
+        return self.shield.knows_git and any(b".git" in path for path in self.paths(side, item))
 
     def text(self, side: int, key: Key) -> str:
         """Return the path of a directory for a message."""

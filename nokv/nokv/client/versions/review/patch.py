@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from nokv.client.paths import decode_name, encode_name
 from nokv.client.versions.diff import ROWS_MAX, Difference
+from nokv.client.versions.git.layout import is_setting_of_tree
 from nokv.client.versions.review.lines import hunks, split_lines
 from nokv.client.versions.review.trees import COMPARED_BYTES_MAX, Tree, ancestors, is_directory
 from nokv.errors import Remedy, ResultTooLarge
@@ -45,6 +46,9 @@ async def patch(
     of_git = {path: found[0] for path in paths if (found := _OF_GIT.match(path))}
     for path in dict.fromkeys(of_git.values()):
         yield Omitted(path, "git's own files")
+    for path in _files(after, {}):
+        if is_setting_of_tree(encode_name(path)):
+            yield Omitted(path, "a hook or config of git")
     files = _Files(old, new, _files(before, of_git), _files(after, of_git))
     filled = {above for path in paths for above in ancestors(path)}
     for path in paths:

@@ -17,10 +17,14 @@ from nokv.client.versions.git.history import History
 from nokv.client.versions.git.transfer import Transfer
 from nokv.client.versions.merging.repositories.following import Sides
 from nokv.client.versions.merging.repositories.repository import Repository, Way
+from nokv.errors import ResultTooLarge
 from nokv.types.limits import BLOCK_BYTES
 
 SHORT: Final = 8
 """Digits of the id in the name of a ref."""
+
+LARGE_BYTES_MAX: Final = 16 * 1024 * 1024 * 1024
+"""The files of git-lfs that one merge checks and copies."""
 
 _Tips = set[tuple[bytes, bytes]]
 
@@ -89,6 +93,8 @@ class Commits:
         """Return the files of git-lfs that the target lacks."""
         theirs, ours = self.sides.source.folder.find(paths), self.sides.target.folder.find(paths)
         new = [path for path, node in theirs.items() if is_file(node) and path not in ours]
+        if sum(theirs[path].size for path in new) > LARGE_BYTES_MAX:
+            raise ResultTooLarge(f"its new files of git-lfs have over {LARGE_BYTES_MAX} bytes")
         for path in new:
             digest = hashlib.sha256()
             for block in self.blocks(path):

@@ -22,18 +22,14 @@ class Sides(NamedTuple):
     def unsupported(self, *, is_trusted: bool) -> str:
         """Return why objects and refs cannot be added to the target, or nothing."""
         base, source, target = self
-        if not target.is_repository:
-            return "the target has no valid one"
-        if b"reftable" in source.entries or b"reftable" in target.entries:
-            return "its refs are in a reftable"
-        if source.form != target.form:
-            return "the two sides use different hashes"
+        if reason := unsupported_format(target) or (
+            is_trusted and source.is_repository and unsupported_format(source)
+        ):
+            return reason
+        if source.form != target.form or b"reftable" in source.entries:
+            return "the two sides have different formats"
         if source.shallow not in (base.shallow, target.shallow):
             return "its shallow history has changed"
-        if any(
-            one.has_alternates or one.is_partial_clone for one in (target, *[source] * is_trusted)
-        ):
-            return "it has alternates, or is a partial clone"
         return ""
 
     def moves_checkout(self) -> bool:
@@ -60,7 +56,7 @@ class Sides(NamedTuple):
         """Return why the target cannot follow; nothing if only conflicts of files are left."""
         base, source, target = self
         changed = _changed(base.refs, source.refs)
-        if source.is_locked or target.is_locked:
+        if (source.is_locked or target.is_locked) and (changed or self.moves_checkout()):
             return "git has left a lock file, or is still running"
         if source.is_damaged:
             return "a ref of the source is damaged"
@@ -92,6 +88,15 @@ class Sides(NamedTuple):
                     wrong.add(above)
         shared = (one for one in wrong if one.startswith(b"refs/") and not layout.is_kept_ref(one))
         return decode_name(min(shared, default=b""))
+
+
+def unsupported_format(one: Checkout) -> str:
+    """Return why the objects and refs of one side cannot all be read, or nothing."""
+    if not one.is_repository:
+        return "the target has no valid one"
+    if b"reftable" in one.entries:
+        return "its refs are in a reftable"
+    return "it has alternates, or is a partial clone" * (one.has_alternates or one.is_partial_clone)
 
 
 def _changed(old: Refs, new: Refs) -> set[bytes]:

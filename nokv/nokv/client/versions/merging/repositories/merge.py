@@ -20,10 +20,17 @@ from nokv.client.versions.git.config import harmless_part
 from nokv.client.versions.git.folder import is_file
 from nokv.client.versions.merging.file_conflicts import attributes_of
 from nokv.client.versions.merging.identity import MergeFile
+from nokv.client.versions.merging.patterns import Patterns
 from nokv.client.versions.merging.planning import MergedTree
 from nokv.client.versions.merging.repositories.commits import Commits
 from nokv.client.versions.merging.repositories.places import Places
-from nokv.client.versions.merging.repositories.policy import BRANCH, GIT, Policy, refusal
+from nokv.client.versions.merging.repositories.policy import (
+    BRANCH,
+    GIT,
+    UNFOLLOWED,
+    Policy,
+    refusal,
+)
 from nokv.client.versions.merging.repositories.reading import PinnedFolder, Reading
 from nokv.client.versions.merging.repositories.report import describe
 from nokv.client.versions.merging.repositories.repository import Repository, Way
@@ -119,22 +126,18 @@ class GitMerge:
         return crosses or source.is_view or is_regranted or path in _WATCHED
 
     def _guard(self, states: States, file: MergeFile) -> None:
-        """Give a new repository its config. Refuse what reaches one by way of working files."""
-        owners = self._places.owners(states, file, SOURCE)
-        for repository, path in owners:
+        """Give a new repository its config. Refuse to remove one with `branch`."""
+        for repository, path in self._places.owners(states, file, SOURCE):
             if repository and repository.way is Way.NEW and repository.sides:
                 if not (file.exists or file.items[BASE]):
                     raise refusal(repository.path, "the target has something else there")
                 if path == b"config" and file.exists:
                     file.text = harmless_part(repository.sides.source.config)[0]
         target = file.items[TARGET]
-        is_written = file.is_brought or file.is_refilled or file.text is not None
         for name in states.paths(TARGET, target) if target else ():
             is_removed = name[-1:] == (GIT,) and file.item.is_directory and not file.exists
             if is_removed and self._policy.mode == BRANCH:
                 raise refusal(b"/".join(name), "the merge would remove it")
-            if is_written and GIT in name[:-1] and (None, b"") in owners:
-                raise refusal(b"/".join(name), "this is a hard link of a changed working file")
 
     def _prepare(self, repository: Repository) -> None:
         """Find the refs to add, and the checks. This blocks."""
@@ -155,10 +158,10 @@ class GitMerge:
         """Describe what happens to each repository."""
         top = self._states.item(SOURCE, TOP)
         source = PinnedFolder(self._reading, self._places.whole, SOURCE, top)
+        stored = (*self._states.ignored.stored, *self._policy.left_out)
+        ignored = Patterns((), [decode_name(one) for one in stored if one != UNFOLLOWED])
         found = [
-            await self._read(
-                one, partial(describe, one, self._commits.get(one), source, self._states.ignored)
-            )
+            await self._read(one, partial(describe, one, self._commits.get(one), source, ignored))
             for one in self._places.repositories
         ]
         for path in (decode_name(b"/".join(one)) for one in self._places.omitted_pointers()):
@@ -183,7 +186,7 @@ class GitMerge:
             repository
             for repository, one in self._commits.items()
             if repository.way is not Way.NEW
-            and (one.transfer or one.large_files or one.missing_refs())
+            and (one.transfer.ids or one.large_files or one.missing_refs())
         ]
 
     async def add(self, options: Options) -> None:
@@ -200,7 +203,7 @@ class GitMerge:
             with file.open("wb") as copy:
                 copy.writelines(commits.blocks(path))
             wait(writer.add(path, file))
-        if commits.transfer:
+        if commits.transfer.ids:
             name, index = commits.transfer.write_pack(file)
             wait(writer.add(name + b".pack", file))
             wait(writer.add(name + b".idx", index))

@@ -28,7 +28,9 @@ class Places(Shield):
 
     def __init__(self, tree: MergedTree, policy: Policy, reading: Reading) -> None:
         """Take the plan that treats `.git` as ordinary files."""
-        super().__init__(lists_all=tree.files.states.shield.lists_all)
+        super().__init__(
+            knows_git=True, lists_all=tree.files.states.shield.lists_all, may_hide=True
+        )
         self.repositories: list[Repository] = []
         self.whole = tree.files.states.without_patterns()
         self._tree, self._policy, self._reading = tree, policy, reading
@@ -39,7 +41,7 @@ class Places(Shield):
         """-> the source's path that it names; None if it does not change, or ends with its tree."""
 
     async def find(self) -> None:
-        """Fill `repositories`, with their changes."""
+        """Fill `repositories`, with their changes. Submodules come first, as their commits must."""
         files, each = self._tree.files, self.whole.loader.each
         slots = {slot for file in files.all for side in (BASE, SOURCE) for slot in file.names[side]}
         await each(in_order({one for one in slots if one[1] == GIT}), self._add)
@@ -54,7 +56,7 @@ class Places(Shield):
             if self.owner(SOURCE, path)[1].startswith(b"modules/"):
                 await each([file], self._add_submodule)
         await each(files.all, self._note)
-        self.repositories.sort(key=lambda one: one.path)
+        self.repositories.sort(key=lambda one: (-one.path.count(b"/"), one.path))
 
     def _add(self, slot: Slot) -> None:
         files, (directory, name) = self._tree.files, slot
@@ -77,7 +79,8 @@ class Places(Shield):
     def _named_by(self, slot: Slot, path: Components | None) -> Components | None:
         base, source, target = (self._tree.files.entry(side, slot) for side in SIDES)
         contents = self._tree.contents
-        is_alone = source and len(source.names) == 1
+        is_moved = source and self.whole.item(BASE, source.key) not in (None, base)
+        is_alone = source and len(source.names) == 1 and not is_moved
         if path is None or (
             is_alone and base and target and source and contents.are_equal(base, source)
         ):

@@ -38,6 +38,8 @@ class Policy(NamedTuple):
     is_undo: bool
     is_update: bool
     """As `SidesReply.is_update`."""
+    left_out: tuple[bytes, ...]
+    """As `SidesReply.left_out`."""
 
     @property
     def is_off(self) -> bool:
@@ -48,26 +50,27 @@ class Policy(NamedTuple):
 def check_mode(given: str | None) -> None:
     """Raise InvalidArgument unless this is a value of the option `git`."""
     if given not in (None, AUTO, BRANCH, FILES):
-        raise InvalidArgument(f"git must be {AUTO}, {BRANCH} or {FILES}, got {given!r}")
+        hint = f"use {AUTO}, {BRANCH} or {FILES}"
+        raise InvalidArgument(f"{given!r} is not a way to merge git", hint=hint)
 
 
 def choose_mode(
     given: str | None, sides: SidesReply, *, names_git: bool, is_foreign: bool
 ) -> tuple[str, bool]:
     """Return `Policy.mode` and `is_trusted`. `names_git`: `ours` or `theirs` names `.git`."""
-    if given == FILES:
-        return FILES, True
     if given == BRANCH or UNFOLLOWED in sides.ignored:
         return BRANCH, False
+    if given == FILES:
+        return FILES, True
     is_trusted = not (is_foreign or sides.is_foreign or sides.is_sandboxed)
     if names_git:
         return FILES, is_trusted
     return given or (BRANCH if sides.is_sandboxed else AUTO), is_trusted
 
 
-def inherited_patterns(sides: SidesReply, given: str | None = None) -> list[str]:
+def inherited_patterns(sides: SidesReply) -> list[str]:
     """Return the patterns that a merge ignores because of earlier ones."""
-    return [decode_name(one) for one in sides.ignored if one != UNFOLLOWED or given == FILES]
+    return [decode_name(one) for one in sides.ignored if one != UNFOLLOWED]
 
 
 def is_named_git(file: MergeFile) -> bool:

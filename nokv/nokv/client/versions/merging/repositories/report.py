@@ -33,10 +33,6 @@ COMPARED_MAX: Final = 1000
 COMPARED_BYTES_MAX: Final = 64 * 1024 * 1024
 """The working files that are compared with what is committed or staged."""
 
-_SUBMODULE: Final = (0o160000).to_bytes(4)
-_INTENDED: Final = b"\x20\x00"
-"""Ends the flags of a file after `git add --intent-to-add`."""
-
 
 def describe(
     repository: Repository, commits: Commits | None, source: Folder, ignored: Patterns
@@ -176,12 +172,7 @@ class _History:
         """The files that the source has staged since the base, and not committed."""
         if self._theirs.has_index_file_of(self._base):
             return {}
-        rows = self._theirs.index.entries - self._base.index.entries
-        ids = {
-            path: name.hex().encode()
-            for path, name, mode, flags in rows
-            if path[-1:] not in b"/" and mode != _SUBMODULE and flags[2:] != _INTENDED
-        }
+        ids = self._theirs.index.staged_since(self._base.index)
         return dict(ids.items() - self._committed.items())
 
     def _unlike(self, ids: dict[bytes, bytes]) -> set[bytes]:

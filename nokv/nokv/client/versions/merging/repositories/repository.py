@@ -11,7 +11,8 @@ from nokv.client.versions.git.checkout import Checkout
 from nokv.client.versions.git.folder import is_file
 from nokv.client.versions.git.objects import Objects
 from nokv.client.versions.git.transfer import Transfer
-from nokv.client.versions.merging.repositories.following import Sides
+from nokv.client.versions.merging.repositories.flaws import flaw
+from nokv.client.versions.merging.repositories.following import Sides, unsupported_format
 from nokv.client.versions.merging.repositories.policy import AUTO, BRANCH, FILES, Policy, refusal
 from nokv.client.versions.merging.repositories.reading import PinnedFolder
 from nokv.client.versions.merging.repositories.writing import may_add
@@ -73,7 +74,7 @@ class Repository:
     def shows(self, path: bytes) -> bool:
         """Return whether the merge compares a path."""
         way, is_trusted, top = self.way, self.policy.is_trusted, path.partition(b"/")[0]
-        if way is Way.WHOLE or top in self._skipped:
+        if way is Way.WHOLE or top in self._skipped or layout.is_lock(path):
             return way is Way.WHOLE
         if way is Way.KEEP:
             is_reverted = is_trusted and self.policy.is_undo and self.sides is not None
@@ -116,15 +117,11 @@ class Repository:
                 self._choose_new()
             elif base and target:
                 self.reason = "the source has removed it"
-        elif policy.mode == FILES:
-            self.way = Way.FILES
         elif self.changes:
             try:
-                reason = self._choose_parsed(caller)
+                self._choose_for_both(caller)
             except (ResultTooLarge, PermissionDenied) as error:
-                reason = error.message
-            if reason:
-                self._choose_unparsed(reason)
+                self._choose_unparsed(error.message, may_merge=policy.is_trusted)
 
     def _choose_new(self) -> None:
         self.sides = Sides(*map(Checkout, self.folders))
@@ -137,34 +134,56 @@ class Repository:
         self.way = Way.NEW
         if source.entries[b"objects"].size <= CHECKED_BYTES_MAX and not source.is_partial_clone:
             self.transfer = self._transfer(source, strictly=False)
+        if reason := self._flaw(self.sides):
+            raise ValueError(reason)
 
-    def _choose_parsed(self, caller: Caller) -> str:
-        """Choose KEEP or FOLLOW. Return why that is not possible, or nothing."""
-        base, source, target = sides = Sides(*map(Checkout, self.folders))
-        is_trusted = self.policy.is_trusted
-        self._is_index_stale = self.policy.mode == AUTO and target.has_index_of(base)
-        if reason := sides.unsupported(is_trusted=is_trusted):
-            return reason
-        transfer = self._transfer(source, strictly=not is_trusted)
-        if transfer and not may_add(target.folder, caller):
-            return "you may not add objects to it"
-        self.sides, self.transfer = sides, transfer
-        if self.policy.mode == AUTO:
+    def _choose_for_both(self, caller: Caller) -> None:
+        policy, source = self.policy, Checkout(self.folders[SOURCE])
+        try:
+            base, target = (Checkout(self.folders[side]) for side in (BASE, TARGET))
+            self._is_index_stale = policy.mode == AUTO and target.has_index_of(base)
+        except ValueError as error:  # the source may have repaired it
+            self._choose_unparsed(str(error), may_merge=policy.is_trusted)
+            return
+        sides = Sides(base, source, target)
+        if policy.is_undo and source.shallow < base.shallow:  # these commits remain
+            self._skipped.add(b"shallow")
+        reason = sides.unsupported(is_trusted=policy.is_trusted)
+        if not (reason or may_add(target.folder, caller)):
+            reason = "you may not add objects to it"
+        if reason or policy.mode == FILES:
+            # An untrusted source must not be able to switch off the check of its objects.
+            is_wanted = policy.is_trusted or policy.mode == FILES or unsupported_format(target)
+            found = self._flaw(sides)
+            self._choose_unparsed(found or reason, may_merge=bool(is_wanted) and not found)
+            return
+        self.sides, self.transfer = sides, self._transfer(source, strictly=not policy.is_trusted)
+        if policy.mode == AUTO:
             self.way = Way.FOLLOW
-            if reason := sides.obstacle(self.shows, is_trusted=is_trusted):
+            if reason := self._flaw(sides) or sides.obstacle(
+                self.shows, is_trusted=policy.is_trusted
+            ):
                 self.way, self.reason = Way.KEEP, reason
             elif not (target.has_index_file_of(base) or sides.moves_checkout()):
                 self._skipped |= set(filter(layout.is_index, self.changes)) | {b"index"}
-        return ""
+
+    def _flaw(self, sides: Sides) -> str:
+        if self.policy.is_trusted:
+            return ""
+        found = sides.source.folder.find(
+            one for one in self.changes if one.startswith((b"refs", b"logs"))
+        )
+        files = (path for path, node in found.items() if is_file(node) and not layout.is_lock(path))
+        return flaw(sides, sorted(files), self.transfer)
 
     def _transfer(self, source: Checkout, *, strictly: bool) -> Transfer:
         theirs, ours = (Objects(self.folders[side], source.form) for side in (SOURCE, TARGET))
         return Transfer(theirs, ours, source.shallow, strictly=strictly)
 
-    def _choose_unparsed(self, reason: str) -> None:
+    def _choose_unparsed(self, reason: str, *, may_merge: bool) -> None:
         policy, self.reason = self.policy, reason
         self.way, self.sides, self.transfer = Way.KEEP, None, None
-        if policy.mode == AUTO:
+        if may_merge and policy.mode != BRANCH:
             self.way = Way.FILES
         elif not (policy.is_undo or policy.is_update) and any(map(layout.is_history, self.changes)):
             raise refusal(self.path, reason)
