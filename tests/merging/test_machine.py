@@ -59,7 +59,7 @@ RULES = {
     "removed around it": (TreeConflicts._load_around, "self._files.below(TARGET, item)", "pass"),
     "one name": (Comparison._added, "target is None:", "target is None or True:"),
     "moved into each other": (TreeConflicts._break, "self._winner(*cycle)", "TARGET"),
-    "pair a replaced file": (MergeFiles._counterpart, "if found is None:", "if False:"),
+    "pair a replaced file": (MergeFiles._counterpart, "if found is None or", "if found and"),
     "a removed name does not return": (
         Comparison._rivals,
         "found.append((file, rival, side, True))",
@@ -70,8 +70,8 @@ RULES = {
     "check a removed tree": (Steps._remove_trees, "Aspect.TREE", "0"),
     "check nothing else": (Steps._place, "(directory, 0)", "(directory, Aspect.TREE)"),
     "check before replacing": (_Attempt._replace, "if await differs", "if 0 and differs"),
-    "move the base without steps": (_Attempt.run, "(is_empty and", "(not result.changes and"),
-    "ignore in both directions": (_Attempt._patterns, "sides.ignored", "()"),
+    "move the base without steps": (_Attempt.run, "tree.is_empty", "not result.changes"),
+    "ignore in both directions": (_Attempt._patterns, "policy.inherited_patterns(sides)", "()"),
     "delete temporary snapshots": (_Attempt._clean_up, "await core.propose", "slice"),
 }
 

@@ -113,7 +113,7 @@ class Checkout:
     def _packed(self) -> dict[bytes, bytes]:
         text = io.BytesIO(self.folder.read(b"packed-refs", REFS_BYTES_MAX))
         with suppress(PackedRefsException):
-            found = {name: value for value, name, _ in read_packed_refs_with_peeled(text)}
+            found = {bytes(name): bytes(one) for one, name, _ in read_packed_refs_with_peeled(text)}
             if all(len(name) <= _REF_BYTES for name in found):
                 return found
         raise ValueError("packed-refs is damaged")

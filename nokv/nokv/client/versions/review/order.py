@@ -91,7 +91,7 @@ def _sides(change: Difference) -> list[tuple[str, Seen]]:
 
 
 def _repository(path: str, seen: Seen) -> str:
-    """Return the `.git` directory at or above a path; empty if there is none."""
+    """Return the `.git` directory at or above a path, or an empty string."""
     above, found, _ = f"/{path}{'/' * is_directory(seen)}".partition("/.git/")
     return f"{above}/.git"[1:] if found else ""
 
