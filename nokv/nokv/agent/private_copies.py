@@ -131,8 +131,7 @@ async def merge(context: Context, wanted: arguments.Merge) -> Merged:
         kept = (f"commits are kept as {ref}" for ref in one.refs[:ROWS_MAX])
         notes += [f"{one.path}: {one.summary}", *kept, *one.warnings]
     note = "; ".join(notes)
-    described = tuple(f"{one.path}/" for one in done.repositories)
-    found = _changes([one for one in done.changes if not one.path.startswith(described)], ROWS_MAX)
+    found = _changes(done.working_changes, ROWS_MAX)
     return Merged(not wanted.dry_run, done.id, found, resolved=resolved, note=note)
 
 

@@ -185,8 +185,8 @@ async def perform(
     if options.json:
         output.line(_fields(done, target) | _expect(done.expect, options))
         return 0
-    totals, described = Totals(), tuple(f"{one.path}/" for one in done.repositories)
-    for change in (one for one in done.changes if not one.path.startswith(described)):
+    totals = Totals()
+    for change in done.working_changes:
         totals.add(change)
         say(line_of(change, sizes=True))
     for line in (*map(_conflict_line, done.resolved), *_git_lines(done, is_dry=options.dry_run)):

@@ -81,6 +81,7 @@ from nokv.types.merges import (
     Check,
     GetSides,
     Merged,
+    Region,
     SidesReply,
 )
 from nokv.types.reads import AttrReply, GetAttr
@@ -196,6 +197,15 @@ async def discard(
             raise _unexpected(decode_name(clone.path)) from None
 
 
+async def find_base(
+    core: Core, options: Options, clone: Directory, origin: Directory, lease_s: float
+) -> Region:
+    """Return the top of the state with which a merge compares both sides. Raises as `merge`."""
+    async with AsyncExitStack() as stack:
+        _, sides = await _Pinning(core, options, stack, lease_s).sides(clone, origin)
+    return sides.base[0]
+
+
 def _unexpected(what: str) -> PredicateFailed:
     hint = "nothing was done: review the changes with another dry run"
     return PredicateFailed("{} has changed since the dry run", what, hint=hint)
@@ -204,14 +214,16 @@ def _unexpected(what: str) -> PredicateFailed:
 class _Pinning(Part):
     """Pins the states of two directories until `stack` is closed."""
 
-    def __init__(self, core: Core, options: Options, stack: AsyncExitStack) -> None:
+    def __init__(
+        self, core: Core, options: Options, stack: AsyncExitStack, lease_s: float = WORK_S
+    ) -> None:
         super().__init__(core, options)
-        self._stack = stack
+        self._stack, self._lease_s = stack, lease_s
         self._home = core
         """The part of the client for the shard that has both directories."""
 
     async def discard(self, clone: Directory, origin: Directory, expect: str) -> None:
-        pins, sides = await self._sides(clone, origin)
+        pins, sides = await self.sides(clone, origin)
         states = await self._states(sides, Patterns((), policy.inherited_patterns(sides)))
         found = await expectations.of_source(states, sides.source[0].view)
         if found != expect[: expectations.DIGITS]:
@@ -220,7 +232,7 @@ class _Pinning(Part):
         remove = RemoveTree(replace(at, path=at.path[:-1]), at.path[-1])
         await self._do(remove, (Unchanged(at, pins.source),))
 
-    async def _sides(
+    async def sides(
         self, source: Directory | int, target: Directory
     ) -> tuple[GetSides, SidesReply]:
         """Pin both directories. Return the names of the snapshots, and the three states."""
@@ -242,7 +254,7 @@ class _Pinning(Part):
     async def _pin(self, directory: Directory, name: str = "") -> str:
         """Take a snapshot that ends with this attempt, and return its name."""
         name = name or f"merging-{os.urandom(8).hex()}"
-        op = temporary_snapshot(directory.at, name, directory.path, WORK_S)
+        op = temporary_snapshot(directory.at, name, directory.path, self._lease_s)
         made = expect((await self._do(op)).value, SnapshotMade)
         self._home = await self._core.shards.core(shard_of(made.version))
         self._stack.push_async_callback(self._clean_up, self._home, SnapshotDelete(name))
@@ -273,7 +285,7 @@ class _Attempt(_Pinning):
         keep_ns = lease_ns(wishes.keep_s, hold=False)
         paths = [one.path for one in (source, target) if isinstance(one, Directory)]
         tops = [decode_name(path) for path in reversed(paths)]
-        pins, sides = await self._sides(source, target)
+        pins, sides = await self.sides(source, target)
         seen, given, start, undoes = pins.seen, pins.source, pins.start, pins.undoes
         if sides.is_incomplete and not wishes.force:  # also if it has lost all its changes
             raise incomplete(tops[-1], "merge it with --force")

@@ -88,3 +88,9 @@ class MergeResult(NamedTuple):
     """The path and the new contents of each file that is merged by lines."""
     repositories: tuple[GitRepository, ...] = ()
     """The git repositories that the source has changed, unless `git` is `files`."""
+
+    @property
+    def working_changes(self) -> tuple[Difference, ...]:
+        """The `changes` outside the directories that `repositories` describes."""
+        described = tuple(f"{one.path}/" for one in self.repositories)
+        return tuple(one for one in self.changes if not one.path.startswith(described))

@@ -5,21 +5,21 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import AsyncIterator, Container
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.client import reserved
-from nokv.client.cluster.calls import query, snapshot_address
+from nokv.client.cluster.calls import snapshot_address
 from nokv.client.cluster.core import Core
 from nokv.client.cluster.options import Options
 from nokv.client.files.read import read_at
 from nokv.client.paths import at as address
-from nokv.client.paths import decode_name, encode_name, plain_path
+from nokv.client.paths import decode_name, encode_name
 from nokv.client.reads import Part, ReadHandle
-from nokv.client.versions.snapshots import Snapshots, send_snapshot, temporary_snapshot
+from nokv.client.versions.merging.merger import Directory, find_base
+from nokv.client.versions.snapshots import Snapshots
 from nokv.errors import (
     GenerationMismatch,
     NoAttribute,
@@ -30,7 +30,6 @@ from nokv.errors import (
 )
 from nokv.paging import Pages
 from nokv.types.diffs import Seen
-from nokv.types.merges import GetSides, SidesReply
 from nokv.types.reads import (
     PRESENT,
     AttrReply,
@@ -76,17 +75,7 @@ class Tree(Part):
     @classmethod
     async def of_base(cls, fs: ReadHandle, clone: str, origin: str) -> Tree:
         """Return the state with which a merge compares both sides. Raises as `fs.merge`."""
-        seen, source = (f"merging-{os.urandom(8).hex()}" for _ in range(2))
-        core, options = _parts(fs)
-        async with AsyncExitStack() as stack:
-            for name, path in ((seen, origin), (source, clone)):
-                op = temporary_snapshot(address(path), name, path, PIN_S)
-                made = await send_snapshot(core, options, op)
-                stack.push_async_callback(Snapshots(core, options).delete, name)
-            copy = reserved.copy_at(plain_path(clone))
-            read = GetSides(seen, source, reserved.snapshot_of(*copy) if copy else "")
-            home = await core.shards.core(shard_of(made.version))
-            top = (await query(home, options, read, SidesReply)).base[0]
+        top = await find_base(*_parts(fs), Directory.of(clone), Directory.of(origin), PIN_S)
         return cls(fs, origin, At(top.view, top.inode), top.version)
 
     async def find(self, where: str | int) -> Seen | None:
