@@ -39,6 +39,10 @@ nodes:
   restore: ""
   # If bucket:latest has a damaged segment, restore the state before it.
   acceptDamage: false
+  # Restore this moment of bucket:latest, such as "2027-01-04 14:05 UTC" or complete.
+  until: ""
+  # Restore without the KMS key of the backup.
+  noKmsKey: false
   resources:
     requests: {cpu: 250m, memory: 512Mi}
   nodeSelector: {}

@@ -16,6 +16,7 @@ from nokv.types import views as v
 from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import NET_QUOTA_FORMAT
+from nokv.types.gc import ForgetPins
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
@@ -24,7 +25,7 @@ from nokv.types.runs import BeginWork, EndWork
 from nokv.types.schedules import RemoveSchedule, RunSchedule, SetSchedule
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.space import Repack
-from nokv.types.streams import SetStreaming
+from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.tokens import ContinueToken, CreateToken, ExtendToken, MakeScope, RevokeToken
 from nokv.types.values import Caller
 from nokv.types.write_back import STEPS_MAX
@@ -84,6 +85,9 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     AddSource: importing.add_source,
     SetKmsKey: sessions_maintenance.set_kms_key,
     SetStreaming: sessions_maintenance.set_streaming,
+    SetKeep: sessions_maintenance.set_keep,
+    AfterCopy: sessions_maintenance.after_copy,
+    ForgetPins: sessions_maintenance.forget_pins,
     RemoveSource: importing.remove_source,
     SetQuota: quotas.set_quota,
     Copy: copying.copy,

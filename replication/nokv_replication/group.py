@@ -425,6 +425,10 @@ class Group:
         """
         return self._applier.entry(index)
 
+    def raise_wall(self, wall_ns: int, ahead_max_ns: int) -> None:
+        """Give further entries at least this time, unless it is so far ahead of the clocks."""
+        self._leadership.timekeeper.raise_wall(wall_ns, ahead_max_ns)
+
     def fingerprint_at(self, index: int) -> bytes | None:
         """Return the machine's running hash after a recent entry, or None."""
         return self._applier.fingerprint_at(index)

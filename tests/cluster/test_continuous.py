@@ -6,6 +6,7 @@ import os
 import shutil
 import time
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -40,8 +41,8 @@ class Laptop:
         place = "--dir", self.path, "--store", f"local:{self.store}"
         return self.main("up", "--free-ports", *place, *arguments, fails=fails)
 
-    def restore(self, *arguments, fails=False):
-        return self.up("--restore", "bucket:latest", "--nodes", 1, *arguments, fails=fails)
+    def restore(self, *arguments, source="bucket:latest", fails=False):
+        return self.up("--restore", source, "--nodes", 1, *arguments, fails=fails)
 
     def __call__(self, *arguments, fails=False):
         return self.main(*arguments, "--config", self.path / "node-1/node.toml", fails=fails)
@@ -108,6 +109,11 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
+def retained(laptop):
+    with laptop.connect() as fs:
+        return {one.kind: one.size_bytes for one in fs.space().retainers}
+
+
 @pytest.mark.long(keep=1)
 def test_stopped_nodes_have_shipped_all_and_another_machine_continues(laptops):
     old, new, newest = laptops
@@ -129,7 +135,7 @@ def test_stopped_nodes_have_shipped_all_and_another_machine_continues(laptops):
     newest("fsck", "--deep")
 
 
-def test_a_drill_stops_the_collector_until_it_is_gone_and_is_never_chosen(laptops):
+def test_a_drill_retains_its_files_until_it_is_gone_and_its_changes_need_a_choice(laptops):
     original, drill, other = laptops
     original.up("--nodes", 1)
     original.write("/a")
@@ -137,15 +143,22 @@ def test_a_drill_stops_the_collector_until_it_is_gone_and_is_never_chosen(laptop
     original("backup", "status", "--wait")
     original("backup", "verify", "bucket:latest")
     drill.restore()
-    original.write("/a", "/b")
-    assert drill.id in "".join(original("gc", "run", fails=True)[1:])
+    original.write("/a", "/b", "/b")
+    original("gc", "run")
+    wait_until(lambda: len(original.objects("blocks/**/*")) == 3)
+    wait_until(lambda: retained(original) == {"drill": len(BODY)})
     wait_until(lambda: drill.id in "".join(original("status")[1:]))
     assert drill.id in original("gc", "pending").out
     assert drill.read("/a") == BODY
     drill.write("/drill")
     drill("backup", "status", "--wait")
     assert "--abandon" in drill("volume", "adopt", "--gone", original.id, fails=True).err
-    assert drill.id in other.restore().err
+    assert drill.id in other.restore(fails=True).err
+    other.restore(source=f"bucket:latest/{original.id}")
+    (mark,) = original.objects(f"backups/**/restored-{other.id}.json")
+    mark.write_text('{"format":1}')
+    original.write("/b")
+    assert other.id in "".join(original("gc", "run", fails=True)[1:])
     assert (other.read("/b"), other.read("/drill")) == (BODY, None)
     drill.kill()
     other.kill()
@@ -153,6 +166,48 @@ def test_a_drill_stops_the_collector_until_it_is_gone_and_is_never_chosen(laptop
     original("backup", "release", "--gone", drill.id, "--gone", other.id)
     original("gc", "run")
     assert not block.exists()
+
+
+def test_a_removed_directory_returns_into_the_running_cluster(laptops, tmp_path):
+    original, rescue, _ = laptops
+    original.up("--nodes", 1)
+    original("backup", "continuous", "on", "--keep", "24h")
+    original("mkdir", "/team")
+    original.write("/team/a")
+    original("backup", "status", "--wait")
+    before = datetime.now().astimezone().replace(tzinfo=None)
+    original.client("rm", "-r", "/team")
+    original("gc", "run")
+    (status,) = original("backup", "status", "--wait", "--json").json()
+    assert 0 < status["earliest_ns"] < before.timestamp() * 1e9
+    assert retained(original) == {"history": len(BODY)}
+    rescue.restore("--until", "1h", fails=True)
+    rescue.restore("--until", before)
+    original("backup", "continuous", "on", "--keep", "0s")
+    original("gc", "run")
+    rescue.client("get", "-r", "/team", tmp_path / "team")
+    original.client("publish", tmp_path / "team", "/team")
+    assert original.read("/team/a") == BODY
+
+
+def test_a_copy_whose_log_is_ahead_of_its_objects_has_a_complete_moment(laptops):
+    old, newest, complete = laptops
+    old.up("--nodes", 1, "--shards", 2)
+    old("mkdir", "--shard", 1, "/far")
+    old.write("/a", "/far/a")
+    mirrored = old.objects("blocks/**/*")
+    old.write("/far/late", "/b")
+    old.main("down", "--dir", old.path)
+    for one in {*old.objects("blocks/*/0001*/**/*")} - {*mirrored}:
+        one.unlink()
+    shutil.rmtree(old.store / "streams/switches")
+    newest.store = complete.store = old.store.rename(old.store.with_name("copy"))
+    assert "/far/late" in newest.restore(fails=True).err
+    assert newest.read("/b") == BODY
+    complete.restore("--until", "complete")
+    assert [*map(complete.read, ("/a", "/far/a", "/far/late", "/b"))] == [BODY, BODY, None, None]
+    complete.write("/c", "/far/c")
+    assert not old.store.exists()
 
 
 def test_while_shipping_fails_nothing_is_collected_and_a_move_keeps_its_source(laptops):
@@ -190,7 +245,7 @@ def test_the_state_before_damage_names_its_broken_files_and_keeps_new_directorie
     assert segment.name in new.main(*verify, fails=True).err
     assert segment.name in new.restore(fails=True).err
     assert not old.objects("backups/**/*")
-    report = new.restore("--accept-damage").err
+    report = new.restore("--accept-damage", fails=True).err
     assert "/replaced" in report
     (found,) = (word for word in report.split() if word.startswith("/lost+found"))
     assert new.read("/kept") == new.read(f"{found}/b") == BODY

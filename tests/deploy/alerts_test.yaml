@@ -15,6 +15,7 @@ tests:
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 2x180}
+      - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 0x180}
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 0x150 1x29}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -86400x180}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 3e6x180}
@@ -49,6 +50,7 @@ tests:
       - {series: 'nokv_disk_low{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_bucket_failing{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_lag_seconds{job="nokv", instance="a"}', values: 0+60x90}
+      - {series: 'nokv_backup_failing{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_copies{job="nokv", instance="a"}', values: 1x90}
       - {series: 'nokv_backup_last_seconds{job="nokv", instance="a"}', values: -180000x90}
       - {series: 'nokv_tls_expires_seconds{job="nokv", instance="a"}', values: 2e6x90}
@@ -72,6 +74,7 @@ tests:
           - {labels: '{alertname="NoKVDiskFull"}', value: 1}
           - {labels: '{alertname="NoKVBucketFailing"}', value: 1}
           - {labels: '{alertname="NoKVBackupBehind"}', value: 1}
+          - {labels: '{alertname="NoKVBackupFailing"}', value: 1}
           - {labels: '{alertname="NoKVCollectionHeld"}', value: 1}
           - {labels: '{alertname="NoKVBackupOld"}', value: 1}
           - {labels: '{alertname="NoKVCertificateExpires"}', value: 1}

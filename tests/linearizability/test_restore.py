@@ -32,7 +32,12 @@ if "nokv.server.shard" in " ".join(sys.orig_argv):
     from nokv.server.shard import streaming
 
     streaming.GATHER_S = 3600.0
+if "nokv.server.worker" in " ".join(sys.orig_argv):
+    from nokv.server.worker.shipper import Shipper
+
+    Shipper.holds_collector = property(lambda self: tuple(self._copies))
 """
+"""A drill also stops the collector, so that only the timer ships."""
 
 
 def campaign(folder: Path, bug: str) -> Verdict:

@@ -14,7 +14,7 @@ from nokv.types import reads as r
 from nokv.types import tokens as t
 from nokv.types.diffs import Diff, History
 from nokv.types.formats import RENEWAL_FORMAT
-from nokv.types.streams import SetStreaming
+from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import At, Scope, ScopeKind
 
 NAMES = ("a", "b", "c.d")
@@ -86,6 +86,11 @@ class OperatorMachine(NamespaceMachine):
             self._operate(draw, c.AdoptVolume())
             if self.world.model.state.format >= SetStreaming.SINCE:
                 self.world.apply([internal(SetStreaming(is_on=True))])
+            if self.world.model.state.format >= SetKeep.SINCE:
+                number = self.world.index % 3 - 1
+                self.world.run_as_root(
+                    b"%16d" % self.world.index, [SetKeep(number), AfterCopy(1, 1, number)]
+                )
             return
         self.world.restore(draw.one(CLUSTERS))
         ready = internal(c.RestoreVolume(self.world.index + 100))

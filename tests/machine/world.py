@@ -43,12 +43,15 @@ from nokv.types import commands as c
 from nokv.types import reads as r
 from nokv.types.delegations import DelegationReply
 from nokv.types.diffs import Diff, History
+from nokv.types.formats import HISTORY_FORMAT
+from nokv.types.gc import ForgetPins, ListEndedPins
 from nokv.types.limits import FILE_BYTES_MAX, PAGE_MAX
 from nokv.types.logs import FindMerge, LogRecord, LogReply, RecordKind
 from nokv.types.merges import GetSides
 from nokv.types.results import AtomicDone, Reaped, Replayed, Result
 from nokv.types.shards import PlacedReply
 from nokv.types.sources import FindForeign
+from nokv.types.streams import Retention
 from nokv.types.trash import EmptyTrash, ExpireTrash
 from nokv.types.values import At, Attr, Caller, FileType
 from nokv.types.views import ExpireSnapshots, SnapshotReply, SnapshotsReply, ViewReply, ViewsReply
@@ -140,6 +143,8 @@ class World:
         """Of the recorded method that runs; 0 between them."""
         self.deleted: set[ObjectName] = set()
         """Objects that a collector was told to delete."""
+        self.earlier: dict[frozenset[ObjectName], tuple[int, int]] = {}
+        """What the states since the last collection need, with their last version and time."""
         self.swept: set[orphans.Upload] = set()
         """Uploads whose objects a sweep would have deleted."""
 
@@ -452,6 +457,16 @@ class World:
         """Check that each needed object exists, and that a collector would not get it."""
         comparing.compare_objects(self)
         self._safe_objects(self.ask(r.GetDrops(0, REAP_LIMIT, GRACE_NS)))
+        if self.model.state.format >= HISTORY_FORMAT:
+            needed = frozenset(self.model.state.restored_objects(self.cluster_ns))
+            self.earlier[needed] = self.model.version, self.cluster_ns
+
+    def _check_earlier_states(self) -> None:
+        """Check that a collector that retains an earlier state gets nothing that it needs."""
+        for needed, (version, cluster_ns) in self.earlier.items():
+            for kept in Retention(0, (version,)), Retention(self.cluster_ns - cluster_ns or 1):
+                lost = needed & _objects_in(self.ask(r.GetDrops(0, REAP_LIMIT, 0, retention=kept)))
+                assert not lost, f"drops that {kept} needs: {lost}"
 
     @recorded
     def check_orphans(self) -> None:
@@ -496,6 +511,7 @@ class World:
     @recorded
     def collect(self, *, limit: int = REAP_LIMIT) -> bool:
         """Ask what may be deleted, check it, delete it and tell the log; say whether there was."""
+        self._check_earlier_states()
         history = self.ask(r.GetDrops(0, limit, GRACE_NS, history=True))
         assert not any(drop.objects for drop in history.drops), "history that names objects"
         if history.drops:
@@ -505,16 +521,13 @@ class World:
         self.deleted |= self._safe_objects(reply)
         done = tuple((drop.drop, drop.through) for drop in reply.drops)
         if done:
+            self.earlier.clear()
             self.apply([internal(c.Collected(done))])
         return bool(done)
 
     def _safe_objects(self, reply: r.DropsReply) -> set[ObjectName]:
         """Return the objects that a collector gets. The model must allow their deletion."""
-        objects = {
-            ObjectName(one.session, one.upload, one.chunk, one.block, one.piece)
-            for drop in reply.drops
-            for one in drop.objects
-        }
+        objects = _objects_in(reply)
         unsafe = objects - self.model.state.droppable(self.cluster_ns, GRACE_NS)
         assert not unsafe, f"unsafe drops: {unsafe}"
         return objects
@@ -551,9 +564,13 @@ class World:
         self.drain()
         self.check_orphans()
         comparing.compare_stored(self)
+        self.check_collection()
         if comparing.remove_views(self):
             self.drain()
             comparing.compare_bare(self)
+        if pins := self.ask(ListEndedPins(b"", Retention())).pins:
+            self.internal(ForgetPins(pins))
+            assert not self.ask(ListEndedPins(b"", Retention())).pins
 
     def run_as_root(self, nonce: bytes, ops: list[c.Op]) -> None:
         """Apply commands in a session of their own."""
@@ -579,6 +596,14 @@ class World:
             self.settle()
         message = "collecting without end"
         raise AssertionError(message)
+
+
+def _objects_in(reply: r.DropsReply) -> set[ObjectName]:
+    return {
+        ObjectName(one.session, one.upload, one.chunk, one.block, one.piece)
+        for drop in reply.drops
+        for one in drop.objects
+    }
 
 
 @contextmanager

@@ -117,6 +117,35 @@ def test_a_new_volume_names_its_key_in_all_uploads(server: Server, tmp_path: Pat
     assert keys_in(own) == keys_in(other) == {KEY}
 
 
+def test_a_copy_on_a_server_without_the_key_needs_a_choice(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd
+) -> None:
+    def restore(name: str, *more: str) -> int:
+        up = ["up", "--dir", str(tmp_path / name), "--free-ports", "--nodes", "1"]
+        code = main([*up, "--restore", "bucket:latest", *more])
+        return code or main(["down", *up[1:3]])  # which needs an image in the new store
+
+    own = Bucket(server)
+    with LocalCluster.start(1, store=Store("s3", own.name, own.endpoint, kms_key=KEY)) as cluster:
+        assert operate(cluster, "backup", "status", "--wait") == 0
+    names = [row["Key"] for row in own.call("list_objects_v2")["Contents"]]
+    objects = {name: own.call("get_object", Key=name)["Body"].read() for name in names}
+    monkeypatch.delenv("NOKV_BUCKET_KEYS")
+    with MinIO(tmp_path / "plain") as plain:
+        for name, value in plain.environment.items():
+            monkeypatch.setenv(name, value)
+        copy = Bucket(plain)
+        for name, data in objects.items():
+            copy.call("put_object", Key=name, Body=data)
+            (tmp_path / "copy" / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / "copy" / name).write_bytes(data)
+        where = "--store", f"s3://{copy.name}", "--endpoint", copy.endpoint
+        assert restore("new", *where)
+        assert {"--kms-key,", "--no-kms-key"} <= {*capfd.readouterr().err.split()}
+        assert not restore("new", *where, "--no-kms-key")
+    assert not restore("local", "--store", f"local:{tmp_path}/copy")
+
+
 def test_a_rewritten_pack_has_the_key_and_its_token_reads_it(server: Server) -> None:
     async def run() -> None:
         async with agent(cluster) as one:

@@ -48,7 +48,7 @@ from nokv.types.sources import (
     RemoveSource,
     Source,
 )
-from nokv.types.streams import SetStreaming
+from nokv.types.streams import AfterCopy, Retention, SetKeep, SetStreaming
 from nokv.types.values import At, Lease, Marks, Scope, ScopeKind, Volume
 from nokv.types.write_back import GetWriteBack
 
@@ -583,6 +583,7 @@ ALLOWED: dict[type, Builder] = {
     c.Replay: _replay,
     c.ReturnWrites: _return_writes,
     runs.BeginWork: lambda d: runs.BeginWork(_worked_in(d), b"make", d.chance(4)),
+    AfterCopy: lambda _: AfterCopy(1, 1, 1),
     runs.EndWork: lambda d: runs.EndWork(_worked_in(d), 1),
     runs.GetWork: lambda d: runs.GetWork(d.address(is_view)),
     c.Merge: _merge,
@@ -680,6 +681,9 @@ REFUSED: dict[type, Builder] = {
     SetKmsKey: lambda _: SetKmsKey("key"),
     SetStreaming: lambda _: SetStreaming(is_on=False),
     RemoveSource: lambda _: RemoveSource(_SOURCE.place.number),
+    SetKeep: lambda _: SetKeep(10**9),
+    gc.ForgetPins: lambda _: gc.ForgetPins(()),
+    gc.ListEndedPins: lambda _: gc.ListEndedPins(b"", Retention()),
     r.GetDrops: lambda _: r.GetDrops(0, 100, 0),
     r.ListSessions: lambda _: r.ListSessions(0, 100),
     r.GetPending: lambda _: r.GetPending(),

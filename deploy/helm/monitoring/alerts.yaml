@@ -66,12 +66,19 @@ groups:
           summary: "The continuous backup of {{ $labels.job }} is behind, and collection waits."
           runbook_url: docs/guides/operations/alerts.md#nokvbackupbehind
 
+      - alert: NoKVBackupFailing
+        expr: max by (job) (nokv_backup_failing{job=~".*nokv.*"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup of {{ $labels.job }} is damaged, or cannot be pruned."
+          runbook_url: docs/guides/operations/alerts.md#nokvbackupfailing
+
       - alert: NoKVCollectionHeld
         expr: max by (job) (nokv_backup_copies{job=~".*nokv.*"}) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} frees no space, because a restored cluster uses its objects."
+          summary: "{{ $labels.job }} retains space, because a restored cluster uses its objects."
           runbook_url: docs/guides/operations/alerts.md#nokvcollectionheld
 
       - alert: NoKVBackupOld

@@ -121,6 +121,12 @@ spec:
             {{- if .Values.nodes.acceptDamage }}
             - --accept-damage
             {{- end }}
+            {{- with .Values.nodes.until }}
+            - {{ print "--until=" . | quote }}
+            {{- end }}
+            {{- if .Values.nodes.noKmsKey }}
+            - --no-kms-key
+            {{- end }}
             {{- range until 3 }}
             {{- $host := include "nokv.host" (list $ .) }}
             - --member={{ add1 . }}={{ $host }}:7201,{{ $host }}:7101

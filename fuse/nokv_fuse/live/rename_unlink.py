@@ -27,11 +27,12 @@ class RenameUnlink(Names):
 
     async def _await_copy(self, removed: Name) -> None:
         """If `mv` removes what it has copied to another shard, wait for the backup of the copy."""
-        above = self.nodes.directories(self.nodes.get(removed[0]))
+        parent = self.nodes.get(removed[0])
+        above = self.nodes.directories(parent)
         for name in (removed, *(one.name for one in above)):
             if name in self._leaving:
                 with suppress(NotFound, Stale):
-                    await self.requests.core.shards.back_up(self._leaving[name])
+                    await self.requests.core.shards.back_up(parent.at, self._leaving[name])
                 self._leaving.pop(name, None)
 
     async def unlink(self, who: Who, parent: int, name: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
@@ -421,6 +422,12 @@ class State:
                 if forest is self.forest or forest.is_kept_by_pins(inode):
                     named |= objects_of(inode.content)
         return named | self.leased_objects()
+
+    def restored_objects(self, cluster_ns: int) -> set[ObjectName]:
+        """Return the objects that a restore of this state needs. It ends all sessions."""
+        restored = copy.copy(self)
+        restored.sessions, restored.pins, restored.backups = {}, {}, {}
+        return restored.named_objects(cluster_ns)
 
     def leased_objects(self) -> set[ObjectName]:
         """Return the objects with the bytes that leases protect."""

@@ -16,10 +16,11 @@ from nokv.errors import (
 from nokv.types import commands as c
 from nokv.types.encryption import SetKmsKey
 from nokv.types.events import EventKind
+from nokv.types.gc import ForgetPins
 from nokv.types.limits import PINS_PER_SESSION_MAX, PREDICATES_MAX
 from nokv.types.results import Checkpointed, Done, Leased, Pinned, Reaped, SessionOpened
-from nokv.types.shards import SHARD_BITS
-from nokv.types.streams import SetStreaming
+from nokv.types.shards import SHARD_BITS, SHARDS_MAX
+from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.values import ROOT_INODE, ROOT_VIEW, FileType
 from nokv_model.core.sessions import Session, apply_progress
 from nokv_model.core.state import View
@@ -146,6 +147,27 @@ def set_streaming(step: Step, _op: SetStreaming) -> Done:
     if step.forest.shard:
         message = "not shard 0"
         raise InvalidArgument(message)
+    return Done()
+
+
+def set_keep(step: Step, op: SetKeep) -> Done:
+    """Set how far continuous backup reaches back, which only workers read."""
+    if step.forest.shard or not 0 <= op.keep_ns <= 100 * 365 * 86_400 * 10**9:
+        message = "not shard 0, or more than a hundred years"
+        raise InvalidArgument(message)
+    return Done()
+
+
+def after_copy(_step: Step, op: AfterCopy) -> Done:
+    """Rely on an entry of another shard, which only a restore reads."""
+    if min(op.shard, op.index, op.wall_ns) < 0 or op.shard > SHARDS_MAX or op.index >= 2**63:
+        message = "a number outside its range"
+        raise InvalidArgument(message)
+    return Done()
+
+
+def forget_pins(_step: Step, _op: ForgetPins) -> Done:
+    """Forget deleted pins, which no client sees."""
     return Done()
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -24,11 +24,19 @@ from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import ObjectName, format_name, parse_name, volume_prefix
 from nokv.paging import Pages
 from nokv.progress import report_count, report_step
+from nokv.state.bodies.extents import Hold, holds_of
 from nokv.state.store import keys
-from nokv.state.store.backup_pins import is_inherited
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
-from nokv.state.store.records import body_of, decode_chunk, decode_drop, is_whiteout
+from nokv.state.store.records import (
+    Drop,
+    body_of,
+    decode_chunk,
+    decode_drop,
+    decode_pin,
+    is_whiteout,
+)
+from nokv.types.streams import NEWEST
 from nokv.types.values import StoredObject
 
 DIRTY_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -44,7 +52,7 @@ _BODY: Final = struct.Struct(">QQQ")
 
 
 class Missing(msgspec.Struct, frozen=True):
-    """An object that a file needs and the bucket lacks."""
+    """An object that a file needs and the bucket lacks, or has only a part of."""
 
     inode: int
     body: int
@@ -68,36 +76,83 @@ async def fsck(
     `scratch` is the directory of the scratch store. It is removed before and afterwards. Raises
     ObjectStoreError, StoreFailed.
     """
-    shutil.rmtree(scratch, ignore_errors=True)
-    named = LmdbKV(scratch)
-    try:
-        files = _collect(state, named)
-        await _strike(named, store, volume, shard)
-        missing = []
-        for key, _ in islice(named.scan(Family.META, b"", b"\xff" * NAME.size), MISSING_MAX):
-            inode, body, chunk = _USER.unpack(key[NAME.size :])
-            missing.append(Missing(inode, body, chunk, NAME.unpack(key[: NAME.size]), shard))
-    finally:
-        named.close()
-        shutil.rmtree(scratch, ignore_errors=True)
+    found, files = await _lacking(partial(_collect, state), store, volume, scratch, shard)
+    missing = []
+    for key in found:
+        inode, body, chunk = _USER.unpack(key[NAME.size :])
+        missing.append(Missing(inode, body, chunk, NAME.unpack(key[: NAME.size]), shard))
     return missing, files
 
 
-def _collect(state: KV, named: LmdbKV) -> int:
-    """Add the objects of all readable bodies to the scratch store. Return the number of files.
+async def incomplete_since(
+    state: KV, store: ObjectStore, volume: str, scratch: Path, shard: int
+) -> int:
+    """Return a version from which on each state lacks an object, as far as this one shows that."""
+    found, _ = await _lacking(partial(_collect_holds, state), store, volume, scratch, shard)
+    since = NEWEST
+    for death, born, _ in sorted((_USER.unpack(key[NAME.size :]) for key in found), reverse=True):
+        if death >= since:
+            since = min(since, born)
+    return since
 
-    A replaced or deleted body remains readable if a version of its lifetime is pinned.
+
+async def _lacking(
+    fill: Callable[[LmdbKV], int], store: ObjectStore, volume: str, scratch: Path, shard: int
+) -> tuple[list[bytes], int]:
+    """Return the keys of the missing objects among those that `fill` adds, and its result."""
+    shutil.rmtree(scratch, ignore_errors=True)
+    named = LmdbKV(scratch)
+    try:
+        count = fill(named)
+        await _strike(named, store, volume, shard)
+        rows = islice(named.scan(Family.META, b"", b"\xff" * NAME.size), MISSING_MAX)
+        return [key for key, _ in rows], count
+    finally:
+        named.close()
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def _drops(state: KV) -> Iterator[tuple[Drop, bool]]:
+    """Yield each ended hold, and whether a snapshot or clone still has it.
+
+    The pins of sessions end with a restore, and the original may have ended those of backups.
     """
     pins: dict[int, list[int]] = {}
-    for key, _ in state.scan(Family.PIN, b"", b"\xff" * 9):
-        view, version, _ = keys.pin_parts(key)
-        if pins.get(view, [])[-1:] != [version] and not is_inherited(state, view, version):
+    for key, value in state.scan(Family.PIN, b"", b"\xff" * 9):
+        (view, version, _), pin = keys.pin_parts(key), decode_pin(value)
+        if pin.snapshot or pin.clone:
             pins.setdefault(view, []).append(version)
     for _, value in state.scan(Family.DROP, b"", b"\xff" * 9):
         drop = decode_drop(value)
         versions = pins.get(drop.view, [])
         at = bisect_left(versions, drop.born)
-        pinned = at < len(versions) and versions[at] < drop.death
+        yield drop, at < len(versions) and versions[at] < drop.death
+
+
+def _collect_holds(state: KV, named: LmdbKV) -> int:
+    """Add all held objects to the scratch store, with the versions that need them."""
+
+    def add(holds: Iterable[Hold], death: int) -> None:
+        for obj, born in holds:
+            _add(named, [obj], _USER.pack(death, born, 0))
+
+    for drop, pinned in _drops(state):
+        if drop.history:
+            add(zip(drop.objects, drop.births, strict=True), NEWEST if pinned else drop.death)
+        elif drop.body and not pinned:
+            body = _BODY.pack(drop.view, drop.inode, drop.body)
+            named.write(Family.DROP, [(body, keys.pack(drop.death))])
+            settle(named)
+    for key, value in state.scan(Family.CHUNK, b"", b"\xff" * 33):
+        if not is_whiteout(value):
+            death = named.get(Family.DROP, key[: _BODY.size]) or keys.pack(NEWEST)
+            add(holds_of(decode_chunk(body_of(value)), 0), int.from_bytes(death))
+    return 0
+
+
+def _collect(state: KV, named: LmdbKV) -> int:
+    """Add the objects of all readable bodies to the scratch store. Return the number of files."""
+    for drop, pinned in _drops(state):
         if drop.history and pinned:
             _, record, _ = keys.history_parts(drop.history)
             _name(named, record, drop.objects)
@@ -121,14 +176,17 @@ def _collect(state: KV, named: LmdbKV) -> int:
 def _name(named: LmdbKV, record: bytes, objects: Iterable[StoredObject]) -> None:
     """Add the objects of a chunk record."""
     _, inode, body, chunk = keys.chunk_parts(record)
-    user = _USER.pack(inode, body, chunk)
-    names = {NAME.pack(o.session, o.upload, o.chunk, o.block, o.piece) for o in objects}
-    named.write(Family.META, [(name + user, b"") for name in sorted(names)])
+    _add(named, objects, _USER.pack(inode, body, chunk))
+
+
+def _add(named: LmdbKV, objects: Iterable[StoredObject], user: bytes) -> None:
+    sizes = {NAME.pack(o.session, o.upload, o.chunk, o.block, o.piece): o.length for o in objects}
+    named.write(Family.META, [(name + user, keys.pack(sizes[name])) for name in sorted(sizes)])
     settle(named)
 
 
 async def _strike(named: LmdbKV, store: ObjectStore, volume: str, shard: int) -> None:
-    """Remove the objects that exist in the bucket from the scratch store."""
+    """Remove the objects that the bucket has in their full size from the scratch store."""
     count = 0
     async for page in Pages(partial(store.list, volume_prefix(volume)), ""):
         count += len(page.objects)
@@ -143,7 +201,7 @@ async def _strike(named: LmdbKV, store: ObjectStore, volume: str, shard: int) ->
                 continue
             start = NAME.pack(*name[2:])
             users = named.scan(Family.META, start, start + b"\xff" * _USER.size)
-            found += [(key, None) for key, _ in users]
+            found += [(key, None) for key, size in users if int.from_bytes(size) <= info.length]
         named.write(Family.META, found)
         settle(named)
 

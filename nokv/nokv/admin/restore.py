@@ -10,7 +10,8 @@ serve: directories that were removed meanwhile end, and the worker makes those t
 The identity is written first under a temporary name and renamed last. An interrupted restore
 therefore never serves, and a repeated one creates the same cluster. The mark in the bucket is
 written just before the rename, so that only completed restores keep a backup from being deleted.
-A continuous backup pins nothing, so its mark is written before the end of its log is read.
+A continuous backup pins nothing, so its mark is written before the end of its log is read. The
+finished restore adds its versions to the mark, so that the original retains only what they need.
 """
 
 from __future__ import annotations
@@ -19,19 +20,24 @@ import os
 import random
 import secrets
 import shutil
-from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
-from itertools import count
-from operator import attrgetter
+from collections.abc import Container, Iterable
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from nokv.admin import init
-from nokv.admin.fsck import paths_using, trees_of
+from nokv.admin.fsck import trees_of
 from nokv.admin.missing_objects import MISSING_MAX, Missing, fsck
+from nokv.admin.offline_state import in_session, placed_paths, reap, sources_in, with_paths
+from nokv.admin.verify_stream import (
+    complete_moment,
+    describe_behind,
+    describe_complete,
+    exact_moment,
+)
 from nokv.backup.format import (
     MANIFEST,
     Head,
@@ -46,7 +52,8 @@ from nokv.backup.format import (
 )
 from nokv.backup.lost_clusters import check_not_gone, stated
 from nokv.backup.manage import complete, read_manifest, verify_stream
-from nokv.backup.streams.catalog import Stream, announced, with_other_changes
+from nokv.backup.streams.catalog import Stream, streams_in, worked_in
+from nokv.backup.streams.marks import Mark, read_mark
 from nokv.backup.streams.replay import Reached, Replay
 from nokv.errors import (
     BackupDamaged,
@@ -54,6 +61,8 @@ from nokv.errors import (
     ConfigError,
     DataDirectoryError,
     ForeignVolume,
+    ObjectStoreError,
+    ObjectStoreUnavailable,
     WrongCluster,
 )
 from nokv.kv.errors import StoreFailed
@@ -82,29 +91,20 @@ from nokv.server.datadir import (
 from nokv.state.machine import StateMachine
 from nokv.state.ops.backup import backups_of, origin_of
 from nokv.state.ops.encryption import decode_kms_key
-from nokv.state.ops.maintenance import STEP_MAX
 from nokv.state.ops.tokens import tokens_of
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.kv_interface import KV
 from nokv.state.store.records import Origin, Position, decode_position, decode_session, encode
 from nokv.types.commands import (
-    COMMAND_FORMAT,
-    Command,
-    ExpireSession,
     Mkdir,
-    Op,
-    OpenSession,
-    Reap,
     RemoveTree,
 )
 from nokv.types.encryption import kms_key_flaw
-from nokv.types.limits import SESSION_TTL_NS_MIN
-from nokv.types.results import Reaped, Result, SessionOpened
 from nokv.types.shards import ListPlaced, Place, PlacedReply, ShardMember
-from nokv.types.sources import ListSources, Source, SourcesReply
-from nokv.types.values import At, Caller, text_of
-from nokv.wire.codec import checked, encode_command, result_codec
+from nokv.types.sources import Source
+from nokv.types.streams import NEWEST
+from nokv.types.values import At, Caller, Volume
 from nokv_replication import DiskFailed, GroupConfig
 from nokv_replication.identity import Member, Members
 from nokv_replication.storage.disk import OsDisk
@@ -114,6 +114,18 @@ RESTORING_FILE: Final = f"{IDENTITY_FILE}.restoring"
 """The identity of an incomplete restore."""
 MADE: Final = "state.restored"
 """Temporary name of the state until it is complete."""
+SCRATCH: Final = "moments.scratch"
+"""The folder in which earlier moments are tried."""
+
+
+class Choices(NamedTuple):
+    """The options of a restore."""
+
+    kms_key: str | None = None
+    """Replaces the KMS key of the backup; "" drops it."""
+    accept_damage: bool = False
+    until_ns: int = NEWEST
+    """These two are as for `Replay`. The moment can also be COMPLETE."""
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -133,6 +145,12 @@ class Restored(msgspec.Struct, frozen=True):
     """For a continuous backup, how far it has each shard."""
     notes: tuple[str, ...] = ()
     """Warnings for the operator."""
+    until_ns: int = NEWEST
+    """The moment at which all shards stop."""
+    is_complete: bool = True
+    """Whether it has all its objects, and all files that have moved between shards."""
+    complete_ns: int | None = None
+    """Otherwise, the newest moment that is complete, if the continuous backup has one."""
 
 
 async def mark(
@@ -144,8 +162,15 @@ async def mark(
     least one side notices the other. Raises the errors of `check_allowed`, after removing the mark.
     """
     marks = [mark_of(where, cluster) for where in (place(head), *lineage)]
-    for name in marks:
-        await store.put(name, b'{"format":1}')
+    try:
+        for name in marks:
+            await store.put(name, b'{"format":1}')
+    except ObjectStoreError as error:
+        if isinstance(error, ObjectStoreUnavailable) or not ((s3 := _s3(store)) and s3.kms_key):
+            raise
+        message = f"the store refuses an object with the KMS key {s3.kms_key}: {error.message}"
+        hint = "name another key with --kms-key, or drop it with --no-kms-key"
+        raise ConfigError(message, hint=hint) from error
     try:
         await check_allowed(store, head, held=held)
     except (BackupGone, BackupDamaged, ForeignVolume):
@@ -193,15 +218,15 @@ async def restore(
     held: bool = True,
     name: str = "",
     identity: NodeFile | None = None,
-    kms_key: str = "",
-    accept_damage: bool = False,
+    volume: Volume | None = None,
+    choices: Choices = Choices(),  # noqa: B008 - immutable
 ) -> Restored:
     """Create the data directory of `config` from a backup in a file, or a continuous one.
 
     With `held` False, the restore continues even if the backup's cluster no longer retains it. The
     mark is written in any case, for other clusters that share the bucket. Errors refer to the
     backup by `name` or by its file. Without `identity`, the new cluster gets a random id and token.
-    `kms_key` replaces the KMS key of the backup. `accept_damage` is as for `Replay`.
+    `volume` has the location of `store`, if that is not the one in the backup.
 
     Raises:
         BackupDamaged: the backup is damaged; nothing was created.
@@ -223,19 +248,23 @@ async def restore(
     try:
         before = _cut_short(data_dir)
         init.refuse_initialised(data_dir)
-        identity = identity or _identity(about, before, MemberAddress(node, peer, rpc), kms_key)
+        here, volume = MemberAddress(node, peer, rpc), volume or about.volume
+        identity = identity or _identity(about.cluster, volume, before, here, choices.kms_key)
         encoded = msgspec.json.format(msgspec.json.encode(identity), indent=2)
         write_durably(data_dir / RESTORING_FILE, encoded)
         made, cluster = Restored(identity, 0, 0, (), silence_ns, had_tokens=False), identity.cluster
         if isinstance(about, Stream):
-            head, made = await _replay(about, store, data_dir, made, kms_key, accept_damage)
+            head, made, needs = await _replay(about, store, data_dir, made, choices)
         else:
-            head = about
+            head, needs = about, Mark()
             _receive(cast("Path", source), data_dir)
-        lineage = _open_first(data_dir, head, store, kms_key)
+        lineage = _open_first(data_dir, volume, store, choices.kms_key)
         held = held and isinstance(about, Head)
         await check_allowed(store, head, held=held)
         made = await _take_over(store, config, head, lineage, made)
+        if isinstance(about, Stream) and not made.is_complete:
+            found = await complete_moment(store, about, data_dir / SCRATCH, made.until_ns)
+            made = replace(made, complete_ns=found, notes=(*made.notes, describe_complete(found)))
         for image in reversed(head.images):  # the state of shard 0 marks the directory as used
             _rename(_made(data_dir, image.shard), state_path(data_dir, image.shard))
             if image.shard:
@@ -249,7 +278,19 @@ async def restore(
         raise DataDirectoryError(str(error)) from error
     finally:
         os.close(locked)
+    with suppress(ObjectStoreError):  # a mark without versions only retains more
+        await _add_versions(store, head, cluster.cluster, lineage, needs)
     return made
+
+
+async def _add_versions(
+    store: ObjectStore, head: Head, cluster: str, lineage: Iterable[tuple[str, str]], own: Mark
+) -> None:
+    """Complete the marks. Of further ancestors, a cluster needs what its original needs."""
+    marks = {where: await read_mark(store, where, head.cluster) for _, where in lineage}
+    for where, one in (marks | {place(head): own}).items():
+        if one.versions:
+            await store.put(mark_of(where, cluster), msgspec.json.encode(one))
 
 
 async def _replay(
@@ -257,9 +298,8 @@ async def _replay(
     store: ObjectStore,
     data_dir: Path,
     made: Restored,
-    kms_key: str,
-    accept_damage: bool,  # noqa: FBT001
-) -> tuple[Head, Restored]:
+    choices: Choices,
+) -> tuple[Head, Restored, Mark]:
     """Create each shard's store from a continuous backup, and keep its cluster from collecting."""
 
     def path_of(shard: int) -> Path:
@@ -273,12 +313,14 @@ async def _replay(
     if cluster in await stated(store, stream.volume.volume):
         message = f"the interrupted restore in {data_dir} was declared gone, as cluster {cluster}"
         raise DataDirectoryError(message, hint="begin again in an empty directory")
-    replay = Replay(store, stream, path_of, accept_damage=accept_damage)
+    until_ns = await exact_moment(store, stream, data_dir / SCRATCH, choices.until_ns)
+    replay = Replay(store, stream, path_of, accept_damage=choices.accept_damage, until_ns=until_ns)
     await replay.catch_up()  # the marks need the state's KMS key and ancestors
-    ancestors = _open_first(data_dir, replay.head, store, kms_key)
+    ancestors = _open_first(data_dir, made.identity.cluster.volume, store, choices.kms_key)
     places = [one for _, one in ancestors]
     await mark(store, replay.head, cluster, places, held=False)
-    if (await announced(store, stream.cluster)).get(stream.cluster) != stream:
+    now = (await streams_in(store, stream.cluster)).get(stream.cluster)
+    if now is None or now.number != stream.number:
         await store.delete([mark_of(one, cluster) for one in (place(replay.head), *places)])
         raise BackupGone("the continuous backup was turned off during the restore")
     await replay.catch_up()
@@ -286,25 +328,23 @@ async def _replay(
     spared = [text for text in replay.damaged.values() if all(text not in r.lost for r in reached)]
     notes = [f"{text}; other objects replace it" for text in spared]
     lineage = [*(who for who, _ in ancestors), stream.cluster, cluster]
-    with suppress(BackupDamaged):
-        others = await with_other_changes(store, lineage, {})
-        known = {*lineage, *await stated(store, stream.volume.volume)}
-        notes += [
-            f"the restored cluster {one.cluster} has changes that this one lacks: unless it was a"
-            f" drill, restore {one.source} instead"
-            for one in others
-            if one.cluster not in known
-        ]
-    notes += _name_new_trees(data_dir, replay.head)
-    return replay.head, replace(made, reached=reached, notes=tuple(notes))
+    notes += [
+        f"the restored cluster {one.cluster} has changes that this one lacks: unless it was a"
+        f" drill, restore {one.source} instead"
+        for one in await worked_in(store, lineage)
+    ]
+    behind, needs = replay.behind(), replay.mark()
+    notes += [*map(describe_behind, behind), *_name_new_trees(data_dir, replay.head)]
+    made = replace(made, reached=reached, notes=tuple(notes), until_ns=until_ns)
+    return replay.head, replace(made, is_complete=not behind), needs
 
 
 def _open_first(
-    data_dir: Path, head: Head, store: ObjectStore, kms_key: str
+    data_dir: Path, volume: Volume, store: ObjectStore, kms_key: str | None
 ) -> tuple[tuple[str, str], ...]:
     """Set the KMS key, and return the ancestors that may share objects with the backup."""
     with closing(LmdbKV(_made(data_dir, 0))) as kv:
-        _encrypt(kv, head, store, kms_key)
+        _encrypt(kv, volume, store, kms_key)
         kv.commit()
         origin = origin_of(kv)
     return () if origin is None or origin.adopted else origin.lineage
@@ -341,35 +381,7 @@ async def _take_over(
             note = f"more objects of shard {image.shard} may be missing: nokv fsck counts all"
             made = replace(made, notes=(*made.notes, note))
         _found_log(data_dir, config, identity, position, image.shard)
-    return replace(made, version=head.version)
-
-
-def sources_in(kv: KV) -> tuple[Source, ...]:
-    """Return the sources of imports in a state of shard 0."""
-    return cast("SourcesReply", StateMachine(kv).read(Caller(), ListSources())[1]).sources
-
-
-def placed_paths(kv: KV) -> dict[int, bytes]:
-    """Return the path of each placed directory in a state of shard 0."""
-    found = cast("PlacedReply", StateMachine(kv).read(Caller(), ListPlaced())[1])
-    return {one.number: one.path for one in found.placed}
-
-
-def with_paths(kv: LmdbKV, missing: list[Missing], placed: dict[int, bytes]) -> list[Missing]:
-    """Add the paths of the files that need each object, from a committed state."""
-
-    def full(shard: int, path: bytes) -> bytes:
-        _, tree, *rest = path.split(b"/")
-        top = placed.get(int(tree)) if shard and tree.isdigit() else None
-        return b"/".join([top, *rest]) if top else path
-
-    with kv.open_reader() as state:
-        name_of = attrgetter("session", "upload", "chunk", "block", "piece")
-        found = paths_using(state, {one.object for one in missing}, name_of)
-    return [
-        replace(one, paths=tuple(text_of(full(one.shard, p)) for p in found.get(one.object, ())))
-        for one in missing
-    ]
+    return replace(made, version=head.version, is_complete=made.is_complete and not made.missing)
 
 
 def _cut_short(data_dir: Path) -> NodeFile | None:
@@ -423,7 +435,11 @@ def _receive(source: Path, data_dir: Path) -> None:
 
 
 def _identity(
-    head: Head | Stream, before: NodeFile | None, member: MemberAddress, kms_key: str
+    original: str,
+    volume: Volume,
+    before: NodeFile | None,
+    member: MemberAddress,
+    kms_key: str | None,
 ) -> NodeFile:
     """Return the identity of the new cluster's first node.
 
@@ -431,28 +447,34 @@ def _identity(
     """
     cluster = ClusterFile(
         cluster=before.cluster.cluster if before else secrets.token_hex(16),
-        volume=head.volume,
+        volume=volume,
         worker_token=before.cluster.worker_token if before else secrets.token_hex(32),
         members=(member,),
         root_uid=os.getuid(),
         root_gid=os.getgid(),
         kms_key=kms_key or msgspec.UNSET,
     )
-    if cluster.cluster == head.cluster:
+    if cluster.cluster == original:
         raise WrongCluster("a restored cluster must have its own id")
     incarnation = before.incarnation if before else secrets.randbits(62) + 1
     return NodeFile(node=member.node, incarnation=incarnation, cluster=cluster)
 
 
-def _encrypt(kv: KV, head: Head, store: ObjectStore, given: str) -> None:
+def _encrypt(kv: KV, volume: Volume, store: ObjectStore, given: str | None) -> None:
     """Let the store and the state use the given KMS key, or else that of the backup."""
-    if flaw := kms_key_flaw(given, head.volume.kind):
+    if flaw := kms_key_flaw(given or "", volume.kind):
         raise ConfigError(flaw, hint="correct --kms-key")
     stored = decode_kms_key(kv.get(Family.META, keys.KMS_KEY))
-    if given and stored is not None:  # otherwise the worker records it
-        kv.write(Family.META, [(keys.KMS_KEY, msgspec.msgpack.encode(given))])
-    if isinstance(store, RetryingStore) and isinstance(store.inner, S3Store):
-        store.inner.use_kms_key(given or stored or "")
+    key = (stored if given is None and volume.kind != "local" else given) or ""
+    if stored is not None:  # otherwise the worker records it
+        kv.write(Family.META, [(keys.KMS_KEY, msgspec.msgpack.encode(key))])
+    if s3 := _s3(store):
+        s3.use_kms_key(key)
+
+
+def _s3(store: ObjectStore) -> S3Store | None:
+    inner = store.inner if isinstance(store, RetryingStore) else store
+    return inner if isinstance(inner, S3Store) else None
 
 
 def _lead_here(kv: LmdbKV, member: MemberAddress) -> None:
@@ -464,35 +486,13 @@ def _lead_here(kv: LmdbKV, member: MemberAddress) -> None:
     kv.write(Family.META, rows)
 
 
-def _run(machine: StateMachine, op: Op, session: int = 0, seq: int = 0) -> Result:
-    """Apply a command to a state that no cluster has yet."""
-    at, counters = machine.applied(), machine.counters
-    command = Command(COMMAND_FORMAT, session, seq, 0, Caller(), op)
-    (answer,) = machine.apply(
-        replace(at, index=at.index + 1),
-        counters.wall_ns,
-        counters.cluster_ns,
-        [encode_command(command)],
-    )
-    return checked(result_codec.decode(answer))
-
-
-def reap(kv: KV) -> None:
-    """Finish the removals in an image. The backup does not keep the objects of their files."""
-    if next(kv.scan(Family.META, keys.JOB_PREFIX, keys.after_prefix(keys.JOB_PREFIX)), None):
-        machine, more = StateMachine(kv), True
-        while more:
-            more = cast("Reaped", _run(machine, Reap(STEP_MAX)).value).more
-            machine.commit()
-
-
 def _end_nameless(kv: LmdbKV, named: Container[int]) -> None:
     """Remove the trees that shard 0 does not name.
 
     It has named them before, so their owners had emptied and removed them.
     """
     if nameless := [number for number in trees_of(kv) if number not in named]:
-        with _session(StateMachine(kv)) as run:
+        with in_session(StateMachine(kv)) as run:
             for number in nameless:
                 run(RemoveTree(At(), b"%d" % number))
 
@@ -509,7 +509,7 @@ def _name_new_trees(data_dir: Path, head: Head) -> list[str]:
         if newest < machine.counters.next_view:
             return []
         new = sorted(number for number in trees if number >= machine.counters.next_view)
-        with _session(machine) as run:
+        with in_session(machine) as run:
             if new:  # only for root, because their parents may have been private
                 run(Mkdir(At(), name.encode(), 0o700))
             for number in new:
@@ -517,17 +517,6 @@ def _name_new_trees(data_dir: Path, head: Head) -> list[str]:
                 run(Place(At(path=(name.encode(),)), b"%d" % number, 0o700, trees[number]))
             machine.counters.next_view = newest + 1
     return [f"a new directory of shard {trees[n]} had no name yet: it is /{name}/{n}" for n in new]
-
-
-@contextmanager
-def _session(machine: StateMachine) -> Iterator[Callable[[Op], Result]]:
-    """Yield a function that applies a command in a session. Commit at the end."""
-    opened = _run(machine, OpenSession(secrets.token_bytes(16), SESSION_TTL_NS_MIN)).value
-    assert isinstance(opened, SessionOpened)
-    seqs = count(1)
-    yield lambda op: _run(machine, op, opened.session, next(seqs))
-    _run(machine, ExpireSession(opened.session))
-    machine.commit()
 
 
 def _rewrite(
@@ -568,6 +557,7 @@ def _rewrite(
     rows: list[tuple[bytes, bytes | None]] = [
         (keys.POSITION, encode(position)),
         (keys.ORIGIN, encode(origin)),
+        (keys.VOLUME, encode(identity.cluster.volume)),
     ]
     for number, record in list(backups_of(kv)):
         # The image was taken before this backup was completed, but its manifest in the bucket

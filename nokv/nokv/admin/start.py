@@ -29,12 +29,13 @@ import msgspec
 
 from nokv.admin import init, initial_members
 from nokv.admin.initial_members import Founding, InitialMember
-from nokv.admin.restore import RESTORING_FILE, Restored, check_allowed, restore
+from nokv.admin.named_backups import FETCHED_FILE, checked_backup, location_of, restore_named
+from nokv.admin.restore import RESTORING_FILE, Choices
 from nokv.admin.store import ANSWER_S
 from nokv.backup.first_start import first_starts
-from nokv.backup.format import Head, naming_damage, read_head
-from nokv.backup.manage import fetch, find
-from nokv.backup.streams.catalog import Stream, choose, is_stream
+from nokv.backup.format import Head
+from nokv.backup.moments import moment_text
+from nokv.backup.streams.catalog import Stream
 from nokv.client.admin import Admin
 from nokv.errors import (
     BackupDamaged,
@@ -49,14 +50,13 @@ from nokv.errors import (
 )
 from nokv.objects.interface import ObjectStore
 from nokv.objects.layout import VOLUME_OBJECT
-from nokv.objects.s3.bucket_urls import without_bucket
 from nokv.objects.stores.open import open_store
 from nokv.objects.stores.s3 import S3Store
-from nokv.objects.volume_marker import check_volume
 from nokv.server import datadir
 from nokv.server.config import NodeConfig
 from nokv.server.datadir import ClusterFile, MemberAddress, NodeFile
 from nokv.server.tls import load_tls
+from nokv.types.streams import NEWEST
 from nokv.types.values import Volume
 from nokv_replication.identity import Member
 
@@ -65,7 +65,6 @@ log = logging.getLogger("nokv.start")
 CLUSTER_ENV: Final = "NOKV_CLUSTER_ID"
 TOKEN_ENV: Final = "NOKV_CLUSTER_TOKEN"  # noqa: S105 - its name
 STARTING_FILE: Final = "starting.json"
-FETCHED_FILE: Final = "backup.fetched"
 PAUSE_S: Final = 0.5
 LEADER_S: Final = 5.0
 """Time limit for each answer of the other members."""
@@ -92,8 +91,7 @@ class Wanted(NamedTuple):
     backup: str = ""
     """Restore this backup instead of creating an empty volume: a name, `file:PATH`, or
     `bucket:latest`."""
-    accept_damage: bool = False
-    """Restore a continuous backup up to a damaged segment."""
+    choices: Choices = Choices()
 
     def __repr__(self) -> str:
         """Leave the token out."""
@@ -146,9 +144,11 @@ def is_prepared(config: NodeConfig, wanted: Wanted) -> bool:
         message = f"{TOKEN_ENV} is not the admin secret of the cluster in {data_dir}"
         hint = f"a token never changes: use worker_token of {data_dir / datadir.IDENTITY_FILE}"
         raise DataDirectoryError(message, hint=hint)
-    if (there := _location(found.volume)) != (given := _location(wanted.store)):
+    if (there := location_of(found.volume)) != (given := location_of(wanted.store)):
         message = f"the files of this cluster are in {there}, not in {given}"
-        raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
+        raise ConfigError(
+            message, hint="correct --store and --endpoint: only a restore moves a volume"
+        )
     if (data_dir / STARTING_FILE).exists():
         (data_dir / FETCHED_FILE).unlink(missing_ok=True)
         (data_dir / STARTING_FILE).unlink()
@@ -177,7 +177,7 @@ async def attempt(config: NodeConfig, wanted: Wanted) -> str:
     except _REFUSALS:
         raise
     except ObjectStoreError as error:
-        return f"the object store {_location(wanted.store)} cannot be used: {error.message}"
+        return f"the object store {location_of(wanted.store)} cannot be used: {error.message}"
     except _NotYet as reason:
         return str(reason)
     finally:
@@ -332,7 +332,7 @@ class _Attempt:
     async def _backup_head(self) -> Head | Stream:
         """Check that the backup may be restored, before a record commits the cluster's id to it."""
         source = self._wanted.backup
-        head = await _checked_backup(self._store, self._wanted.store, source)
+        head = await checked_backup(self._store, self._wanted.store, source, self._wanted.choices)
         if head.cluster == self._wanted.cluster:
             message = f"backup {source} was made by this cluster, but a restore needs a new id"
             raise ConfigError(message, hint=f"change {CLUSTER_ENV} and the certificates")
@@ -346,10 +346,12 @@ class _Attempt:
             record.volume,
             self._config,
             self._here,
+            self._wanted.choices,
+            silence_ns=SILENCE_NS,
             identity=self._initial_identity(record),
-            kms_key=self._wanted.store.kms_key,
-            accept_damage=self._wanted.accept_damage,
         )
+        if made.until_ns != NEWEST:
+            log.info("all shards stop at %s", moment_text(made.until_ns))
         for one in made.reached:
             log.log(logging.WARNING if one.lost else logging.INFO, "%s", one)
         for text in made.notes:
@@ -411,93 +413,9 @@ class _Attempt:
         raise _NotYet("the other members have not committed the addition of this node yet")
 
 
-async def volume_of(spec: init.StoreSpec, source: str) -> Volume:
-    """Return the volume of a backup, after checking that it may be restored in this store."""
-    store = open_store(spec)
-    try:
-        return (await _checked_backup(store, spec, source)).volume
-    finally:
-        await store.close()
-
-
-async def _checked_backup(store: ObjectStore, spec: init.StoreSpec, source: str) -> Head | Stream:
-    head: Head | Stream
-    if source.startswith("file:"):
-        with _file_of(source).open("rb") as stream, naming_damage(stream, source):
-            head = read_head(stream)
-    else:
-        head = (
-            await choose(store, source) if is_stream(source) else (await find(store, source)).head
-        )
-    if (there := _location(head.volume)) != _location(spec):
-        message = f"the files of backup {source} are in {there}, which is not the given store"
-        raise ConfigError(message, hint="correct --store and --endpoint: a volume cannot move")
-    await check_volume(store, head.volume.volume)
-    if isinstance(head, Head):
-        await check_allowed(store, head, held=True)
-    return head
-
-
-async def restore_named(
-    source: str,
-    volume: Volume,
-    config: NodeConfig,
-    here: MemberAddress,
-    *,
-    silence_ns: int = SILENCE_NS,
-    identity: NodeFile | None = None,
-    kms_key: str = "",
-    accept_damage: bool = False,
-) -> Restored:
-    """Fetch a backup from a file or the volume's store, and `restore` it."""
-    store, fetched = open_store(volume), Path(config.data_dir, FETCHED_FILE)
-    found: Path | Stream = fetched
-    try:
-        if source.startswith("file:"):
-            found = _file_of(source)
-        elif is_stream(source):
-            found = await choose(store, source)
-        else:
-            manifest = await find(store, source)
-            if not manifest.parts:
-                message = f"backup {source} is in {manifest.where}"
-                raise BackupGone(message, hint="name that file: --restore file:PATH")
-            datadir.make_directory(fetched.parent)
-            with fetched.open("wb") as stream:  # noqa: ASYNC230 - nothing else runs
-                await fetch(store, manifest, stream)
-        return await restore(
-            found,
-            store,
-            config,
-            node=here.node,
-            peer=here.peer,
-            rpc=here.rpc,
-            silence_ns=silence_ns,
-            name=source,
-            identity=identity,
-            kms_key=kms_key,
-            accept_damage=accept_damage,
-        )
-    finally:
-        await store.close()
-        fetched.unlink(missing_ok=True)  # noqa: ASYNC240 - quick
-
-
 async def _is_marked(store: ObjectStore) -> bool:
     try:
         await store.get(VOLUME_OBJECT)
     except ObjectMissing:
         return False
     return True
-
-
-def _location(store: Volume | init.StoreSpec) -> str:
-    endpoint = without_bucket(store.endpoint).rstrip("/")
-    return "/".join(part for part in (endpoint, store.bucket, store.prefix) if part)
-
-
-def _file_of(source: str) -> Path:
-    path = Path(source.removeprefix("file:"))
-    if not path.is_file():
-        raise BackupGone(f"file {path} does not exist")
-    return path

@@ -29,7 +29,8 @@ from nokv.backup.manage import (
     place_of_row,
     restored,
 )
-from nokv.backup.streams.catalog import copies_of, with_other_changes
+from nokv.backup.streams.catalog import with_other_changes
+from nokv.backup.streams.marks import copies_of
 from nokv.client.cluster.shipping import flush
 from nokv.errors import NotPermitted, ObjectStoreUnavailable, UsageError
 from nokv.objects.interface import ObjectStore
@@ -83,7 +84,9 @@ async def adopt(
     versions = {shard.shard: one.version for shard, one in origins}
     if not abandon:
         await _check_streams(store, lineage, versions, before.keys() - {original, *named_gone})
-    await flush(core)  # after the declaration, only this cluster's stream can be restored
+    await flush(
+        core, check=True
+    )  # after the declaration, only this cluster's stream can be restored
     gone = {original, *named_gone} - {own}
     await state_gone(store, volume, gone, own)
     if not abandon:
@@ -137,7 +140,7 @@ async def release(
     await _theirs(store, volume, {*named_gone}, abandon=abandon)
     await state_gone(store, volume, copies & {*named_gone}, own)
     await _drop(store, await _theirs(store, volume, {*named_gone}, abandon=abandon))
-    return await copies_of(store, volume, own)
+    return tuple(await copies_of(store, volume, own))
 
 
 async def end_backup(

@@ -48,3 +48,17 @@ async def in_parallel(
     async with all_or_none() as workers:
         for _ in range(min(parallel, len(items))):
             workers.create_task(worker())
+
+
+async def twice_if_late(call: Callable[[], Awaitable[T]], late_s: float) -> T:
+    """Run a call, and after `late_s` a second one beside it. Return or raise the first outcome."""
+    tasks = [asyncio.ensure_future(call())]
+    try:
+        if not (await asyncio.wait(tasks, timeout=late_s))[0]:
+            tasks.append(asyncio.ensure_future(call()))
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(one for one in tasks if one.done()).result()
+    finally:
+        for one in tasks:
+            one.add_done_callback(retrieve_error)
+            one.cancel()

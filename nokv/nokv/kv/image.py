@@ -483,6 +483,11 @@ def read_pieces(stream: BinaryIO) -> Iterator[bytes]:
         yield frame + payload
 
 
+def check_piece(piece: bytes) -> None:
+    """Raise ImageDamaged unless a piece is intact by itself."""
+    _unframe(piece)
+
+
 def is_trailer(piece: bytes) -> bool:
     """Return whether an undamaged piece is the last one of its image."""
     return piece[_FRAME.size + 1 : _FRAME.size + 2] == b"\x04"  # the tag follows the array's size

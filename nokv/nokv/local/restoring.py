@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from nokv.admin.init import StoreSpec
-from nokv.admin.restore import Restored
-from nokv.admin.start import restore_named, volume_of
+from nokv.admin.named_backups import check_backup, restore_named
+from nokv.admin.restore import Choices, Restored
 from nokv.client.admin import Admin
 from nokv.local.cluster import READY_S
 from nokv.local.folder import ClusterFolder, NodePorts, Store, node_toml, write_cluster
@@ -23,22 +22,20 @@ async def restore_first(
     store: Store,
     source: str,
     settings: Settings,
-    *,
-    accept_damage: bool,
+    choices: Choices,
 ) -> Restored:
     """Create a cluster folder with one restored node. An interrupted call can be repeated."""
-    volume = await volume_of(StoreSpec(**store._asdict()), source)
+    await check_backup(store, source, choices)  # before it creates anything
     config = path / f"node-{member.node}" / "node.toml"
     config.parent.mkdir(parents=True, exist_ok=True)
     config.write_text(node_toml(member, settings), encoding="utf-8")
     made = await restore_named(
         source,
-        volume,
+        store,
         load(config, environ={}),
         MemberAddress(member.node, member.peer_address, member.rpc_address),
+        choices,
         silence_ns=0,  # it still outlasts the sessions in the backup
-        kms_key=store.kms_key,
-        accept_damage=accept_damage,
     )
     write_cluster(path, [member], store)
     return made

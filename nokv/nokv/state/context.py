@@ -38,6 +38,7 @@ from nokv.types.commands import Command, NewInode, Pack
 from nokv.types.events import EventKind
 from nokv.types.formats import (
     EVENT_DETAILS_FORMAT,
+    HISTORY_FORMAT,
     NET_QUOTA_FORMAT,
     TRASH_SOURCE_FORMAT,
 )
@@ -507,6 +508,14 @@ class Context:
         self.counters.next_job += 1
         self.counters.jobs += 1
         self.txn.set_row(Family.META, keys.job(number), self.txn.encode(Job(kind, view, a, b)))
+
+    def end_pin(self, view: int, version: int, pin_id: int) -> None:
+        """Delete the pin of a snapshot or clone. Earlier states have it, so a record remains."""
+        self.txn.delete_pin(view, version, pin_id)
+        self.add_job(JOB_UNPIN, view, version)
+        if self.counters.format >= HISTORY_FORMAT:
+            ended = keys.pack2(self.version, self.cluster_ns)
+            self.txn.set_row(Family.META, keys.ended_pin(view, version), ended)
 
     def add_drop(self, drop: Drop) -> None:
         """Queue an ended hold for the collector."""

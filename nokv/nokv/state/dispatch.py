@@ -21,7 +21,7 @@ from nokv.state.ops.contents import (
     token_uploads,
 )
 from nokv.state.ops.delegations import read_delegations, write_back
-from nokv.state.ops.gc import repack
+from nokv.state.ops.gc import repack, retention
 from nokv.state.ops.merging import merge, merge_steps
 from nokv.state.ops.names import create, move_to_trash, place_on_shard, remove, rename
 from nokv.state.ops.views import rollback, runs, schedules, scope, snapshot_clone
@@ -98,6 +98,7 @@ _HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     **session.HANDLERS,
     **maintenance.HANDLERS,
     **backup.HANDLERS,
+    **retention.HANDLERS,
     **set_lock.HANDLERS,
     **snapshot_clone.HANDLERS,
     **rollback.HANDLERS,

@@ -21,6 +21,7 @@ from nokv.types.formats import (
     WRITE_BACK_FORMAT,
     since,
 )
+from nokv.types.gc import ForgetPins
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.runs import BeginWork, EndWork
@@ -38,7 +39,7 @@ from nokv.types.shards import (
 )
 from nokv.types.sources import AddSource, Import, RemoveSource
 from nokv.types.space import Repack
-from nokv.types.streams import SetStreaming
+from nokv.types.streams import AfterCopy, SetKeep, SetStreaming
 from nokv.types.tokens import (
     ContinueToken,
     CreateToken,
@@ -810,6 +811,9 @@ Op = (
     | RemoveSchedule
     | RunSchedule
     | SetStreaming
+    | SetKeep
+    | AfterCopy
+    | ForgetPins
     | Repack
     | BeginWork
     | EndWork
@@ -822,6 +826,7 @@ INTERNAL_OPS: tuple[type[Strict], ...] = (
     Collected,
     Swept,
     ForgetNamed,
+    ForgetPins,
     Checkpoint,
     TrimEvents,
     RaiseFormat,
@@ -857,6 +862,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     RemoveSource,
     SetKmsKey,
     SetStreaming,
+    SetKeep,
     Repack,
 )
 """Accepted only from clients that have the admin secret."""
@@ -876,6 +882,7 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     Collected,
     Swept,
     ForgetNamed,
+    ForgetPins,
     ExtendToken,
     ContinueToken,
     TrimEvents,
@@ -895,6 +902,8 @@ SHRINKING_OPS: tuple[type[Strict], ...] = (
     ReturnWrites,
     RevokeToken,
     SetStreaming,
+    SetKeep,
+    AfterCopy,
 )
 """Accepted even if the disk is nearly full. Clients need a session to remove anything."""
 

@@ -195,6 +195,9 @@ CHOWN_FORMAT: Final = 24
 LOGGED_TOKEN_FORMAT: Final = 24
 """From this format on, logs name the token that has made a clone."""
 
+HISTORY_FORMAT: Final = 25
+"""From this format on, the collector retains what earlier moments of continuous backup need."""
+
 _KEY: Final = "since"
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Annotated, ClassVar
 
+from nokv.types.formats import HISTORY_FORMAT, since
+from nokv.types.streams import Retention
 from nokv.types.values import Lenient, Strict
 
 ROWS_COUNTED_MAX = 8_192
@@ -33,8 +36,10 @@ class Why(IntEnum):
     SHARED = 9
     """Other files share `at` of its objects. An object is deleted with its last hold."""
     DRILL = 10
-    """A cluster that was restored from the continuous backup may exist; `name` has the text. The
-    state does not know this, so the client adds it."""
+    """A cluster was restored from the continuous backup at version `at`. The client adds the text
+    as `name`."""
+    HISTORY = 11
+    """Continuous backup reaches back to a state that needs it, until cluster time `at`."""
 
 
 class Reason(Lenient, frozen=True):
@@ -57,6 +62,7 @@ class GetPendingDrops(Strict, frozen=True, tag=53):
     limit: int = 256
     grace_ns: int = 0
     """The collector's grace period (`worker.grace_ms`), which is not part of the state."""
+    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
 
 
 class PendingDrop(Lenient, frozen=True):
@@ -87,6 +93,29 @@ class PendingDropsReply(Lenient, frozen=True, tag=31):
     more: bool
     after: int
     cluster_ns: int
+
+
+class ListEndedPins(Strict, frozen=True, tag=138):
+    """List a page of the deleted pins that no retained state has. Reply: EndedPinsReply."""
+
+    after: bytes
+    retention: Retention
+
+
+class EndedPinsReply(Lenient, frozen=True, tag=138):
+    """A page."""
+
+    pins: tuple[bytes, ...]
+    more: bool
+    after: bytes
+
+
+class ForgetPins(Strict, frozen=True, tag=139):
+    """Delete the records that `ListEndedPins` has returned; internal. Result: Done."""
+
+    SINCE: ClassVar[int] = HISTORY_FORMAT
+
+    pins: tuple[bytes, ...]
 
 
 class GetWaiting(Strict, frozen=True, tag=54):

@@ -7,10 +7,12 @@ from typing import Annotated
 from nokv.types.copies import GetQuota, QuotaReply
 from nokv.types.delegations import DelegationReply, GetDelegation
 from nokv.types.diffs import Diff, DiffReply, History, HistoryReply
-from nokv.types.formats import FOREIGN_FORMAT, since
+from nokv.types.formats import FOREIGN_FORMAT, HISTORY_FORMAT, since
 from nokv.types.gc import (
+    EndedPinsReply,
     GetPendingDrops,
     GetWaiting,
+    ListEndedPins,
     ListWaitingSessions,
     PendingDropsReply,
     WaitingReply,
@@ -34,6 +36,7 @@ from nokv.types.schedules import ListSchedules, SchedulesReply
 from nokv.types.shards import ListPlaced, PlacedReply, Route, Routed
 from nokv.types.sources import FindForeign, ForeignReply, ListSources, SourcesReply
 from nokv.types.space import HoldsReply, ListHolds, ListPins, PinsReply
+from nokv.types.streams import Retention
 from nokv.types.tokens import (
     FindScopes,
     GetTokens,
@@ -213,6 +216,7 @@ class GetDrops(Strict, frozen=True, tag=32):
     grace_ns: int
     history: Annotated[bool, since(3)] = False
     """Return only old chunk records with which no object ends. They need no grace period."""
+    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
 
 
 class ListSessions(Strict, frozen=True, tag=33):
@@ -300,6 +304,7 @@ Read = (
     | GetTokens
     | ListTokens
     | ListNamed
+    | ListEndedPins
     | FindScopes
     | ListSources
     | FindForeign
@@ -653,6 +658,7 @@ ReadValue = (
     | LogReply
     | TokensReply
     | NamedReply
+    | EndedPinsReply
     | ScopesReply
     | SourcesReply
     | ForeignReply

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
-from nokv.types.formats import REPACK_FORMAT
+from nokv.types.formats import HISTORY_FORMAT, REPACK_FORMAT, since
+from nokv.types.streams import Retention
 from nokv.types.values import Lenient, StoredObject, Strict
 
 REPACK_MAX = 1024
@@ -47,6 +48,8 @@ class Use(Lenient, frozen=True):
     """The view, and the oldest and newest pinned version that retain them."""
     is_origin: bool = False
     """It has no ranges, and only the clones among `pins` count: a rewrite leaves them the pack."""
+    earlier: int = 0
+    """`Why.HISTORY` or `Why.DRILL` if only earlier states need them."""
 
 
 LIVE, DEAD = Use(is_live=True), Use()
@@ -61,6 +64,7 @@ class ListHolds(Strict, frozen=True, tag=131):
     """List only packs, with what a `Repack` needs."""
     limit: int = 512
     """About how many extents to examine."""
+    retention: Annotated[Retention, since(HISTORY_FORMAT)] = Retention()
 
 
 class HeldRanges(Lenient, frozen=True):

@@ -37,6 +37,7 @@ from nokv.wire.identity import identity_of
 from nokv.wire.rpc import (
     CloseWatch,
     ErrorReply,
+    GetStream,
     Hello,
     HelloReply,
     OpenBackup,
@@ -351,7 +352,9 @@ class RpcConnection(asyncio.Protocol):
         self._next_id += 1
         left_ms = max(1, int((deadline - self._loop.time()) * 1000))
         request = Request(self._next_id, left_ms, self._shard, body)
-        if isinstance(body, Query | OpenWatch | OpenBackup | Renew) and self.format < STATE_FORMAT:
+        if self.format < STATE_FORMAT and isinstance(
+            body, Query | OpenWatch | OpenBackup | Renew | GetStream
+        ):
             # Older nodes refuse unknown fields, even unused ones.
             data = frame(encode_at(request, needed_format(request)))
         else:

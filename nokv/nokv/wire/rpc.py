@@ -10,12 +10,12 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
-from nokv.types.formats import READER_FORMAT, since
+from nokv.types.formats import HISTORY_FORMAT, READER_FORMAT, since
 from nokv.types.gc import GcTotals
 from nokv.types.reads import Read, ReadValue, VolumeReply
 from nokv.types.results import ErrorFields
 from nokv.types.sources import ForeignObject
-from nokv.types.streams import LogEntry, Switch
+from nokv.types.streams import LogEntry, Retention, Switch
 from nokv.types.tokens import Ticket
 from nokv.types.values import At, Caller, Lenient, Marks, StoredObject, Strict
 from nokv.types.watch import BOOKMARK_MS_DEFAULT, SINCE_NOW, WatchEvent
@@ -296,6 +296,22 @@ class GetStream(Strict, frozen=True, tag=26):
     """Let the worker ship all acknowledged commands now. The reply does not wait for that."""
     is_local: bool = False
     """Answer from this node's state at once. Otherwise only a confirmed leader answers."""
+    check: Annotated[bool, since(HISTORY_FORMAT)] = False
+    """Let the worker check its stream in the bucket now."""
+
+
+class StreamUpkeep(Lenient, frozen=True):
+    """The worker's knowledge of the history in a stream."""
+
+    checked: int = 0
+    """The `check_due` after which it has found the stream intact."""
+    warning: str = ""
+    """Damage that is not repaired yet, or a refused deletion."""
+    earliest_ns: int = 0
+    """A restore reaches each moment from this one on; 0 if that is unknown."""
+    retention: Retention = Retention()
+    is_collecting: bool = False
+    """Whether the versions of all restored clusters are known. Otherwise they stop collection."""
 
 
 class ReportStream(Strict, frozen=True, tag=27):
@@ -305,6 +321,7 @@ class ReportStream(Strict, frozen=True, tag=27):
     shipped_index: int = 0
     problem: str = ""
     copies: tuple[str, ...] = ()
+    upkeep: StreamUpkeep = StreamUpkeep()
 
 
 class ReadLog(Strict, frozen=True, tag=28):
@@ -668,10 +685,18 @@ class StreamStatus(Lenient, frozen=True, tag=26):
     problem: str
     """Why shipping fails, or empty."""
     copies: tuple[str, ...]
-    """Clusters that were restored from the stream. Nothing is collected while they exist."""
+    """Clusters that were restored from the stream."""
     format: int
     apply_ns: int
     """The time that this process has spent on applying entries."""
+    wall_ns: int = 0
+    due_wall_ns: int = 0
+    """The times of the last applied entry, and of that at `due_index`."""
+    keep_ns: int = 0
+    """In shard 0, as `SetKeep` has set it."""
+    check_due: int = 0
+    """Increases when a check is requested, also from one leader to the next."""
+    upkeep: StreamUpkeep = StreamUpkeep()
 
 
 class LogPage(Lenient, frozen=True, tag=28):

@@ -24,6 +24,7 @@ class Timekeeper:
         self._clocks: dict[int, tuple[int, int]] = {}
         # Median of the clocks at the last stamp.
         self._median_ns = 0
+        self._wanted = (0, 0)
         self.clamped = 0
         """Number of stamps whose wall time differed from this node's own clock."""
         self.clamped_now = False
@@ -46,6 +47,10 @@ class Timekeeper:
     def cluster_ns(self) -> int:
         """Return cluster time as of the last `advance`."""
         return self._cluster_ns
+
+    def raise_wall(self, wall_ns: int, ahead_max_ns: int) -> None:
+        """Stamp no earlier time from now on, but stay near the median at the next stamp."""
+        self._wanted = max(self._wanted, (wall_ns, ahead_max_ns))
 
     def record_clock(self, peer: int, wall_ns: int, now_ns: int) -> None:
         """Store a peer's wall clock from an acknowledgement of this term."""
@@ -85,5 +90,6 @@ class Timekeeper:
         self.clamped_now = clamped != wall_ns
         self.clamped += self.clamped_now
         assert self._cluster_ns >= self.last.cluster_ns
-        self.last = Times(max(self.last.wall_ns, clamped, 0), self._cluster_ns)
+        wanted, self._wanted = min(self._wanted[0], median + self._wanted[1]), (0, 0)
+        self.last = Times(max(self.last.wall_ns, clamped, wanted, 0), self._cluster_ns)
         return self.last

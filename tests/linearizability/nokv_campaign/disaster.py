@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
 import nokv
+from nokv.admin.restore import Choices
 from nokv.client.fs import AsyncClient
 from nokv.errors import DeadlineExceeded, NokvError, ObjectMissing
 from nokv.local.cluster import LocalCluster
@@ -34,7 +35,7 @@ from nokv_campaign.workloads.workload import Finding
 
 LOSS_S: Final = 10.0
 """A restore may lack the changes of so many seconds."""
-REFUSED_S: Final = 3.0
+REFUSED_S: Final = 8.0
 COLLECT_S: Final = 120.0
 EXIT_DAMAGED: Final = 4
 BAIT_BYTES: Final = 123_457
@@ -84,7 +85,7 @@ class Disaster:
         self._record()
 
     async def _drill(self) -> None:
-        """Restore twice. The first drill stops the collector, so only the timer ships after it."""
+        """Restore twice, while the original collects what the copies do not need."""
         begun_s = self._recorder.now_s()
         async with self._restored("drill-1") as first:
             for top in TOPS:
@@ -125,8 +126,8 @@ class Disaster:
     async def _await_deletion(self) -> None:
         """Return just after the collector has deleted an object that a snapshot had kept.
 
-        Such an object is free at once, without a grace period. Uploads fail at first, so a
-        collector that does not wait for the bucket deletes it too early.
+        Uploads fail for longer than the grace period at first, so a collector
+        that does not wait for the bucket deletes it too early.
         """
         fs, store = self._fs, await self._fs.core.object_store()
         folder = f"{TOPS[self._nodes.run.options.seed % 2]}/bait"
@@ -162,7 +163,9 @@ class Disaster:
         path, ports = self._original.path / name, free_ports(3)
         since_s = (lost_s or self._recorder.now_s()) - LOSS_S
         member, store = NodePorts(1, *ports), self._original.store
-        await restore_first(path, member, store, "bucket:latest", SETTINGS, accept_damage=False)
+        # The second drill must name its cluster, because the first one has changed files.
+        source = "bucket:latest" if lost_s else f"bucket:latest/{_cluster_id(self._original)}"
+        await restore_first(path, member, store, source, SETTINGS, Choices())
         until_s, folder = self._recorder.now_s(), ClusterFolder(path)
         folder.log_path(1).symlink_to(path / "log")  # where the run collects logs
         with LocalCluster(folder) as cluster:

@@ -1,72 +1,13 @@
-"""Continuous backup on whole nodes, in simulated time. Each scenario needs a process of its own."""
+"""Continuous backup on whole nodes, in simulated time."""
 
 import asyncio
-import gc
-import os
-import random
-import subprocess
-import sys
-import traceback
-from contextlib import closing
-from pathlib import Path
 
 import pytest
-from tests.simulation.whole.cluster import SETTINGS, Cluster
-from tests.simulation.whole.loop import Loop
+from tests.simulation.whole.stream_scene import main, run
 
-import nokv
-from nokv.admin.verify_stream import verify
-from nokv.backup.streams.catalog import LATEST, choose
-from nokv.backup.streams.layout import list_stream
-from nokv.client.cluster.shipping import flush, read_switch
-from nokv.errors import BackupDamaged, ObjectStoreDenied
-from nokv.kv.lmdb_store import LmdbKV
-from nokv.objects.stores.memory import MemoryStore
+from nokv.client.cluster.shipping import flush
+from nokv.errors import BackupDamaged
 from nokv.server.worker import shipper
-from nokv.state.machine import StateMachine
-from nokv.types.reads import GetUsage
-from nokv.types.values import At, Caller
-
-
-class Scene:
-    def __init__(self, cluster, fs, folder):
-        self.cluster, self.store, self.fs, self.folder = cluster, cluster.store, fs, folder
-
-    @property
-    def leader(self):
-        return self.cluster.parts[self.cluster.leader_or(1), 0]
-
-    async def listing(self):
-        return await list_stream(self.store, (await choose(self.store, LATEST)).folder(0))
-
-    async def bucket(self):
-        """Return a copy of the bucket as it is now."""
-        copy = MemoryStore()
-        for name in self.store.names:
-            await copy.put(name, await MemoryStore.get(self.store, name))
-        return copy
-
-    async def verify(self, bucket=None):
-        bucket = bucket or await self.bucket()
-        found = await verify(bucket, await choose(bucket, LATEST), self.folder)
-        assert not found.missing
-        return found
-
-    async def has_all(self, bucket=None):
-        await self.verify(bucket)
-        read = Caller(), GetUsage(At())
-        with closing(LmdbKV(self.folder / "0")) as kv:
-            return StateMachine(kv).read(*read)[1] == self.leader.port.machine.read(*read)[1]
-
-    def deny_streams(self):
-        put = self.store.put
-
-        async def deny(name, data):
-            if name.startswith("streams/"):
-                raise ObjectStoreDenied(name)
-            await put(name, data)
-
-        self.store.put = deny
 
 
 async def a_failure_stops_the_collector_and_an_image_closes_the_gap(scene):
@@ -189,32 +130,9 @@ LONG = [
     ],
 )
 def test_stream(scenario, tmp_path):
-    command = [sys.executable, "-m", "tests.simulation.whole.test_streams", scenario.__name__]
-    done = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
+    done = run("test_streams", scenario, tmp_path)
     assert not done.returncode, done.stderr
 
 
-def play(scenario, folder):
-    async def main():
-        cluster.start(*cluster.nodes)
-        async with cluster.connect(cluster.addresses, config=nokv.ClientConfig()) as fs:
-            while not (await read_switch(fs.core)).is_on:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-            await flush(fs.core)
-            await scenario(Scene(cluster, fs, folder))
-
-    gc.disable()  # Otherwise the finalizers of killed nodes would run at some time.
-    SETTINGS["worker.sweep_interval_ms"] = "60000"
-    shipper.IMAGE_PAUSE_S, loop = 1.0, Loop(random.Random(1))
-    cluster = Cluster(folder / "cluster", loop, random.Random(1))
-    cluster.is_old, cluster.session_ttl_s, cluster.store._errors = False, 10.0, 0.0
-    loop.run_until_complete(loop.create_task(main()))
-
-
 if __name__ == "__main__":
-    try:
-        play(globals()[sys.argv[1]], Path(sys.argv[2]))
-    except BaseException:  # noqa: BLE001 - nothing may be finalized
-        traceback.print_exc()
-        os._exit(1)
-    os._exit(0)
+    main(globals())

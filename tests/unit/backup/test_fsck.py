@@ -39,8 +39,9 @@ def test_what_is_not_there_is_listed(
 
     async def fill() -> None:
         await store.put(volume_prefix(VOLUME.volume) + "stray", b"x")
-        for name in [*names[:7], *names[8:]]:
-            await store.put(name, b"x")
+        await store.put(names[8], bytes(9))
+        for name in [*names[:7], *names[9:]]:
+            await store.put(name, bytes(10))
 
     asyncio.run(fill())
-    assert run(files, store, tmp_path)[0] == [missing[7]]
+    assert run(files, store, tmp_path)[0] == missing[7:9]

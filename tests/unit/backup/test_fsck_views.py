@@ -11,7 +11,7 @@ from tests.unit.state.shard import VOLUME, at
 from tests.unit.state.viewing import Views, tree
 
 from nokv.admin.missing_objects import fsck
-from nokv.admin.restore import reap
+from nokv.admin.offline_state import reap
 from nokv.errors import VersionNotPinned
 from nokv.objects.stores.memory import MemoryStore
 from nokv.state.store import keys
@@ -19,6 +19,7 @@ from nokv.state.store.families import Family
 from nokv.state.store.records import Origin, encode
 from nokv.types.commands import CreateBackup, EndBackup, RemoveTree, SetAttr, Unlink
 from nokv.types.diffs import History
+from nokv.types.gc import GetPendingDrops, Why
 from nokv.types.views import SnapshotDelete
 
 
@@ -65,18 +66,21 @@ def back_up(shard: Views, name: str) -> int:
     return shard.machine.version
 
 
-def test_backups_that_overlap_do_not_keep_a_removed_file_for_ever(tmp_path: Path) -> None:
+def test_backups_that_overlap_do_not_keep_a_removed_file_for_ever() -> None:
+    def is_kept() -> bool:
+        rows = shard.read(GetPendingDrops()).rows
+        return any(one.why == Why.BACKUP for row in rows for one in row.reasons)
+
     shard = tree()
-    held = lacking(shard, tmp_path)
     shard.publish("a/big", stored(10))
     first = back_up(shard, "first")
     shard.done(Unlink(at("a"), b"big"))
     back_up(shard, "second")
-    assert lacking(shard, tmp_path) > held
+    assert is_kept()
     shard.done(EndBackup(first))
     shard.done(EndBackup(first, release=True))
     shard.settle()
-    assert lacking(shard, tmp_path) == held
+    assert not is_kept()
 
 
 def test_a_restored_volume_does_not_rely_on_earlier_backups(tmp_path: Path) -> None:
@@ -93,7 +97,7 @@ def test_a_restored_volume_does_not_rely_on_earlier_backups(tmp_path: Path) -> N
     def sizes() -> set[int]:
         return {row.size for row in shard.read(History(at("a/big"))).rows}
 
-    assert (sizes(), len(lacking(shard, tmp_path))) == ({0, 10, 20}, len(needed) + 1)
+    assert sizes() == {0, 10, 20}
     shard.kv.write(Family.META, [(keys.ORIGIN, encode(Origin("d" * 32, version, (), 0)))])
     assert (sizes(), lacking(shard, tmp_path)) == ({0, 10}, needed)
     with pytest.raises(VersionNotPinned):

@@ -22,6 +22,7 @@ NOT_MODELLED = {
     "ListWaitingSessions": STORAGE,
     "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
     "ListPins": STORAGE,
+    "ListEndedPins": STORAGE,
     "ListBodies": STORAGE,
     "CompareFiles": "Its answer depends on how bytes are cut into extents, which is open.",
     "Compare": "It pages through stored rows. Accept decides the same question, and is modelled.",

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import crc32c
@@ -17,13 +18,14 @@ import msgspec
 from nokv.errors import BackupDamaged
 from nokv.objects.interface import ObjectInfo, ObjectStore
 from nokv.paging import Pages
-from nokv.types.streams import LogEntry
+from nokv.types.streams import NEWEST, LogEntry
 from nokv.wire.rpc import ImageOpened
 
 MAGIC: Final = b"NoKVlog1"
 LAST: Final = ".last"
 _NUMBER: Final = "-([0-9a-f]{16})"
 _SEGMENT: Final = re.compile("log" + 4 * _NUMBER)
+_KEEP: Final = re.compile("keep" + 3 * _NUMBER)
 _PART: Final = re.compile("image" + 7 * _NUMBER + r"(?:\.last)?")
 
 
@@ -54,12 +56,28 @@ class Image(NamedTuple):
     size_bytes: int
 
 
+class Keep(NamedTuple):
+    """An object that says for how long the collector retains earlier states, until the next one."""
+
+    number: int
+    from_ns: int
+    keep_ns: int
+
+    def name(self, folder: str) -> str:
+        """Return its name in the folder of a stream."""
+        return f"{folder}keep{_hex(*self)}"
+
+
 class Listing(NamedTuple):
     """The objects of a stream, oldest first."""
 
+    folder: str
     images: list[Image]
     unfinished: list[Image]
     segments: list[Segment]
+    keeps: list[Keep]
+    sizes: dict[str, int]
+    """Of each segment and each part of an image."""
 
     def chain(self, index: int) -> list[Segment]:
         """Return the segments that continue a state without a gap. They may overlap."""
@@ -81,19 +99,56 @@ class Listing(NamedTuple):
         found: list[Image | Segment] = [*self.images, *self.segments]
         return max(found, key=lambda one: one.last, default=None)
 
-    def without(self, names: Container[str]) -> Listing:
-        """Leave out these segments, and the images that begin with these parts."""
-        images = [one for one in self.images if one.parts[0] not in names]
-        segments = [one for one in self.segments if one.name not in names]
-        return Listing(images, self.unfinished, segments)
+    def reach(self, index: int) -> int:
+        """Return the last entry that a replay reaches from a state."""
+        return chain[-1].last if (chain := self.chain(index)) else index
 
-    def superseded(self) -> list[str]:
-        """Return the objects that no restore needs, even if the newest image is damaged."""
+    def gaps(self, end: int) -> Iterator[range]:
+        """Yield the entries between the oldest image and `end` that no segment has."""
+        index = self.images[0].last if self.images else end
+        for one in self.segments:
+            if gap := range(index + 1, min(one.first, end + 1)):
+                yield gap
+            index = max(index, one.last)
+        if index < end:
+            yield range(index + 1, end + 1)
+
+    def without(self, names: Container[str]) -> Listing:
+        """Leave out these segments, and the images with these parts."""
+        images = [one for one in self.images if not any(part in names for part in one.parts)]
+        segments = [one for one in self.segments if one.name not in names]
+        return self._replace(images=images, segments=segments)
+
+    def retained_since(self, now_ns: int) -> int:
+        """Return the earliest moment whose objects the collector has left alone until a time."""
+        if not self.keeps:
+            return NEWEST
+        ends = [*(one.from_ns for one in self.keeps[1:]), now_ns]
+        starts = (end - one.keep_ns for one, end in zip(self.keeps, ends, strict=True))
+        return max(self.keeps[0].from_ns, *starts)
+
+    def after_gaps(self) -> list[Image]:
+        """Return the images that no replay reaches from an earlier one."""
+        return self.images[:1] + [
+            b for a, b in pairwise(self.images) if self.reach(a.last) < b.last
+        ]
+
+    def superseded(self, since_ns: int) -> list[str]:
+        """Return what neither the moments from `since_ns` on nor the newest two images need."""
         if not self.images:
             return []
-        images = self.images[:-2] + [one for one in self.unfinished if one < self.images[-1]]
-        segments = [one.name for one in self.segments if one.last <= self.images[-2:][0].last]
-        return [part for one in images for part in one.parts] + segments
+        before = [one for one in self.images if one.wall_ns <= since_ns]
+        within = self.images[len(before) :]
+        # The first one within the window will be the next one before it.
+        kept = {*before[-1:], *within[:1], *self.images[-2:], *{*within} & {*self.after_gaps()}}
+        images = [one for one in self.images if one not in kept]
+        images += [one for one in self.unfinished if one < self.images[-1]]
+        oldest = min(kept).last
+        return [
+            *(part for one in images for part in one.parts),
+            *(one.name for one in self.segments if one.last <= oldest),
+            *(a.name(self.folder) for a, b in pairwise(self.keeps) if b.from_ns < since_ns),
+        ]
 
 
 def _hex(*numbers: int) -> str:
@@ -119,15 +174,19 @@ async def list_stream(store: ObjectStore, folder: str) -> Listing:
 
 def parse_listing(folder: str, objects: list[ObjectInfo]) -> Listing:
     """Return the images and segments among the objects of a folder."""
-    found = Listing([], [], [])
+    found = Listing(folder, [], [], [], [], {})
     images: dict[tuple[int, ...], dict[int, ObjectInfo]] = defaultdict(dict)
     for info in objects:
         if match := _SEGMENT.fullmatch(info.name, len(folder)):
             numbers = [int(one, 16) for one in match.groups()]
             found.segments.append(Segment._make([*numbers, info.name, info.length]))
+            found.sizes[info.name] = info.length
+        elif match := _KEEP.fullmatch(info.name, len(folder)):
+            found.keeps.append(Keep._make(int(one, 16) for one in match.groups()))
         elif match := _PART.fullmatch(info.name, len(folder)):
             *numbers, part = (int(one, 16) for one in match.groups())
             images[tuple(numbers)][part] = info
+            found.sizes[info.name] = info.length
     for key, parts in images.items():
         names = tuple(one.name for one in parts.values())
         image = Image._make([*key, names, sum(one.length for one in parts.values())])
@@ -146,9 +205,14 @@ def encode_segment(name: str, entries: list[LogEntry], fingerprint: bytes) -> by
     return _header(name, body) + body
 
 
-def decode_segment(name: str, data: bytes) -> tuple[list[LogEntry], bytes]:
-    """Return a segment's entries, and the fingerprint after them. Raises BackupDamaged."""
+def checked_body(name: str, data: bytes) -> bytes:
+    """Return a segment's bytes after its checksum. Raises BackupDamaged."""
     body = data[len(MAGIC) + 4 :]
     if not data.startswith(_header(name, body)):
         raise BackupDamaged("its checksum is wrong")
-    return msgspec.msgpack.decode(body, type=tuple[list[LogEntry], bytes])
+    return body
+
+
+def decode_segment(name: str, data: bytes) -> tuple[list[LogEntry], bytes]:
+    """Return a segment's entries, and the fingerprint after them. Raises BackupDamaged."""
+    return msgspec.msgpack.decode(checked_body(name, data), type=tuple[list[LogEntry], bytes])

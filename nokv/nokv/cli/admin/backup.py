@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Iterable
@@ -16,8 +15,14 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from nokv.cli import output
-from nokv.cli.admin.continuous import add_actions, print_replayed
-from nokv.cli.admin.up_down import add_accept_damage, add_kms_key, add_store, parse_store
+from nokv.cli.admin.continuous import add_actions
+from nokv.cli.admin.restore_options import (
+    add_restore_options,
+    add_until,
+    choices_of,
+    print_replayed,
+)
+from nokv.cli.admin.up_down import add_kms_key, add_store, parse_store
 from nokv.cli.arguments import add_action, add_cluster, add_flag, duration_ns
 from nokv.cli.connection import (
     add_gone,
@@ -32,12 +37,11 @@ from nokv.cli.error_output import complain
 from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.errors import BackupDamaged, BackupGone, ConfigError, NokvError, ObjectMissing, UsageError
 from nokv.types.reads import BackupRow, BackupsReply, ListBackups
-from nokv.types.values import Volume
+from nokv.types.streams import NEWEST
 
 if TYPE_CHECKING:
     from nokv.admin.missing_objects import Missing
-    from nokv.backup.format import Head, Manifest
-    from nokv.backup.streams.catalog import Stream
+    from nokv.backup.format import Manifest
     from nokv.client.fs import AsyncClient
     from nokv.local.folder import Store
     from nokv.objects.interface import ObjectStore
@@ -78,6 +82,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     listing.set_defaults(run=_run_list)
     verify = add_action(actions, "verify", "read a whole backup and verify its checksums")
     _add_source(verify)
+    add_until(verify)
     add_cluster(verify)
     add_node(verify)
     add_flag(verify, "--json", "print one JSON object")
@@ -95,7 +100,7 @@ def add_backup(parser: argparse.ArgumentParser) -> None:
     restore = add_action(actions, "restore", "create a new cluster from a backup")
     _add_source(restore)
     add_kms_key(restore)
-    add_accept_damage(restore)
+    add_restore_options(restore)
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE",
         help="settings of the new cluster's first node, whose data directory is created",
@@ -205,14 +210,10 @@ async def _list_stored(options: argparse.Namespace) -> int:
         found = await manifests(store, on_damaged=damaged.append)
         if not (found or damaged):
             await _need_volume(store, options.store)
-        try:
-            owners, others = await restorable(store)
-        except BackupDamaged as damage:
-            damaged.append(damage)
-        else:
-            for stream in () if options.json else owners + others:
-                whose = f" ({OF_A_COPY})" if stream in others else ""
-                output.note(f"there is a continuous backup: {stream.source}{whose}")
+        owners, others = await restorable(store)
+        for stream in () if options.json else owners + others:
+            whose = f" ({OF_A_COPY})" if stream in others else ""
+            output.note(f"there is a continuous backup: {stream.source}{whose}")
         volumes = {one.head.volume.volume for one in found}
         copies = {cluster for volume in volumes for cluster in await unadopted(store, volume)}
     finally:
@@ -341,8 +342,6 @@ async def _store_of(options: argparse.Namespace) -> ObjectStore:
         return open_store(_store_named(options))
     hint = "add --store s3://bucket/prefix or --store local:DIR, or write file:PATH for the name"
     message = f"cannot find backup {options.source}: no store is given"
-    if options.run is not _verify:  # a restore must work without a running cluster
-        raise UsageError(message, hint=hint)
     from nokv.client.cluster.core import ClientConfig
     from nokv.client.connect import connect
 
@@ -380,13 +379,15 @@ async def _fetched(options: argparse.Namespace, scratch: Path) -> Path:
 
 
 def _verify(options: argparse.Namespace) -> int:
+    from nokv.admin.named_backups import check_moment
     from nokv.backup.streams.catalog import is_stream
 
+    check_moment(options.source, options.until)
     return asyncio.run((_replayed if is_stream(options.source) else _verified)(options))
 
 
 async def _replayed(options: argparse.Namespace) -> int:
-    from nokv.admin.verify_stream import verify
+    from nokv.admin.verify_stream import describe_behind, describe_complete, verify
     from nokv.backup.streams.catalog import choose, restorable
 
     store = await _store_of(options)
@@ -396,23 +397,35 @@ async def _replayed(options: argparse.Namespace) -> int:
             text = f"this checks the original, cluster {stream.cluster}"
             output.warn(text, f"for the backup {OF_A_COPY}, name {other.source}")
         with tempfile.TemporaryDirectory() as scratch, output.status():
-            found = await verify(store, stream, Path(scratch))
+            found = await verify(store, stream, Path(scratch), options.until)
     except BackupDamaged as error:
-        error.hint = f"if its cluster runs: nokv backup continuous on --new; otherwise {error.hint}"
+        error.hint = (
+            f"if its cluster runs, delete the damaged object, and let nokv backup status --wait"
+            f" repair that; otherwise {error.hint}"
+        )
         complain(error)
         return EXIT_FAILED
     finally:
         await store.close()
     for text in found.damaged:
         output.warn(text, "other objects replace it")
+    if found.missing or found.behind:
+        for text in (*map(describe_behind, found.behind), describe_complete(found.complete_ns)):
+            output.warn(text)
     if options.json:
         fields = {"cluster": stream.cluster, "reached": to_builtins(found.reached)}
+        fields |= _moment_fields(found.until_ns, found.complete_ns)
         missing = _missing_fields(found.missing, stream.volume.volume)
         output.line(fields | {"missing": missing, "uncovered_sources": _urls(found.sources)})
     else:
-        print_replayed(found.reached, found.missing, stream.volume.volume)
+        print_replayed(found.reached, found.missing, stream.volume.volume, found.until_ns)
         _note_sources(found.sources)
-    return EXIT_FAILED if found.missing or found.damaged else 0
+    return EXIT_FAILED if found.missing or found.damaged or found.behind else 0
+
+
+def _moment_fields(until_ns: int, complete_ns: int | None) -> dict[str, int | None]:
+    moments = {"until_ns": until_ns, "complete_ns": complete_ns}
+    return {name: one for name, one in moments.items() if one not in {None, NEWEST}}
 
 
 def _missing_fields(missing: Iterable[Missing], volume: str) -> list[dict[str, Any]]:
@@ -420,27 +433,6 @@ def _missing_fields(missing: Iterable[Missing], volume: str) -> list[dict[str, A
         {"inode": one.inode, "chunk": one.chunk, "object": one.name(volume), "paths": one.paths}
         for one in missing
     ]
-
-
-async def _source_of(
-    options: argparse.Namespace, scratch: Path
-) -> tuple[Path | Stream, Head | Stream]:
-    """Return the source of a restore, and its description."""
-    from nokv.backup.format import naming_damage, read_head
-    from nokv.backup.streams.catalog import choose, is_stream
-
-    if is_stream(options.source):
-        store = await _store_of(options)
-        try:
-            chosen = await choose(store, options.source)
-        finally:
-            await store.close()
-        return chosen, chosen
-    path = await _fetched(options, scratch)
-    if not path.exists():
-        raise BackupGone(f"file {path} does not exist")
-    with path.open("rb") as stream, naming_damage(stream, options.source):
-        return path, read_head(stream)
 
 
 async def _verified(options: argparse.Namespace) -> int:
@@ -470,52 +462,28 @@ async def _verified(options: argparse.Namespace) -> int:
     return 0
 
 
-def _warn_of_other_store(options: argparse.Namespace, volume: Volume) -> None:
-    """Warn if the backup is read from another store than the volume's own."""
-    from nokv.objects.s3.bucket_urls import without_bucket
-
-    if not options.store:
-        return
-    given = _store_named(options)
-    there = (volume.kind, without_bucket(volume.endpoint), volume.bucket, volume.prefix)
-    if (given.kind, without_bucket(given.endpoint), given.bucket, given.prefix) != there:
-        place = "/".join(part for part in (volume.endpoint.rstrip("/"), volume.bucket) if part)
-        text = f"--store only locates the backup: the new cluster uses the {volume.kind} store"
-        sys.stderr.write(f"nokv: {text} {place}\n")
-
-
 async def _restore(options: argparse.Namespace) -> int:
-    from nokv.admin.restore import restore
-    from nokv.backup.lost_clusters import unadopted
-    from nokv.objects.stores.open import open_store
+    from nokv.admin.named_backups import restore_named
     from nokv.server.config import load
+    from nokv.server.datadir import MemberAddress
 
     config = load(options.config, {})
-    with tempfile.TemporaryDirectory() as scratch, output.status():
-        source, head = await _source_of(options, Path(scratch))
-        _warn_of_other_store(options, head.volume)
-        # The new cluster uses the volume's own store, wherever the backup was read from.
-        store = open_store(head.volume)
-        try:
-            made = await restore(
-                source,
-                store,
-                config,
-                node=options.node,
-                peer=options.peer or config.peer.address,
-                rpc=options.rpc or config.rpc.address,
-                silence_ns=options.silence,
-                join_file=options.join_file,
-                held=not options.unheld,
-                name=options.source,
-                kms_key=options.kms_key,
-                accept_damage=options.accept_damage,
-            )
-            if head.cluster in await unadopted(store, head.volume.volume):
-                text = f"this is a backup {OF_A_COPY}"
-                output.note(text, "if that was a drill, restore a backup of the original instead")
-        finally:
-            await store.close()
+    if not options.store and (options.endpoint or options.region):
+        raise UsageError(
+            "--endpoint and --region need --store", hint="add --store s3://bucket/prefix"
+        )
+    peer, rpc = options.peer or config.peer.address, options.rpc or config.rpc.address
+    with output.status():
+        made = await restore_named(
+            options.source,
+            _store_named(options) if options.store else None,
+            config,
+            MemberAddress(options.node, peer, rpc),
+            choices_of(options),
+            silence_ns=options.silence,
+            join_file=options.join_file,
+            held=not options.unheld,
+        )
     volume, sources = made.identity.cluster.volume.volume, made.sources
     for text in made.notes:
         output.warn(text)
@@ -528,12 +496,13 @@ async def _restore(options: argparse.Namespace) -> int:
                 "silence_ns": made.silence_ns,
                 "missing": _missing_fields(made.missing, volume),
                 **({"reached": to_builtins(made.reached)} if made.reached else {}),
+                **_moment_fields(made.until_ns, made.complete_ns),
                 "uncovered_sources": _urls(sources),
             }
         )
     else:
         print(f"cluster {made.identity.cluster.cluster} has version {made.version} of the volume")
-        print_replayed(made.reached, made.missing, volume)
+        print_replayed(made.reached, made.missing, volume, made.until_ns)
         if config.tls.enabled:
             print("its id is new, so it needs new certificates: nokv certs init")
         print(f"it serves {output.duration(made.silence_ns / 1e9)} after its start")
@@ -547,4 +516,4 @@ async def _restore(options: argparse.Namespace) -> int:
             "the original had access tokens, but this node gives all rights to clients without one"
         )
         output.warn(text, "use TLS; or at least set [auth] required = true before you start it")
-    return EXIT_FAILED if made.missing else 0
+    return 0 if made.is_complete else EXIT_FAILED

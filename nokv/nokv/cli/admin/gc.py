@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from nokv.client.cluster.core import Core
     from nokv.client.fs import AsyncClient
     from nokv.server.worker.garbage_collector import Collector, Orphan
-    from nokv.wire.rpc import GcStatus
+    from nokv.wire.rpc import GcStatus, StreamUpkeep
 
 POLL_S: Final = 0.2
 SILENT_MS: Final = 10_000
@@ -122,12 +122,16 @@ async def _gc(core: Core, *, run: bool = False) -> GcStatus:
     return reply
 
 
-async def _held(core: Core) -> str:
-    """Return why a drill stops the collector, or an empty string."""
+async def _held(core: Core) -> tuple[str, StreamUpkeep]:
+    """Return a text about the drills that retain space, or "", and what the worker retains."""
     from nokv.client.cluster.shipping import stream_status
+    from nokv.wire.rpc import StreamUpkeep
 
-    copies = (await stream_status(core)).copies if await core.speaks(STREAM_FORMAT) else ()
-    return held_for(copies) if copies else ""
+    if not await core.speaks(STREAM_FORMAT):
+        return "", StreamUpkeep()
+    status = await stream_status(core)
+    is_stopped = not status.upkeep.is_collecting
+    return held_for(status.copies, is_stopped=is_stopped) if status.copies else "", status.upkeep
 
 
 class _Reader:
@@ -177,7 +181,7 @@ def _print_space(space: Space) -> None:
 
 
 async def _shard_status(space: Space | None, core: Core, options: argparse.Namespace) -> int:
-    status, held = await _gc(core), await _held(core)
+    status, (held, upkeep) = await _gc(core), await _held(core)
     waiting = await core.read(GetWaiting(), WaitingReply)
     adopted = (await core.read(GetOrigin(), OriginReply)).adopted
     if options.json:
@@ -185,6 +189,7 @@ async def _shard_status(space: Space | None, core: Core, options: argparse.Names
             "waiting": msgspec.structs.asdict(waiting),
             "freed": {**msgspec.structs.asdict(status.totals), "reaped": status.reaped},
             "grace_ns": status.grace_ns,
+            "keep_ns": upkeep.retention.keep_ns,
             "reported_ms": status.reported_ms,
             "error": status.error,
             "adopted": adopted,
@@ -210,6 +215,8 @@ async def _shard_status(space: Space | None, core: Core, options: argparse.Names
     )
     print(f"rewritten       {output.plural(totals.packs, 'pack')}")
     print(f"grace           {status.grace_ns / 1e9:g} s")
+    if (keep_ns := upkeep.retention.keep_ns) > status.grace_ns:
+        print(f"keep            {output.duration(keep_ns / 1e9)}, for restores of earlier moments")
     for problem in _problems(status, held, adopted=adopted):
         print(f"problem         {problem}")
     return 0
@@ -284,18 +291,17 @@ async def _pending(core: Core, options: argparse.Namespace) -> int:
     if options.sessions:
         return await _pending_sessions(core, options, grace_ns)
 
-    held = await _held(core)
+    held, upkeep = await _held(core)
     after, left, more = 0, options.limit, True
     while more and left > 0:
-        request = GetPendingDrops(after, min(left, 512), grace_ns)
+        request = GetPendingDrops(after, min(left, 512), grace_ns, upkeep.retention)
         page = await core.read(request, PendingDropsReply)
         for found in page.rows:
-            drill = (
-                (Reason(Why.DRILL, name=held),)
-                if held and (found.objects or found.chunk < 0)
-                else ()
-            )
-            row = msgspec.structs.replace(found, reasons=found.reasons + drill)
+            reasons = tuple(one for one in found.reasons if one.why != Why.DRILL)
+            is_stopped = held and not upkeep.is_collecting and (found.objects or found.chunk < 0)
+            if is_stopped or reasons != found.reasons:
+                reasons += (Reason(Why.DRILL, name=held),)
+            row = msgspec.structs.replace(found, reasons=reasons)
             if options.json:
                 _line(core, _drop_fields(row, page.cluster_ns))
             else:
@@ -330,6 +336,7 @@ def reason_text(reason: Reason, cluster_ns: int) -> str:
         Why.FLOOR: f"session {reason.by:016x} may still read version {reason.at}",
         Why.GRACE: f"the grace period, {left_s:.0f} s left",
         Why.FOREIGN: "the restored volume is not adopted",
+        Why.HISTORY: f"the history of continuous backup, {left_s:.0f} s left",
         Why.DRILL: reason.name,
         Why.SHARED: f"other files share {output.plural(reason.at, 'object')}: the last one deletes",
     }

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv._guard import need_extra
-from nokv.cli.admin.up_down import add_accept_damage, add_kms_key, new_store
+from nokv.cli.admin.restore_options import add_restore_options, choices_of
+from nokv.cli.admin.up_down import add_kms_key, new_store
 from nokv.cli.arguments import add_action
 from nokv.errors import DataDirectoryError, UsageError
 
@@ -201,7 +202,7 @@ def add_start(parser: argparse.ArgumentParser) -> None:
         help="if the cluster is new, begin with this backup: NAME, NAME/CLUSTER, file:PATH, or"
         " bucket:latest for the continuous one",
     )
-    add_accept_damage(parser)
+    add_restore_options(parser)
     parser.set_defaults(run=_start)
 
 
@@ -229,7 +230,7 @@ def _start(options: argparse.Namespace) -> int:
         tuple(_members(options)),
         init.StoreSpec(**store._asdict()),
         options.restore,
-        options.accept_damage,
+        choices_of(options),
     )
     here = start.own_member(config, wanted)
     if not start.is_prepared(config, wanted):

@@ -23,8 +23,10 @@ from typing import TYPE_CHECKING, Any, Final
 from nokv._guard import need_extra
 from nokv._signals import heeded
 from nokv.cli import output
+from nokv.cli.admin.restore_options import add_restore_options, choices_of, print_replayed
 from nokv.cli.arguments import add_flag
 from nokv.cli.error_output import complain
+from nokv.cli.exit_codes import EXIT_FAILED
 from nokv.cli.mount_paths import mounts_of
 from nokv.default_cluster import default_folder, find, is_locked
 from nokv.errors import (
@@ -37,6 +39,7 @@ from nokv.errors import (
     quoted,
 )
 from nokv.types.shards import SHARDS_MAX
+from nokv.types.streams import NEWEST
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
@@ -132,12 +135,6 @@ def add_kms_key(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_accept_damage(parser: argparse.ArgumentParser) -> None:
-    """Add the option with which a restore ends before a damaged segment."""
-    text = "if bucket:latest has a damaged segment, restore the state before it"
-    add_flag(parser, "--accept-damage", text)
-
-
 def new_store(options: argparse.Namespace) -> Store:
     """Return the store that the options of `add_store` and `add_kms_key` describe."""
     store = parse_store(options.store, options.endpoint, options.region)
@@ -174,7 +171,7 @@ def add_up(parser: argparse.ArgumentParser) -> None:
         "--restore", default="", metavar="BACKUP",
         help="begin a new cluster with this backup of the volume in --store, such as bucket:latest",
     )  # fmt: skip
-    add_accept_damage(parser)
+    add_restore_options(parser)
     add_flag(
         parser, "--free-ports", "use any free ports instead of 7101, 7201, 7301 and the following"
     )
@@ -207,6 +204,10 @@ def _up(options: argparse.Namespace) -> int:
     if options.restore and (options.ephemeral or not options.store):
         message = "--restore needs --store, and does not work with --ephemeral"
         raise UsageError(message, hint="name the store of the volume that you restore")
+    if not options.restore and (options.until != NEWEST or options.no_kms_key):
+        raise UsageError(
+            "--until and --no-kms-key need --restore", hint="add --restore bucket:latest"
+        )
     if options.ephemeral:
         if options.dir is not None:
             raise UsageError(
@@ -215,7 +216,7 @@ def _up(options: argparse.Namespace) -> int:
         return _ephemeral(options)
     path: Path = options.dir or default_folder()
     store = new_store(options)
-    joining = _restore(path, store, options) if options.restore else []
+    joining, is_complete = _restore(path, store, options) if options.restore else ([], True)
     with _interruptible() as check_interrupt:
         folder = _start(path, store, options, check_interrupt)
         for member in joining:
@@ -223,13 +224,14 @@ def _up(options: argparse.Namespace) -> int:
     _announce(folder, as_json=options.json)
     if not folder.owns_store:
         _warn_of_store(folder)
-    return 0
+    if not is_complete:
+        output.warn("the cluster runs, but the restore is incomplete, as listed above")
+    return 0 if is_complete else EXIT_FAILED
 
 
-def _restore(path: Path, store: Store, options: argparse.Namespace) -> list[NodePorts]:
-    """Create a cluster of one node from a backup. Return the nodes that should join it."""
+def _restore(path: Path, store: Store, options: argparse.Namespace) -> tuple[list[NodePorts], bool]:
+    """Restore one node. Return the nodes that should join it, and whether it has everything."""
     from nokv.admin.store import find_region
-    from nokv.cli.admin.continuous import print_replayed
     from nokv.local.restoring import restore_first
 
     with _alone(path):
@@ -239,18 +241,12 @@ def _restore(path: Path, store: Store, options: argparse.Namespace) -> list[Node
         ports = _ports(range(1, (options.nodes or NODES) + 1), free=options.free_ports)
         _check_ports(ports)
         store, settings = store._replace(region=find_region(store)), _settings(options)
-        made = asyncio.run(
-            restore_first(
-                path,
-                ports[0],
-                store,
-                options.restore,
-                settings,
-                accept_damage=options.accept_damage,
-            )
-        )
+        source, choices = options.restore, choices_of(options)
+        made = asyncio.run(restore_first(path, ports[0], store, source, settings, choices))
     with redirect_stdout(sys.stderr):
-        print_replayed(made.reached, made.missing, made.identity.cluster.volume.volume)
+        print_replayed(
+            made.reached, made.missing, made.identity.cluster.volume.volume, made.until_ns
+        )
     for text in made.notes:
         output.warn(text)
     if made.had_tokens and not options.require_token:
@@ -260,7 +256,7 @@ def _restore(path: Path, store: Store, options: argparse.Namespace) -> list[Node
         "if the original is permanently gone: nokv volume adopt",
     )
     options.nodes = None
-    return ports[1:]
+    return ports[1:], made.is_complete
 
 
 def _join(
@@ -706,8 +702,7 @@ def _down(options: argparse.Namespace) -> int:
             text = f"this would delete the cluster in {folder.path}, but NOKV_CLUSTER names another"
             raise UsageError(text, hint="name the one to delete with --dir")
         output.note("NOKV_CLUSTER names another cluster", "to stop that one, name it with --dir")
-    if not (options.remove and folder.owns_store):
-        _ship(folder)
+    is_shipped = (options.remove and folder.owns_store) or _ship(folder)
     stopped = folder.stop()
     for member in folder.members:
         _reap(folder, member.node)
@@ -734,11 +729,11 @@ def _down(options: argparse.Namespace) -> int:
                 f"its objects remain in {_place(store)}: a new cluster needs another place;"
                 " or delete them, if no other cluster uses them"
             )
-    return 0
+    return 0 if is_shipped or options.remove else EXIT_FAILED
 
 
-def _ship(folder: ClusterFolder) -> None:
-    """Wait until the continuous backup of a running cluster has every change, or warn."""
+def _ship(folder: ClusterFolder) -> bool:
+    """Wait for the continuous backup of a running cluster. If it fails, warn and return False."""
     from nokv.client.cluster.core import ClientConfig
     from nokv.client.cluster.shipping import flush
     from nokv.client.connect import connect
@@ -747,7 +742,7 @@ def _ship(folder: ClusterFolder) -> None:
     async def ship() -> None:
         config, tls = ClientConfig(deadline_s=SHIP_S), files_from_environment(folder.environment)
         async with connect(folder.addresses, config=config, tls=tls, token=folder.token) as fs:
-            await flush(fs.core)
+            await flush(fs.core, check=True)
 
     running = [member for member in folder.members if folder.pid(member.node)]
     if 2 * len(running) > len(folder.members) and _serves(folder):
@@ -755,6 +750,8 @@ def _ship(folder: ClusterFolder) -> None:
             asyncio.run(ship())
         except NokvError as error:
             output.warn(f"the bucket may lack the last changes: {output.shown(error.message)}")
+            return False
+    return True
 
 
 def _place(store: Store) -> str:

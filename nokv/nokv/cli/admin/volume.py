@@ -104,6 +104,10 @@ async def _adopt(fs: AsyncClient, options: argparse.Namespace) -> int:
     )
     if gone:
         print(f"declared as gone: cluster {', '.join(gone)}")
+        output.note(
+            "if this store is a copy, this does not stop the original, which still accepts writes",
+            "stop it yourself, and also any mirror that writes to this store",
+        )
     print("the volume belongs only to this cluster now; garbage collection starts")
     return 0
 
@@ -114,6 +118,7 @@ def _confirm(original: str, gone: list[str]) -> None:
         return
     print(f"The original is cluster {original}. Stop it first.")
     print("If it runs, it accepts writes for up to a minute more, which this volume will not have.")
+    print("If this store is a copy, adopting does not stop the original at all.")
     if sys.stdin.isatty():
         gone.append(input("If it is permanently gone, type its id: ").strip())
     if original not in gone:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nokv.client.cluster.confine import addresses, confined, readdress
 from nokv.client.cluster.options import Options
-from nokv.client.cluster.shipping import flush
+from nokv.client.cluster.shipping import back_up_copy
 from nokv.errors import (
     CrossesShard,
     NokvError,
@@ -332,9 +332,11 @@ class Shards:
             return 0, at
         return await self._locate(at, self._cores[0].caller, ask=True)
 
-    async def back_up(self, at: At) -> None:
-        """Wait until continuous backup has a place, and the way to it. Raises as `flush`."""
-        await flush(self._cores[0], {0, (await self.find(at))[0]})
+    async def back_up(self, source: At, target: At) -> None:
+        """Let no restore lack a copy on another shard once its source is removed."""
+        here, there = [(await self.find(one))[0] for one in (source, target)]
+        if here != there:
+            await back_up_copy(self._cores[0], here, there)
 
     async def here(self, message: T, shard: int, caller: Caller) -> T:
         """Return a command or read with the addresses that a shard has for these places.

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from nokv.errors import NotSupported, Unavailable
-from nokv.types.formats import STREAM_FORMAT
-from nokv.types.streams import BEHIND_S, SetStreaming, Switch
+from nokv.types.formats import HISTORY_FORMAT, STREAM_FORMAT
+from nokv.types.streams import BEHIND_S, AfterCopy, SetKeep, SetStreaming, Switch
 from nokv.wire.codec import expect
 from nokv.wire.rpc import GetStream, StreamStatus
 from nokv.wire.sessionless import proposal, result_of
@@ -32,7 +32,11 @@ class BackupStatus(NamedTuple):
     problem: str = ""
     """Why the backup fails, or empty."""
     copies: tuple[str, ...] = ()
-    """Clusters that were restored from it. No garbage is collected while they exist."""
+    """Clusters that were restored from it. Their files remain in the bucket while they exist."""
+    earliest_ns: int = 0
+    """A restore reaches each moment from this one on, in ns since 1970; 0 if that is unknown."""
+    keep_s: float = 0.0
+    """For how long a moment remains within reach."""
 
     @property
     def needs_attention(self) -> bool:
@@ -50,13 +54,20 @@ async def backup_status(core: Core) -> AsyncIterator[BackupStatus]:
         one = await stream_status(shard)
         is_stored = one.switch == switch and one.shipped_index > 0
         yield BackupStatus(
-            shard.shard, switch.is_on, is_stored, one.lag_ms / 1000, one.problem, one.copies
+            shard.shard,
+            switch.is_on,
+            is_stored,
+            one.lag_ms / 1000,
+            one.problem,
+            one.copies,
+            one.upkeep.earliest_ns * is_stored,
+            one.upkeep.retention.keep_ns / 1e9,
         )
 
 
-async def stream_status(core: Core, *, flush: bool = False) -> StreamStatus:
+async def stream_status(core: Core, *, flush: bool = False, check: bool = False) -> StreamStatus:
     """Return the status of a shard, in a cluster whose switch has been set."""
-    reply = await core.router.call_leader(GetStream(flush), core.config.deadline_s)
+    reply = await core.router.call_leader(GetStream(flush, check=check), core.config.deadline_s)
     return expect(reply, StreamStatus)
 
 
@@ -78,30 +89,64 @@ async def set_switch(core: Core, *, is_on: bool) -> None:
     result_of(await first.router.call_leader(command, core.config.deadline_s))
 
 
-async def flush(core: Core, shards: Iterable[int] | None = None) -> None:
+async def set_keep(core: Core, keep_ns: int) -> None:
+    """Set how far a restore can reach back. Needs the admin secret."""
+    async for shard in core.shards.every():
+        if not await shard.speaks(HISTORY_FORMAT):
+            raise NotSupported(
+                "this cluster is too old to keep a history", hint="upgrade all nodes"
+            )
+    first = await core.shards.core(0)
+    await first.propose(SetKeep(keep_ns), (), core.config.deadline_s)
+
+
+async def flush(
+    core: Core, shards: Iterable[int] | None = None, *, check: bool = False
+) -> list[AfterCopy]:
     """Wait until the bucket has all that some shards, by default all, have acknowledged.
 
-    Does nothing while continuous backup is off. Raises Unavailable after the client's deadline.
+    With `check`, the workers also list their streams, and repair them. Returns the last change of
+    each shard. Does nothing while continuous backup is off. Raises Unavailable after the client's
+    deadline.
     """
     switch = await read_switch(core)
     if not switch.is_on:
-        return
+        return []
     if shards is None:
         shards = [0, *(one.number for one in await core.shards.listed())]
-    for shard in shards:
-        await _flush(await core.shards.core(shard), switch.number)
+    return [await _flush(await core.shards.core(n), switch.number, check=check) for n in shards]
 
 
-async def _flush(core: Core, number: int) -> None:
+async def back_up_copy(core: Core, source: int, target: int) -> None:
+    """Let each restore have the present state of shard `target`, if it has a later one of `source`.
+
+    Shard 0 has the ways to both, so it counts on both sides. Raises as `flush`.
+    """
+    for change in await flush(core, {0, target}):
+        for number in {0, source} - {change.shard}:
+            shard = await core.shards.core(number)
+            if await shard.speaks(HISTORY_FORMAT):
+                await shard.propose(change, (), core.config.deadline_s, local=True)
+
+
+async def _flush(core: Core, number: int, *, check: bool) -> AfterCopy:
     loop = asyncio.get_running_loop()
     end_s, pause_s = loop.time() + core.config.deadline_s, PAUSE_S
-    status = await stream_status(core, flush=True)
-    index = status.due_index
-    while status.switch.number < number or (status.switch.is_on and status.shipped_index < index):
+    check = check and await core.speaks(HISTORY_FORMAT)
+    status = await stream_status(core, flush=True, check=check)
+    index, wall_ns, asked = status.due_index, status.due_wall_ns, status.check_due * check
+    while status.switch.number < number or (
+        status.switch.is_on and (status.shipped_index < index or status.upkeep.checked < asked)
+    ):
         if loop.time() > end_s:
-            message = f"the continuous backup of shard {core.shard} lacks the latest changes"
+            what = (
+                "lacks the latest changes" if status.shipped_index < index else "is not confirmed"
+            )
+            message = f"the continuous backup of shard {core.shard} {what}"
             reason = status.problem and f": {status.problem}"
             raise Unavailable(message + reason, hint="see nokv backup status")
         await asyncio.sleep(pause_s)
         pause_s = min(1.5 * pause_s, PAUSE_MAX_S)
-        status = await stream_status(core, flush=status.due_index < index)
+        is_lost = status.check_due < asked  # with its leader
+        status = await stream_status(core, flush=status.due_index < index, check=is_lost)
+    return AfterCopy(core.shard, index, wall_ns)

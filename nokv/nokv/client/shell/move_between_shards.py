@@ -122,15 +122,11 @@ async def move_data(fs: AsyncClient, source: str, target: str, *, replace: bool)
 
 async def _back_up(fs: AsyncClient, source: str, target: str) -> None:
     """Wait until continuous backup has the copy, or a restore might have neither."""
-    here, there = [
-        (await fs.core.shards.find(at(one, follow=False)))[0] for one in (source, target)
-    ]
-    if here != there:
-        try:
-            await fs.core.shards.back_up(at(target, follow=False))
-        except Unavailable as error:
-            message = f"{source} was copied to {target}, but remains: {error.message}"
-            raise error.reworded(message) from None
+    try:
+        await fs.core.shards.back_up(at(source, follow=False), at(target, follow=False))
+    except Unavailable as error:
+        message = f"{source} was copied to {target}, but remains: {error.message}"
+        raise error.reworded(message) from None
 
 
 async def _need_removable(fs: AsyncClient, removal: Unlink | RemoveTree) -> None:

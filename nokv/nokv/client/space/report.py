@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from nokv.client import reserved
 from nokv.client.cluster.core import Core
+from nokv.client.cluster.shipping import stream_status
 from nokv.client.paths import decode_name
 from nokv.client.space.survey import Surveyed, surveying
 from nokv.errors import NotSupported
@@ -31,6 +32,7 @@ from nokv.types.space import (
     is_sparse,
     joined,
 )
+from nokv.types.streams import Retention
 from nokv.types.values import ROOT_VIEW
 
 
@@ -38,7 +40,8 @@ class Retainer(NamedTuple):
     """Something that keeps bytes in the bucket which no live file has."""
 
     kind: str
-    """`snapshot`, `backup`, `trash`, `clone`, `readers`, or the `original` of a restored volume."""
+    """`snapshot`, `backup`, `trash`, `clone`, `readers`, the `original` of a restored volume, or
+    the `history` or a `drill` of continuous backup."""
     name: str
     """The name of a snapshot or backup, or the path of a clone; else empty."""
     command: str
@@ -71,6 +74,12 @@ _READERS: Final = Retainer(
 )
 _ORIGINAL: Final = Retainer(
     "original", "", "nokv volume adopt", "Adopt the volume only if its original no longer exists."
+)
+_HISTORY: Final = Retainer(
+    "history", "", "nokv backup continuous on --keep 0s", "Restores of earlier moments need them."
+)
+_DRILL: Final = Retainer(
+    "drill", "", "nokv backup release", "Clusters were restored from the continuous backup."
 )
 _REMOVED: Final = Retainer(
     "clone",
@@ -129,9 +138,12 @@ async def measure_space(core: Core, progress: Callable[[int], None] | None) -> S
 
 
 async def _sizes(core: Core, progress: Callable[[int], None] | None) -> _Sizes:
-    sizes = _Sizes()
+    sizes, kept = _Sizes(), (await stream_status(core)).upkeep.retention
+    if not (await stream_status(await core.shards.core(0))).keep_ns:
+        kept = Retention(0, kept.versions)  # the bytes of the grace period count as dead
     with surveying() as survey:
-        async for page in Pages(lambda after: core.read(ListHolds(after), HoldsReply), b""):
+        pages = Pages(lambda after: core.read(ListHolds(after, retention=kept), HoldsReply), b"")
+        async for page in pages:
             survey.add(page)
             sizes.update({frozenset({use}): size for use, size in page.totals})
             if progress is not None:
@@ -200,6 +212,7 @@ async def _clone(core: Core, pin: PinRow) -> Retainer:
 
 def _retainers(use: Use, pins: dict[int, list[tuple[int, Retainer]]]) -> Iterator[Retainer]:
     flags = {_TRASH: use.in_trash, _READERS: use.is_leased, _ORIGINAL: use.is_restored}
+    flags |= {_HISTORY: use.earlier == Why.HISTORY, _DRILL: use.earlier == Why.DRILL}
     yield from (one for one, is_set in flags.items() if is_set)
     if use.pins is not None:
         view, oldest, newest = use.pins

@@ -193,6 +193,7 @@ class NodeView:
             "bucket_failing",
             "backup_lag_seconds",
             "backup_copies",
+            "backup_failing",
             "delegations",
             "delegation_holders",
         )

@@ -61,7 +61,7 @@ from nokv.types.limits import BATCH_MAX, LEASES_MAX, SESSIONS_PER_TOKEN_MAX, UIN
 from nokv.types.locks import LocksWaited, WaitLocks
 from nokv.types.reads import VolumeReply
 from nokv.types.shards import node_of, shard_of
-from nokv.types.streams import SetStreaming
+from nokv.types.streams import CLOCKS_APART_NS, AfterCopy, SetStreaming
 from nokv.types.values import Caller, Marks
 from nokv.wire.codec import decode_command
 from nokv.wire.rpc import (
@@ -98,6 +98,7 @@ from nokv.wire.rpc import (
     RunGc,
     Status,
     StatusReply,
+    StreamUpkeep,
 )
 from nokv.wire.rpc import PeerStatus as WirePeerStatus
 from nokv_replication import Group, ReadOutcome, ReplicationError
@@ -374,11 +375,14 @@ class Service:
         if not (body.is_local or self._duties.active):
             call.fail(NotLeader("this node does not lead"), self.leader_address())
             return
+        if body.check:
+            self.streaming.order_check()
         if body.flush:
             self.streaming.flush()
         status = self.streaming.status()
         if call.connection.caller is not None:
-            status = msgspec.structs.replace(status, problem="", copies=())
+            shown = StreamUpkeep(status.upkeep.checked, earliest_ns=status.upkeep.earliest_ns)
+            status = msgspec.structs.replace(status, problem="", copies=(), upkeep=shown)
         call.answer(status)
 
     # ------------------------------------------------------------ the collector
@@ -469,6 +473,8 @@ class Service:
                 raise Forbidden("only a session's own client or the cluster may end it")
         if call.role == Role.CLIENT and type(op) in OPERATOR_OPS:
             raise for_operators(type(op).__name__)
+        if isinstance(op, AfterCopy):
+            self._group.raise_wall(op.wall_ns, CLOCKS_APART_NS)
         space = self._space
         if space.exhausted:
             self.no_space_total += 1
@@ -665,6 +671,7 @@ class Service:
             "gc_orphan_bytes": self.gc.totals.orphan_bytes,
             "bucket_failing": int(bool(self._store_problem)),
             "backup_lag_seconds": stream.lag_ms // 1000,
+            "backup_failing": int(bool(stream.upkeep.warning)),
             "backup_copies": len(stream.copies),
             "marks": self._duties.marks_total,
             "snapshots_expired": self._duties.snapshots_expired_total,

@@ -16,7 +16,7 @@ from nokv.errors import NotReady
 from nokv.server.net.rpc import Call
 from nokv.server.shard.backups import BackupImages
 from nokv.server.shard.machine import MachinePort
-from nokv.state.ops.backup import switch_of
+from nokv.state.ops.backup import keep_of, switch_of
 from nokv.state.store.families import Family
 from nokv.types.commands import (
     Checkpoint,
@@ -71,6 +71,7 @@ class Streaming:
         self._parked: Call | None = None
         self._parked_s = 0.0
         self._changed_index = self._due_index = 0
+        self._changed_wall_ns = self._due_wall_ns = self._check_due = 0
         self._due_s = now_s()
         self._waiting: deque[tuple[int, float]] = deque()
         """(last index, first time) of the changes that the bucket lacks, for each second."""
@@ -78,7 +79,7 @@ class Streaming:
     def start_leading(self) -> None:
         """Begin to ship. The last leader may have left any entry unshipped."""
         self._is_shipping, self._own_index = True, inf
-        self._changed_index = self._machine.applied().index
+        self._note_change()
         self._waiting = deque([(self._changed_index, self._now_s())])
         self.flush()
 
@@ -93,11 +94,21 @@ class Streaming:
         if index > self._own_index or all(type(one.op) in _QUIET for one in self._machine.commands):
             return
         waiting, since_s = self._waiting, self._now_s()
-        self._changed_index, self._is_shipping = index, True
+        self._note_change()
+        self._is_shipping = True
         is_open = waiting and waiting[-1][0] > self._due_index and since_s < waiting[-1][1] + 1
         if is_open or len(waiting) == _WAITING_MAX:
             since_s = waiting.pop()[1]
         waiting.append((self._changed_index, since_s))
+
+    def _note_change(self) -> None:
+        self._changed_index = self._machine.applied().index
+        self._changed_wall_ns = self._machine.counters.wall_ns
+
+    def order_check(self) -> None:
+        """Let the worker check the stream in the bucket now."""
+        self._check_due = max(self._check_due, self._machine.applied().term << 32) + 1
+        self.wake()
 
     def tick(self) -> None:
         """Answer the worker's report if shipping is due, or if it has waited long enough."""
@@ -106,7 +117,7 @@ class Streaming:
         if not self._serves():
             self._waiting.clear()  # the silence after a restore is no lag
         if now_s > self._due_s + QUIET_S:
-            self._changed_index = self._machine.applied().index
+            self._note_change()
             self.flush()
         elif self._lag_s() >= GATHER_S and self._waiting[0][0] > self._due_index:
             self.flush()
@@ -116,6 +127,7 @@ class Streaming:
     def flush(self) -> None:
         """Let the worker ship all changes now."""
         self._due_index, self._due_s = self._changed_index, self._now_s()
+        self._due_wall_ns = self._changed_wall_ns
         self.wake()
 
     def wake(self) -> None:
@@ -159,22 +171,29 @@ class Streaming:
             report.shipped_index if switch == report.switch else 0,
             self._due_index,
             round(self._lag_s() * 1000) if switch.is_on else 0,
-            report.problem,
+            report.problem or report.upkeep.warning,
             report.copies,
             self._machine.format,
             self._group.apply_ns,
+            self._machine.counters.wall_ns,
+            self._due_wall_ns,
+            keep_of(self._port.kv),
+            self._check_due,
+            report.upkeep,
         )
 
     def _serves(self) -> bool:
         return self._port.origin is None or self._port.origin.ready
 
     def problem(self) -> str:
-        """Return why the collector waits, for operators; empty if it does not."""
+        """Return what is wrong with the backup, or retains space, for operators; or nothing."""
         status = self.status()
         if status.lag_ms >= BEHIND_S * 1000:
             text = f"continuous backup is {status.lag_ms // 1000} s behind, so collection waits"
             return text + (status.problem and f": {status.problem}")
-        return held_for(status.copies) if status.copies else ""
+        is_stopped = not status.upkeep.is_collecting
+        held = held_for(status.copies, is_stopped=is_stopped) if status.copies else ""
+        return "; ".join(filter(None, (status.upkeep.warning, held)))
 
     async def finish(self) -> None:
         """Wait until the bucket has every change, or log that it has not. For a stopping node."""

@@ -31,7 +31,7 @@ from nokv.paging import Pages
 from nokv.state.ops.gc.collect_objects import HOLDS_ONLY
 from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.types.commands import Collected, Op, Swept
-from nokv.types.gc import GcTotals
+from nokv.types.gc import EndedPinsReply, ForgetPins, GcTotals, ListEndedPins
 from nokv.types.reads import (
     DropReply,
     DropsReply,
@@ -42,6 +42,7 @@ from nokv.types.reads import (
     SessionsReply,
 )
 from nokv.types.results import Result
+from nokv.types.streams import Retention
 from nokv.types.tokens import NAMED_OBJECT, ForgetNamed, ListNamed, NamedReply
 
 log = logging.getLogger("nokv.collector")
@@ -107,14 +108,17 @@ class Collector:
         grace_ns: int,
         pace: Callable[[int], Awaitable[None]] | None = None,
         check: Callable[[], Awaitable[None]] | None = None,
-        protect: Callable[[], Awaitable[None]] | None = None,
+        retention: Callable[[], Retention] = Retention,
+        protect: Callable[[], Awaitable[Retention]] | None = None,
     ) -> None:
         """Create a collector.
 
         `pace(rows)` waits until more rows may be collected after this many. `check()` runs right
         before each batch of deletions and raises an error if this cluster no longer owns the
-        volume. `protect()` returns when continuous backup needs nothing that is free now.
+        volume. `protect()` returns the only earlier states that continuous backup still needs, and
+        `retention()` its likely answer.
         """
+        self._retention = retention
         self._protect = protect
         self._pace = pace
         self._check = check
@@ -169,8 +173,10 @@ class Collector:
         if idle_pages_max is None:
             self._after = 0
         while True:
-            request = GetDrops(self._after, DROPS_PAGE, self._grace_ns)
+            request = GetDrops(self._after, DROPS_PAGE, self._grace_ns, retention=self._retention())
             page = await self._node.read(request, DropsReply)
+            if page.drops and not await self._is_current(request.retention):
+                continue
             collected = await self._delete_drops(page.drops)
             if collected:
                 await self._remove(collected)
@@ -183,6 +189,21 @@ class Collector:
             if idle == idle_pages_max or not (page.more or progress):
                 return self.rows - before
             progress = progress and page.more
+
+    async def _is_current(self, retention: Retention) -> bool:
+        """Return whether rows may end that were read with this retention.
+
+        This includes rows that delete nothing, because they end the holds of shared objects.
+        """
+        return self._protect is None or await self._protect() == retention
+
+    async def forget_pins(self) -> None:
+        """Remove the records of deleted pins that no retained state has."""
+        kept = self._retention()
+        pages = Pages(lambda at: self._node.read(ListEndedPins(at, kept), EndedPinsReply), b"")
+        async for page in pages:
+            if page.pins and await self._is_current(kept):
+                await self._node.run(ForgetPins(page.pins))
 
     async def _collect_history(self) -> None:
         """Remove the old chunk records that no reader needs and with which no object ends."""
@@ -217,8 +238,6 @@ class Collector:
             }
             by_row.append((drop, list(own)))
             lengths.update(own)
-        if lengths and self._protect is not None:
-            await self._protect()
         failed = await self._delete(list(lengths))
         gone = [length for name, length in lengths.items() if name not in failed]
         self.objects += len(gone)

@@ -26,7 +26,7 @@ from nokv._guard import EXIT_REFUSED, refuse_optimised
 from nokv.backup.epochs import store_epoch
 from nokv.backup.first_start import check_first_start
 from nokv.backup.lost_clusters import RECLAIM_S, check_not_gone, stated
-from nokv.backup.streams.catalog import remove_ended
+from nokv.backup.streams.catalog import listings, read_announcement, remove_ended
 from nokv.errors import (
     ConfigError,
     ForeignVolume,
@@ -219,12 +219,15 @@ class Worker:
             self.first,
             store,
             identity.cluster,
+            config.worker,
             shard=shard,
             now_s=now_s,
             wall_ns=wall_ns,
         )
-        self._ended_shards: set[int] = set()
-        """Shards whose end the bucket has."""
+        self._ended_shards: dict[int, int] = {}
+        """Shards whose end the bucket has, with a time after that end."""
+        self._whole_stream = 0
+        """The number of the last switch that has made the earlier streams needless."""
         self.collector: Final = Collector(
             self.client,
             store,
@@ -233,6 +236,7 @@ class Worker:
             grace_ns=config.worker.grace_ms * _MS,
             pace=self._pace,
             check=self._check_mine,
+            retention=self.shipper.retention,
             protect=self.shipper.protect,
         )
         self.rewriter: Final = PackRewriter(
@@ -301,6 +305,7 @@ class Worker:
                 tasks.create_task(self._repeat("shards", worker.sweep_interval_ms, self._shards))
             else:
                 tasks.create_task(self._repeat("backups", worker.sweep_interval_ms, self._release))
+            tasks.create_task(self._repeat("history", worker.sweep_interval_ms, self._retain))
             tasks.create_task(self._repeat("sweep", worker.sweep_interval_ms, self._sweep))
 
     async def _record_kms_key(self, key: str) -> None:
@@ -473,20 +478,31 @@ class Worker:
                 await make_scheduled(self.config, self.identity, self.store, slot)
 
     async def _streams(self) -> None:
-        """Look for restored clusters, and delete the streams that nobody can restore any more."""
+        """Delete the streams that nobody can restore any more."""
         origin = await self.client.read(GetOrigin(), OriginReply)
         if self._gone or not ((await self.shipper.check()).number or origin.restored):
             return
-        await self.shipper.look_for_copies()
         found = await self.client.read(ListPlaced(), PlacedReply)
         ended = set(range(1, found.newest + 1)) - {one.number for one in found.shards}
-        switch = await self.shipper.check(flush=ended != self._ended_shards)
-        self._ended_shards, own = ended, self.identity.cluster
+        switch = await self.shipper.check(flush=ended != self._ended_shards.keys())
+        now_ns, own = (await self.client.status()).wall_ns, self.identity.cluster
+        self._ended_shards = dict.fromkeys(ended, now_ns) | self._ended_shards
+        past = {n for n, at_ns in self._ended_shards.items() if at_ns < self.shipper.since_ns}
+        if self._whole_stream < switch.number and await self._is_whole(switch.number, found):
+            self._whole_stream = switch.number
         gone = await stated(self.store, own.volume.volume)
         if own.cluster not in gone:
-            await remove_ended(
-                self.store, own.cluster, switch.number, ended, gone if origin.adopted else ()
+            self.shipper.refusal = await remove_ended(
+                self.store, own.cluster, self._whole_stream, past, gone if origin.adopted else ()
             )
+
+    async def _is_whole(self, number: int, found: PlacedReply) -> bool:
+        """Return whether a switch is off, or its stream has an image of each shard."""
+        stream = await read_announcement(self.store, self.identity.cluster.cluster, number)
+        if stream is None:
+            return False
+        has_image = {n for n, one in (await listings(self.store, stream)).items() if one.images}
+        return not stream.is_on or has_image >= {0, *(one.number for one in found.shards)}
 
     async def _release(self) -> None:
         """Release what this shard holds for backups that shard 0 has deleted."""
@@ -523,6 +539,15 @@ class Worker:
         if is_useful and await self._may_delete():
             # In another term, another node's worker may have collected.
             await self.rewriter.run_if_due((status.term, self.collector.shared_rows))
+
+    async def _retain(self) -> None:
+        """Look for restored clusters, and forget the pins that no retained state has."""
+        if self._gone:
+            return
+        await self.shipper.check()
+        await self.shipper.look_for_copies()
+        if not self.shipper.holds_collector:
+            await self.collector.forget_pins()
 
     async def _sweep(self) -> None:
         if not await self._may_delete():

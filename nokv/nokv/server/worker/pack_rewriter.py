@@ -77,7 +77,7 @@ class PackRewriter:
         *,
         now_s: Callable[[], float],
         pace: Callable[[int], Awaitable[None]],
-        protect: Callable[[], Awaitable[None]],
+        protect: Callable[[], Awaitable[object]],
     ) -> None:
         self._node, self._shard, self._connect, self._config = node, shard, connect, config
         self._now_s, self._pace, self._protect = now_s, pace, protect

@@ -44,8 +44,8 @@ from nokv.types.commands import (
 )
 from nokv.types.formats import BACKUP_PINS_FORMAT
 from nokv.types.results import Done
-from nokv.types.shards import shard_of
-from nokv.types.streams import SetStreaming, Switch
+from nokv.types.shards import SHARDS_MAX, shard_of
+from nokv.types.streams import AfterCopy, SetKeep, SetStreaming, Switch
 
 BACKUPS_MAX = 1024
 """Limit of backups in a volume. Each one pins every view."""
@@ -261,6 +261,37 @@ def set_streaming(ctx: Context, op: SetStreaming) -> Done:
     return Done()
 
 
+def keep_of(source: Rows) -> int:
+    """Return the ns of the last `SetKeep`, which only shard 0 has; or 0."""
+    return int.from_bytes(source.get(Family.META, keys.KEEP) or b"")
+
+
+def set_keep(ctx: Context, op: SetKeep) -> Done:
+    """Store how far continuous backup reaches back."""
+    if ctx.counters.shard or not 0 <= op.keep_ns <= KEEP_NS_MAX:
+        raise InvalidArgument("only shard 0 takes a retention, of up to a hundred years")
+    ctx.txn.set_row(Family.META, keys.KEEP, keys.pack(op.keep_ns))
+    return Done()
+
+
+def after_copy(ctx: Context, op: AfterCopy) -> Done:
+    """Store the newest entry of another shard that this one relies on."""
+    if not (0 <= op.shard <= SHARDS_MAX and 0 <= op.index < 2**63 and op.wall_ns >= 0):
+        raise InvalidArgument("a shard, index or time outside its range")
+    key = keys.AFTER_COPY_PREFIX + keys.pack(op.shard)
+    entry = keys.pack2(min(op.wall_ns, ctx.wall_ns), op.index)
+    ctx.txn.set_row(Family.META, key, max(entry, ctx.txn.get(Family.META, key) or b""))
+    return Done()
+
+
+def relied_on(source: Rows) -> Iterator[AfterCopy]:
+    """Yield the newest entry of each other shard that a state relies on."""
+    prefix = keys.AFTER_COPY_PREFIX
+    for key, value in source.scan(Family.META, prefix, keys.after_prefix(prefix)):
+        wall_ns, index = keys.U64X2.unpack(value)
+        yield AfterCopy(int.from_bytes(key[-8:]), index, wall_ns)
+
+
 # ---------------------------------------------------------------- restored states
 
 
@@ -313,4 +344,6 @@ HANDLERS: dict[type, Callable[[Context, Any], Any]] = {
     AdoptVolume: adopt_volume,
     RestoreVolume: restore_volume,
     SetStreaming: set_streaming,
+    SetKeep: set_keep,
+    AfterCopy: after_copy,
 }

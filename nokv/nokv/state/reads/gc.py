@@ -30,6 +30,7 @@ from nokv.state.ops.gc.collect_objects import (
     read_guards,
     sessions_of,
 )
+from nokv.state.ops.gc.retention import retained_for
 from nokv.state.ops.maintenance import TOMBSTONE_NS
 from nokv.state.ops.session import consumed_ranges
 from nokv.state.store import keys
@@ -136,19 +137,23 @@ def get_pending_drops(
             more = True
             break
         after = int.from_bytes(key, "big")
-        found.append(_pending(source, after, decode_drop(value), holders, request.grace_ns))
+        found.append(_pending(source, after, decode_drop(value), holders, request))
         cost += 1 + found[-1].objects
     return PendingDropsReply(tuple(found), more, after, holders.guards.cluster_ns)
 
 
 def _pending(
-    source: Shard, number: int, drop: Drop, holders: _Holders, grace_ns: int
+    source: Shard, number: int, drop: Drop, holders: _Holders, request: GetPendingDrops
 ) -> PendingDrop:
+    grace_ns = request.grace_ns
     objects, size_bytes = _contents(source, drop)
     shared = sum(_is_shared(source, obj) for obj in objects)
     reasons = list(islice(_reasons(drop, holders, grace_ns), REASONS_MAX))
     if is_history_alone(drop) and {one.why for one in reasons} == {Why.FLOOR, Why.GRACE}:
         reasons.pop()  # it is deleted once all readers have moved on, whatever its age
+    earlier = retained_for(source, drop, request.retention, holders.guards.cluster_ns)
+    if earlier and earlier != Reason(Why.HISTORY, at=drop.cluster_ns + grace_ns):
+        reasons.append(earlier)
     if shared:
         reasons.append(Reason(Why.SHARED, at=shared))
     chunk = -1

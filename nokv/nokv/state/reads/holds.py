@@ -19,6 +19,7 @@ from nokv.state.bodies.packs import load_pack
 from nokv.state.context import is_alive, is_kept, view_of
 from nokv.state.ops.backup import backups_of, given_name
 from nokv.state.ops.gc.collect_objects import Guards, is_held, is_leased, read_guards
+from nokv.state.ops.gc.retention import list_ended_pins, retained_for
 from nokv.state.store import keys
 from nokv.state.store.branches import PRESENT
 from nokv.state.store.families import Family
@@ -34,7 +35,7 @@ from nokv.state.store.records import (
 from nokv.state.store.txn import Txn
 from nokv.state.tree.body_places import Place, Places
 from nokv.state.views.snapshots import snapshots_of
-from nokv.types.gc import Why
+from nokv.types.gc import ListEndedPins, Why
 from nokv.types.limits import PAGE_MAX
 from nokv.types.space import (
     DEAD,
@@ -52,6 +53,7 @@ from nokv.types.space import (
     joined,
     length_of,
 )
+from nokv.types.streams import Retention
 from nokv.types.values import Caller, StoredChunk, StoredObject
 
 HEIRS_MAX = 16
@@ -66,7 +68,7 @@ def list_holds(txn: Txn, _caller: Caller, request: ListHolds) -> HoldsReply:
     """Answer `ListHolds`."""
     if len(request.after) not in (0, _IN_QUEUE.size, keys.U64X4.size):
         raise InvalidArgument("a cursor that no reply contained")
-    page = _Page(txn, packs=request.packs)
+    page = _Page(txn, request.retention, packs=request.packs)
     packs = txn.scan(Family.META, keys.PACK_PREFIX, keys.after_prefix(keys.PACK_PREFIX))
     if not request.packs or next(packs, None) is not None:
         limit = max(1, min(request.limit, PAGE_MAX))
@@ -79,7 +81,8 @@ def list_holds(txn: Txn, _caller: Caller, request: ListHolds) -> HoldsReply:
 class _Page:
     """The holds of one reply."""
 
-    def __init__(self, txn: Txn, *, packs: bool) -> None:
+    def __init__(self, txn: Txn, retention: Retention, *, packs: bool) -> None:
+        self._retention = retention
         self._txn, self._source, self._only_packs = txn, txn.present, packs
         self._places = Places(txn.present)
         self._ranges: dict[tuple[StoredObject, Use], list[Range]] = defaultdict(list)
@@ -166,6 +169,9 @@ class _Page:
         if held := self._held(chunk, holds):
             use = self._use_between(drop.view, drop.born, drop.death)
             use = replace(use, is_leased=is_leased(drop, self._guards))
+            now_ns = self._guards.cluster_ns
+            if use == DEAD and (why := retained_for(self._source, drop, self._retention, now_ns)):
+                use = Use(earlier=why.why)
             self._add_origin(held, drop.view, drop.born, drop.death)
             self._add_heirs(use, key, holds)
             for obj, ranges in held.items():
@@ -268,4 +274,5 @@ def list_pins(txn: Txn, _caller: Caller, request: ListPins) -> PinsReply:
 HANDLERS: dict[type, Callable[[Any, Caller, Any], Any]] = {
     ListHolds: list_holds,
     ListPins: list_pins,
+    ListEndedPins: list_ended_pins,
 }

@@ -32,6 +32,7 @@ from nokv.types import (
 from nokv.types import reads as r
 from nokv.types.delegations import Delegate, GetDelegation
 from nokv.types.schedules import ListSchedules, RemoveSchedule, SetSchedule
+from nokv.types.streams import AfterCopy
 from nokv.types.values import At
 from nokv.types.write_back import GetWriteBack
 
@@ -175,6 +176,7 @@ NEEDS: dict[type, Need] = {
     views.Accept: _roll_back,
     runs.BeginWork: _write_root,
     runs.EndWork: _write_root,
+    AfterCopy: read,
     c.Merge: _merge,
     c.MergeSteps: steps,
     merges.Bring: _create,
@@ -236,6 +238,7 @@ NEEDS: dict[type, Need] = {
     space.ListHolds: never,
     space.ListPins: never,
     gc.GetWaiting: never,
+    gc.ListEndedPins: never,
     gc.ListWaitingSessions: never,
     **dict.fromkeys(r.OPERATOR_READS, never),
 }

@@ -66,6 +66,9 @@ SCOPE_PREFIX = b"scope/"
 SOURCE_PREFIX = b"source/"
 KMS_KEY = b"kms-key"
 STREAMING = b"streaming"
+KEEP = b"keep"
+AFTER_COPY_PREFIX = b"after-copy/"
+ENDED_PIN_PREFIX = b"ended-pin/"
 
 RECORD = b"\x00"
 RESULT = b"\x01"
@@ -105,6 +108,11 @@ def chunk_parts(key: bytes) -> tuple[int, int, int, int]:
 def body_range(view: int, ino: int, body: int) -> tuple[bytes, bytes]:
     """Return the range of CHUNK keys of a body."""
     return U64X4.pack(view, ino, body, 0), U64X4.pack(view, ino, body + 1, 0)
+
+
+def ended_pin(view: int, version: int) -> bytes:
+    """Return the key of the row with the version and time at which a pin was deleted."""
+    return ENDED_PIN_PREFIX + pack2(view, version)
 
 
 def backlink(view: int, ino: int, directory: int) -> bytes:

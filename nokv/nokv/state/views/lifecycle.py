@@ -16,7 +16,6 @@ from nokv.errors import CrossesShard, ResultTooLarge
 from nokv.state.bodies.deletion_queue import drop_view
 from nokv.state.context import (
     JOB_ORPHAN,
-    JOB_UNPIN,
     JOB_VIEW,
     Context,
     ancestors_above,
@@ -512,5 +511,4 @@ def release_origin(ctx: Context, number: int, record: View) -> None:
     """Delete a view's pin on its origin. Does nothing for a view without an origin."""
     if record.origin is None:
         return
-    ctx.txn.delete_pin(record.origin, record.origin_version, CLONE_PIN | number)
-    ctx.add_job(JOB_UNPIN, record.origin, record.origin_version)
+    ctx.end_pin(record.origin, record.origin_version, CLONE_PIN | number)

@@ -15,7 +15,7 @@ from nokv.errors import (
     Remedy,
     ResultTooLarge,
 )
-from nokv.state.context import JOB_UNPIN, Context
+from nokv.state.context import Context
 from nokv.state.store import keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Source
@@ -248,8 +248,7 @@ def let_go(ctx: Context, name: str, snapshot: Snapshot) -> int:
     """Delete a snapshot and return how many pins it had. `Reap` deletes what only they kept."""
     views = _views(snapshot)
     for view in views:
-        ctx.txn.delete_pin(view, snapshot.version, snapshot.snapshot)
-        ctx.add_job(JOB_UNPIN, view, snapshot.version)
+        ctx.end_pin(view, snapshot.version, snapshot.snapshot)
     ctx.txn.delete_row(Family.META, keys.snapshot(name))
     if snapshot.track:
         leave_track(ctx, snapshot.track)

@@ -202,26 +202,23 @@ def test_a_foreign_bucket_is_refused(folder: Path, capsys: pytest.CaptureFixture
 
 
 @pytest.mark.parametrize("source", [f"file:{FILE}", "b"])
-def test_a_copy_of_the_bucket_gives_the_backup_and_nothing_else(
+def test_a_copy_of_the_bucket_becomes_the_store_of_the_volume(
     folder: Path, capsys: pytest.CaptureFixture[str], source: str
 ) -> None:
-    """The new cluster uses the volume's own bucket, so that is compared with it and marked."""
-    shutil.copytree(folder / "store", folder / "copy")
+    (folder / "store").rename(folder / "copy")
     assert restore(source, "--json", store="local:copy") == 0
-    printed = capsys.readouterr()
-    name = json.loads(printed.out)["cluster"]
-    assert f"the new cluster uses the local store {folder / 'store'}\n" in printed.err
-    assert asyncio.run(marks_of(LocalStore(folder / "store"), place(head()))) == [name]
-    assert asyncio.run(marks_of(LocalStore(folder / "copy"), place(head()))) == []
+    name = json.loads(capsys.readouterr().out)["cluster"]
+    assert asyncio.run(marks_of(LocalStore(folder / "copy"), place(head()))) == [name]
+    assert not (folder / "store").exists()
     identity = read_identity(Path(load(folder / "new.toml", {}, {}).data_dir))
-    assert identity.cluster.volume.bucket == str(folder / "store")
+    assert identity.cluster.volume.bucket == str(folder / "copy")
 
 
-def test_the_volumes_own_bucket_must_hold_it(folder: Path, reported) -> None:
+def test_the_given_store_must_hold_it(folder: Path, reported) -> None:
     shutil.copytree(folder / "store", folder / "copy")
-    for path in list((folder / "store").rglob("manifest.json*")):
+    for path in list((folder / "copy").rglob("manifest.json*")):
         path.unlink()
-    assert restore("b", store="local:copy") == 1
+    assert restore(f"file:{FILE}", store="local:copy") == 1
     assert type(reported[-1]) is BackupGone
     assert not (folder / "data" / "node.json").exists()
 

@@ -5,6 +5,7 @@ The objects of an ended hold [born, death) are safe to delete when all of this i
 - No pin of the hold's view and no lease lies in it.
 - The oldest read version of every live session is at or above `death`.
 - The grace period has passed.
+- No earlier state that is retained needs it (`retention.py`).
 
 Inherited data is held by the origin, and the view's pin on the origin keeps it. A row without a
 body keeps that pin for the readers of a view that died or was flattened.
@@ -29,6 +30,7 @@ from nokv.state.bodies import packs
 from nokv.state.bodies.deletion_queue import created_of
 from nokv.state.bodies.extents import Hold, holds_of, name_of
 from nokv.state.context import Context, view_of
+from nokv.state.ops.gc.retention import retained_for
 from nokv.state.store import exclusive_bytes, keys
 from nokv.state.store.families import Family
 from nokv.state.store.pinned import Shard, Source
@@ -189,12 +191,13 @@ def get_drops(source: Shard, _caller: Caller, request: GetDrops) -> DropsReply:
             more = True
             break
         drop = decode_drop(value)
-        if cluster_ns - drop.cluster_ns <= request.grace_ns:
+        if cluster_ns - drop.cluster_ns <= max(request.grace_ns, request.retention.keep_ns or -1):
             break  # rows are in the order of their end, so the others are younger
         after = int.from_bytes(key, "big")
         if guards is None:
             guards, copies = read_guards(source), _has_copies(source)
-        if is_safe(drop, guards, request.grace_ns):
+        is_free = is_safe(drop, guards, request.grace_ns)
+        if is_free and not retained_for(source, drop, request.retention, cluster_ns):
             ended = _covered(drop, _chunks(source, drop), CHUNKS_MAX)
             found.append(_reply(source, after, drop, ended, copies=copies))
             cost += sum(1 + len(holds) for _, holds in ended)
