@@ -113,8 +113,12 @@ class HttpClient:
         url: str,
         headers: Mapping[str, str],
         data: Data | AsyncIterator[bytes] = b"",
+        *,
+        unsized: bool = False,
     ) -> Answer:
         """Send a request that may be repeated. Headers that differ only in case are both sent.
+
+        With `unsized`, it also reads a body without a length, up to the size of an object.
 
         Raises:
             OSError: there is no answer. The message does not contain the URL.
@@ -150,6 +154,8 @@ class HttpClient:
                 if is_plain and answer.connection and (transport := answer.connection.transport):
                     peer = transport.get_extra_info("peername")
                     self._plain.setdefault(origin, PlainRanges(peer, CONNECT_TIMEOUT_S))
+                if unsized:
+                    return Answer(answer.status, answer.headers, await _read_start(answer))
                 length, filled = answer.content_length or 0, 0
                 body = self._buffers.take(length if length <= OBJECT_BYTES_MAX else 0)
                 while filled < len(body) and (chunk := (await answer.content.readchunk())[0]):
@@ -172,6 +178,13 @@ class HttpClient:
             plain.close()
         if self._session is not None:
             await self._session.close()
+
+
+async def _read_start(answer: aiohttp.ClientResponse) -> bytes:
+    try:
+        return await answer.content.readexactly(OBJECT_BYTES_MAX)
+    except asyncio.IncompleteReadError as end:
+        return end.partial
 
 
 def _range_bytes(headers: Mapping[str, str]) -> int:

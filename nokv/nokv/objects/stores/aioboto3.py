@@ -24,7 +24,6 @@ from nokv.objects.s3.errors import Refused, parse_answer
 from nokv.objects.s3.obstore_client import CONNECT_TIMEOUT_S, Use
 from nokv.objects.s3.presigned_client import Connector
 from nokv.objects.s3.settings import (
-    Keys,
     checksum_algorithm,
     encryption,
     payer_headers,
@@ -65,23 +64,15 @@ class Aioboto3Store(S3Store):
         found = await client.head_object(Bucket=self.bucket, Key=key)
         return {"size": found["ContentLength"], "last_modified": found["LastModified"]}
 
-    async def _listing(
-        self, client: Untyped, folder: str, after: str, limit: int
-    ) -> AsyncIterator[Untyped]:
-        rows: list[Untyped] = []
+    async def _pages(self, client: Untyped, prefix: str, after: str, /) -> AsyncIterator[Untyped]:
         start = {"StartAfter": after} if after else {}
         async for page in client.get_paginator("list_objects_v2").paginate(
-            Bucket=self.bucket, Prefix=folder and f"{folder}/", **start
+            Bucket=self.bucket, Prefix=prefix, **start
         ):
-            rows += (
+            yield [
                 {"path": one["Key"], "size": one["Size"], "last_modified": one["LastModified"]}
                 for one in page.get("Contents", ())
-            )
-            while len(rows) >= limit:
-                yield rows[:limit]
-                del rows[:limit]
-        if rows:
-            yield rows
+            ]
 
     async def _sends_listings(self, client: Untyped) -> bool:
         prefix = self._prefix + BLOCKS_PREFIX
@@ -142,15 +133,6 @@ class Aioboto3Store(S3Store):
         client.meta.events.unregister("before-parse.s3.*", _handle_200_error)
         client.meta.events.unregister("before-call.s3", add_expect_header)
         return client
-
-    async def _keys(self) -> Keys:
-        if keys := self.settings.recent_keys:
-            return keys
-        try:
-            return await asyncio.to_thread(self.settings.keys)
-        except ObjectStoreError as error:
-            self._no_credentials = error
-            raise LookupError("the credential provider failed") from error
 
     def _typed(self, operation: str, name: str, error: Exception) -> ObjectStoreError:
         if isinstance(error, Refused | LookupError):

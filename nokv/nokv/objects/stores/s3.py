@@ -7,7 +7,7 @@ import functools
 import math
 import re
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -35,13 +35,14 @@ from nokv.objects.layout import BLOCKS_PREFIX
 from nokv.objects.s3.bucket_urls import BUCKET_MARK, server_url
 from nokv.objects.s3.errors import answer_in
 from nokv.objects.s3.obstore_client import S3Client, Use
-from nokv.objects.s3.settings import REGION_DEFAULT
+from nokv.objects.s3.settings import REGION_DEFAULT, Keys
 from nokv.objects.stores.memory import exact_range
 
 if TYPE_CHECKING:
     from obstore.store import S3Store as Obstore
 
     from nokv.objects.interface import AskVolume
+    from nokv.objects.s3.presigned_client import HttpClient
 
 _Untyped: TypeAlias = Any
 T = TypeVar("T")
@@ -124,6 +125,8 @@ class S3Store(S3Client):
         self._bulk_deletion = _Feature(skips=1)
         self._listings: dict[tuple[str, str, int], _Untyped] = {}
         """Unfinished listings by prefix, last name and size of a page."""
+        self._http: HttpClient | None = None
+        """The connections for listings."""
         self.ask_volume: AskVolume | None = None
         """Reads the volume's record, whose KMS key an operator may change at any time."""
         self._asked_s = -math.inf
@@ -262,12 +265,6 @@ class S3Store(S3Client):
         check_prefix(prefix)
         assert 1 <= limit <= LIST_NAMES_MAX
         request = functools.partial(self._page, prefix=prefix, after=after, limit=limit)
-        page = await self._ask("list", prefix, request)
-        if page.objects:
-            return page
-        # obstore takes any document with status 200 for an empty listing.
-        if not await self._ask("list", prefix, self._sends_listings, use="raw listings"):
-            raise ObjectStoreUnavailable(f"list {prefix}: the server's answer is not a listing")
         return await self._ask("list", prefix, request)
 
     async def _sends_listings(self, client: Obstore) -> bool:
@@ -294,8 +291,8 @@ class S3Store(S3Client):
             if not prefix.endswith("/"):
                 start = max(start, prefix[:-1])
             if start.endswith("/"):
-                start += "!"  # obstore removes a final slash; "!" sorts before all names
-            folder = (self._prefix + prefix).rpartition("/")[0]  # obstore lists whole directories
+                start += "!"  # SeaweedFS would skip the folder; "!" sorts before all names
+            folder = (self._prefix + prefix).rpartition("/")[0]
             listing = self._listing(client, folder, start and self._prefix + start, limit)
         else:
             after = ""
@@ -321,9 +318,49 @@ class S3Store(S3Client):
                 return Page(mine, more=more)
         return Page((), more=False)
 
-    def _listing(self, client: Obstore, folder: str, after: str, limit: int) -> _Untyped:
-        """Return an asynchronous iterator over lists of `limit` rows. The last may be shorter."""
-        return self._obstore.list(client, folder or None, offset=after or None, chunk_size=limit)
+    async def _listing(
+        self, client: Obstore, folder: str, after: str, limit: int
+    ) -> AsyncIterator[_Untyped]:
+        """Yield lists of `limit` rows. The last may be shorter."""
+        rows: list[_Untyped] = []
+        async for page in self._pages(client, folder and f"{folder}/", after):
+            rows += page
+            while len(rows) >= limit:
+                yield rows[:limit]
+                del rows[:limit]
+        if rows:
+            yield rows
+
+    async def _pages(self, _: Obstore, prefix: str, after: str, /) -> AsyncIterator[_Untyped]:
+        """Yield the rows of each answer."""
+        async with self._opening:
+            if self._http is None:
+                self._http = await asyncio.to_thread(self._new_http)
+            http = self._http
+        from nokv.objects.s3.listings import list_page
+
+        query = {"prefix": prefix, "start-after": after}
+        while True:
+            keys = await self._keys()
+            rows, token = await list_page(http, self._url("objects"), self.region, keys, query)
+            yield rows
+            if not token:
+                return
+            query["continuation-token"] = token
+
+    def _new_http(self) -> HttpClient:
+        from nokv.objects.s3.presigned_client import HttpClient
+
+        return HttpClient(self._url("objects"), self.settings.authorities())
+
+    async def _keys(self) -> Keys:
+        if keys := self.settings.recent_keys:
+            return keys
+        try:
+            return await asyncio.to_thread(self.settings.keys)
+        except ObjectStoreError as error:
+            self._no_credentials = error
+            raise LookupError("the credential provider failed") from error
 
     async def delete(self, names: Sequence[str]) -> dict[str, ObjectStoreError]:
         """Delete objects with one DeleteObjects, or one by one if the server refuses that."""
@@ -439,6 +476,9 @@ class S3Store(S3Client):
         """Close the connections."""
         self._clients = {}
         self._listings = {}
+        http, self._http = self._http, None
+        if http is not None:
+            await http.close()
 
     def _url(self, use: Use) -> str:
         if use == "buckets":

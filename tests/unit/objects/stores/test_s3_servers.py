@@ -324,6 +324,15 @@ def test_one_page_that_is_no_listing_hides_no_name(page: int) -> None:
         on(server, body)
 
 
+def test_an_empty_listing_is_one_request() -> None:
+    async def body(store: S3Store) -> None:
+        assert await all_names(store, "streams/") == []
+
+    with s3_mock() as server:
+        on(server, body)
+    assert len(server.seen) == 1
+
+
 def test_a_listing_needs_no_content_length() -> None:
     async def body(store: S3Store) -> None:
         await store.ensure_bucket()
