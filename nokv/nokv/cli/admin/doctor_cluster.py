@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from nokv.cli import output
 from nokv.cli.admin.doctor_local import Finding
 from nokv.cli.admin.status import lacks_space
+from nokv.cli.namespace.retention import retaining
 from nokv.cli.namespace.snapshot_schedule import problem_of
 from nokv.errors import ConfigError, NokvError, TokenRefused, Unavailable
 from nokv.types.reads import (
@@ -278,6 +279,8 @@ async def _round_trips(
             for row in await fs.schedules.list():
                 if row.state != "active":
                     on_finding(Finding("warning", "schedule", *problem_of(row)))
+            async for text, advice in retaining(fs):
+                on_finding(Finding("warning", "snapshots", text, advice))
             kept = await fs.core.read(ListBackups(), BackupsReply)
             for finding in _backups(kept.rows, time.time_ns(), backup_every_ms):
                 on_finding(finding)

@@ -15,6 +15,7 @@ from nokv.cli.arguments import add_action, add_flag, set_command
 from nokv.cli.connection import explaining_links, warning_if_partial, with_client
 from nokv.cli.error_output import each
 from nokv.cli.namespace.chmod_chown import new_mode
+from nokv.cli.namespace.retention import retaining
 from nokv.cli.paths import CHANGE, CREATE, READ, add_path
 from nokv.errors import (
     AlreadyExists,
@@ -180,6 +181,9 @@ async def _create(fs: AsyncClient, options: argparse.Namespace) -> int:
 
 async def _convert(fs: AsyncClient, options: argparse.Namespace) -> int:
     _print_result(options, await fs.workspaces.convert(options.path), options.path, "a workspace")
+    fs.core.shards.on_silent = lambda _: None  # its snapshots are on its own shard
+    async for text, advice in retaining(fs, options.path):
+        output.warn(text, advice)
     return 0
 
 

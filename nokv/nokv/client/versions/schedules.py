@@ -13,6 +13,7 @@ from nokv.client.cluster.core import Core
 from nokv.client.cluster.shard_routing import on_shard
 from nokv.client.paths import AnyPath, at, components, plain_path, shown_path
 from nokv.client.reads import Part
+from nokv.client.versions.retention import warn_if_ordinary
 from nokv.errors import InvalidArgument, NotFound, NotSupported
 from nokv.paging import Pages
 from nokv.types.formats import SCHEDULE_FORMAT
@@ -42,6 +43,9 @@ class Schedules(Part):
         unchanged or empty. `hourly=24` retains a snapshot for each of the last 24 hours that have
         one. A second call replaces all counts, which apply from the next snapshot on.
 
+        It warns unless the directory is a workspace, because the snapshots of an ordinary
+        directory also retain files that are deleted outside it.
+
         Raises:
             InvalidArgument: no count is above 0, or one is out of range.
             NotPermitted: the caller does not own the directory, or root has set its schedule.
@@ -62,7 +66,9 @@ class Schedules(Part):
             await core.propose(op, (), self._options.deadline_s, self._options.caller)
             return await self._find(path, await self._of_shard(core))
 
-        return await on_shard(self._core, self._options, op, send)
+        row = await on_shard(self._core, self._options, op, send)
+        await warn_if_ordinary(self._core, self._options, row.path_text, row.view, row.inode)
+        return row
 
     async def list(self, path: AnyPath | None = None) -> tuple[ScheduleInfo, ...]:
         """Return all schedules that the caller may see, or those at or below `path`, by path."""

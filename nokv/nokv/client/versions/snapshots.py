@@ -29,6 +29,7 @@ from nokv.client.paths import (
 )
 from nokv.client.paths import at as address
 from nokv.client.reads import Part
+from nokv.client.versions.retention import warn_if_ordinary
 from nokv.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -188,7 +189,8 @@ class Snapshots(Part):
             path: the directory.
             name: unique in the volume; up to 100 letters, digits, '.', '_', ':' and '-'.
             ttl_s: lease in seconds; None: one week.
-            hold: keep the snapshot until it is deleted, without a lease.
+            hold: keep the snapshot until it is deleted, without a lease. This warns unless the
+                directory is a workspace, as `schedules.set` does.
             message: up to 4,096 bytes, for listings and `fs.log`.
 
         Raises:
@@ -200,7 +202,12 @@ class Snapshots(Part):
         """
         lease = lease_ns(ttl_s, hold=hold)
         op = SnapshotCreate(address(path), name, plain_path(path), lease, message)
-        return await _create(self._core, self._options, op)
+        made = await _create(self._core, self._options, op)
+        if hold:
+            await warn_if_ordinary(
+                self._core, self._options, shown_path(path), made.view, made.inode
+            )
+        return made
 
     async def get(self, name: str) -> SnapshotReply:
         """Return a snapshot by its name.
@@ -235,7 +242,12 @@ class Snapshots(Part):
             NotPermitted: only its creator, the directory's owner at that time and root may do this.
         """
         op = SnapshotRenew(name, lease_ns(ttl_s, hold=hold))
-        return expect((await self._do_for(name, op)).value, SnapshotMade)
+        made = expect((await self._do_for(name, op)).value, SnapshotMade)
+        if hold:
+            with suppress(NotFound, PermissionDenied):
+                path = (await self.get(name)).path_text
+                await warn_if_ordinary(self._core, self._options, path, made.view, made.inode)
+        return made
 
     async def delete(self, name: str) -> None:
         """Delete a snapshot. Also raises the errors of `renew`.
