@@ -17,6 +17,7 @@ from nokv.types.copies import Copy, CopyRange, SetQuota
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import NET_QUOTA_FORMAT
 from nokv.types.gc import ForgetPins
+from nokv.types.inline import MoveInline
 from nokv.types.limits import ATOMIC_MAX
 from nokv.types.merges import Bring, BringStaged, Refill
 from nokv.types.reads import Event, Read, ReadValue
@@ -79,6 +80,7 @@ HANDLERS: dict[type, Callable[[Step, Any], Any]] = {
     c.Publish: publishing.publish,
     c.Pack: publishing.pack,
     Repack: repacking.repack,
+    MoveInline: repacking.move_inline,
     c.PublishPacked: publishing.publish_packed,
     c.ClearRange: publishing.clear_range,
     Import: importing.import_files,
@@ -235,7 +237,8 @@ class Model:
             self.version = scopes.follow(step, self.version)
             if wanted := write_back.fence(before, step, op):
                 raise Delegated
-            recalled = read_delegations.changed(before, self.state)
+            if not isinstance(op, MoveInline):  # a holder may go on reading the inline bytes
+                recalled = read_delegations.changed(before, self.state)
             if recalled or self.version in self.also_recalled:
                 recalled |= self.also_recalled.get(self.version, set())
                 raise Delegated

@@ -289,7 +289,8 @@ def publish_packed(d: Drawing, s: int) -> c.Op:
 
 def repack(d: Drawing, s: int) -> c.Op:
     """Move what files have of an object, or had of it some commands ago."""
-    return repacking.draw(d, s) or publish_packed(d, s)
+    moving = repacking.draw_move(d, s) if d.chance(3) else None
+    return moving or repacking.draw(d, s) or publish_packed(d, s)
 
 
 def stage_swap(d: Drawing, s: int) -> c.InnerOp:

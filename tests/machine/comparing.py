@@ -42,6 +42,7 @@ def compare(world: World) -> None:
     importing.compare(world)
     compare_objects(world)
     repacking.compare_holds(world)
+    repacking.compare_inline(world)
     check_replay(world.model, _all_events(world))
 
 

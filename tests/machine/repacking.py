@@ -7,9 +7,11 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from nokv.state.bodies.extents import name_of
-from nokv.types.formats import REPACK_FORMAT
-from nokv.types.limits import SUM_BYTES
+from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
+from nokv.types.inline import ListInline, MoveInline
+from nokv.types.limits import CHUNK_BYTES, SUM_BYTES
 from nokv.types.space import DEAD, REPACK_MAX, ListHolds, ListPins, Repack, joined, length_of
+from nokv_model.core.body import effective
 from nokv_model.model import Model
 
 if TYPE_CHECKING:
@@ -46,6 +48,37 @@ def draw(d: Drawing, session: int) -> Repack | None:
     chunks = d.often((chunks,), (chunks[::2], chunks[::-1], ((-1, 0, 0, 0),), ((99, 1, 0, 0),)))
     sums = b"r" * 8 * min(16, -(-length_of(ranges) // SUM_BYTES))
     return Repack(old[:2], ranges, d.upload(session), sums, chunks)
+
+
+def draw_move(d: Drawing, session: int) -> MoveInline | None:
+    """Return a move of some ranges, most of which have inline bytes; None without any."""
+    model, found = d._model, defaultdict(list)
+    for inode in model.state.forest.inodes.values():
+        for run in inode.content[:8]:
+            if bool(run.data) != d.chance(5):
+                index, start = divmod(run.offset, CHUNK_BYTES)
+                found[*inode.key, inode.body, index].append((start, start + min(run.length, 99)))
+    if not found or model.state.format < MOVE_INLINE_FORMAT:
+        return None
+    ranges = tuple((key, *one) for key in sorted(found) for one in joined(found[key]))
+    ranges = d.often(
+        (ranges,), (ranges * 2, (), (((-1, 0, 0, 0), 0, 1),), (((99, 1, 1, 0), 0, 1),))
+    )
+    return MoveInline(model.version - d.one((0, 0, 2, 9)), ranges, d.upload(session), b"m" * 8)
+
+
+def compare_inline(world: World) -> None:
+    """Check that files have the inline bytes that a survey lists."""
+    state = world.model.state
+    if state.format >= MOVE_INLINE_FORMAT:
+        for (view, ino, _, index), start, data in world.ask(ListInline(0, 2**63 - 1)).rows:
+            at, runs = (
+                index * CHUNK_BYTES + start,
+                effective(state.forest.inodes[view, ino].content),
+            )
+            assert any(
+                one.data.startswith(data, at - one.offset) for one in runs if one.offset <= at
+            )
 
 
 def compare_holds(world: World) -> None:

@@ -39,6 +39,7 @@ from nokv.types import reads as r
 from nokv.types import views as v
 from nokv.types.encryption import SetKmsKey
 from nokv.types.formats import STATE_FORMAT
+from nokv.types.inline import ListInline, MoveInline
 from nokv.types.sources import (
     AddSource,
     FindForeign,
@@ -694,6 +695,8 @@ REFUSED: dict[type, Builder] = {
     space.ListHolds: lambda _: space.ListHolds(),
     space.ListPins: lambda _: space.ListPins(),
     space.Repack: lambda d: space.Repack((d.some_session(), 1), ((0, 4),), 1, bytes(8), ()),
+    ListInline: lambda _: ListInline(0, 2**62),
+    MoveInline: lambda _: MoveInline(1, (((0, 2, 1, 0), 0, 4),), 1, bytes(8)),
     gc.GetWaiting: lambda _: gc.GetWaiting(),
     gc.ListWaitingSessions: lambda _: gc.ListWaitingSessions(),
     tokens.GetTokens: lambda d: tokens.GetTokens((d.world.caller.token,)),

@@ -18,9 +18,11 @@ from nokv.types import trash as t
 from nokv.types import views as v
 from nokv.types.copies import Copy, CopyMode, CopyRange, SetQuota
 from nokv.types.delegations import Delegate
+from nokv.types.inline import RANGES_MAX, MoveInline
 from nokv.types.limits import (
     BLOCK_BYTES,
     BULK_NAMES_MAX,
+    CHUNK_BYTES,
     ETAG_CHARACTERS_MAX,
     FILE_BYTES_MAX,
     MERGE_CHECKS_MAX,
@@ -227,7 +229,7 @@ def _check_copies_and_views(op: c.Op | c.InnerOp) -> None:
             _require(op.copy_mode in set(CopyMode), "no such copy mode")
             _permissions(op.mode)
             _require(0 <= op.at_version <= UINT63_MAX, "a version out of range")
-        case c.Pack() | c.PublishPacked() | Repack():
+        case c.Pack() | c.PublishPacked() | Repack() | MoveInline():
             _check_packed(op)
         case c.ClearRange():
             check_at(op.target)
@@ -396,7 +398,19 @@ def _check_repack(op: Repack) -> None:
     _require(all(0 <= n <= UINT63_MAX for key in op.chunks for n in key), "a number out of range")
 
 
-def _check_packed(op: c.Pack | c.PublishPacked | Repack) -> None:
+def _check_move(op: MoveInline) -> None:
+    _require(len(op.ranges) <= RANGES_MAX, "too many ranges")
+    borders = [(key, at) for key, start, end in op.ranges for at in (start, end)]
+    _require(borders == sorted(set(borders)), "ranges that are empty, touch or descend")
+    _require(all(0 <= at <= CHUNK_BYTES for _, at in borders), "a range outside its chunk")
+    _require(all(0 <= n <= UINT63_MAX for key, _ in borders for n in key), "a number out of range")
+    _check_packed(c.Pack(op.upload, sum(end - start for _, start, end in op.ranges), op.sums))
+
+
+def _check_packed(op: c.Pack | c.PublishPacked | Repack | MoveInline) -> None:
+    if isinstance(op, MoveInline):
+        _check_move(op)
+        return
     if isinstance(op, Repack):
         _check_repack(op)
         return

@@ -1,12 +1,13 @@
-"""The rewrite of a pack, which changes where bytes lie and nothing else."""
+"""Moves to a new pack, which change where bytes lie and nothing else."""
 
 from __future__ import annotations
 
 from nokv.errors import GenerationMismatch
+from nokv.types.inline import MoveInline
 from nokv.types.limits import CHUNK_BYTES
 from nokv.types.results import Done
-from nokv.types.space import Repack
-from nokv_model.core.body import ObjectName
+from nokv.types.space import Repack, joined
+from nokv_model.core.body import ObjectName, Run, merge
 from nokv_model.core.step import Step
 
 
@@ -30,6 +31,32 @@ def repack(step: Step, op: Repack) -> Done:
                 step.set_content(inode, content, body=inode.body)
                 step.session.consumed.add(op.upload)
         length += end - start
+    return _use_up(step, op, new, length)
+
+
+def move_inline(step: Step, op: MoveInline) -> Done:
+    """Move the inline bytes of some ranges to a pack, unless they were written after the read."""
+    assert step.session is not None
+    step.session.check_upload(op.upload)
+    new, length = ObjectName(step.session_number, op.upload, 0, 0, 0), 0
+    for (view, ino, body, index), start, end in op.ranges:
+        whole = Run(index * CHUNK_BYTES + start, end - start, new, length, b"")
+        length += end - start
+        inode = step.forest.inodes.get((view, ino))
+        if inode is None or inode.body != body:
+            continue
+        if op.read < (step.state.views[view].created if view else 0):
+            continue
+        known = ((run.offset, run.end) for run in inode.content if run.data and run.born <= op.read)
+        common = [(max(low, whole.offset), min(high, whole.end)) for low, high in joined(known)]
+        if runs := tuple(whole.part(low, high) for low, high in common if low < high):
+            step.set_content(inode, merge(inode.content, runs), body=body)
+            step.session.consumed.add(op.upload)
+    return _use_up(step, op, new, length)
+
+
+def _use_up(step: Step, op: Repack | MoveInline, new: ObjectName, length: int) -> Done:
+    assert step.session is not None
     if op.upload not in step.session.consumed:
         message = "a pack that would hold nothing"
         raise GenerationMismatch(message)

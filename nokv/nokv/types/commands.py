@@ -22,6 +22,7 @@ from nokv.types.formats import (
     since,
 )
 from nokv.types.gc import ForgetPins
+from nokv.types.inline import MoveInline
 from nokv.types.locks import CancelLock, SetLock, Unlock
 from nokv.types.merges import Bring, BringStaged, Check, Refill
 from nokv.types.runs import BeginWork, EndWork
@@ -815,6 +816,7 @@ Op = (
     | AfterCopy
     | ForgetPins
     | Repack
+    | MoveInline
     | BeginWork
     | EndWork
 )
@@ -864,6 +866,7 @@ OPERATOR_OPS: tuple[type[Strict], ...] = (
     SetStreaming,
     SetKeep,
     Repack,
+    MoveInline,
 )
 """Accepted only from clients that have the admin secret."""
 

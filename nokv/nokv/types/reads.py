@@ -18,6 +18,7 @@ from nokv.types.gc import (
     WaitingReply,
     WaitingSessionsReply,
 )
+from nokv.types.inline import InlineReply, ListInline
 from nokv.types.locks import LockConflict, LocksWaited, TestLock, WaitLocks
 from nokv.types.logs import FindMerge, LogReply, ReadLog
 from nokv.types.merges import (
@@ -311,9 +312,10 @@ Read = (
     | ListHolds
     | GetWork
     | ListPins
+    | ListInline
 )
 
-OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens)
+OPERATOR_READS: tuple[type[Strict], ...] = (GetTokens, ListTokens, ListInline)
 """Answered only for clients that have the admin secret."""
 
 
@@ -664,5 +666,6 @@ ReadValue = (
     | ForeignReply
     | HoldsReply
     | PinsReply
+    | InlineReply
     | WorkReply
 )

@@ -246,6 +246,19 @@ class StoredChunk(Strict, frozen=True):
         return FOREIGN in [one.object for one in self.extents]
 
     @property
+    def inline_ranges(self) -> list[tuple[int, bytearray]]:
+        """Its inline bytes, as few pairs of offset and bytes."""
+        ranges: list[tuple[int, bytearray]] = []
+        for extent in self.extents:
+            if extent.object != INLINE:
+                continue
+            if ranges and ranges[-1][0] + len(ranges[-1][1]) == extent.offset:
+                ranges[-1][1].extend(extent.data)
+            else:
+                ranges.append((extent.offset, bytearray(extent.data)))
+        return ranges
+
+    @property
     def is_inline(self) -> bool:
         """Whether the record itself contains all its bytes."""
         return not self.objects and not self.has_foreign

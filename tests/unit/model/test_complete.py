@@ -23,6 +23,7 @@ NOT_MODELLED = {
     "ListHolds": f"{STORAGE} tests/machine/repacking.py checks the live bytes in it.",
     "ListPins": STORAGE,
     "ListEndedPins": STORAGE,
+    "ListInline": f"{STORAGE} tests/machine/repacking.py checks the bytes in it.",
     "ListBodies": STORAGE,
     "CompareFiles": "Its answer depends on how bytes are cut into extents, which is open.",
     "Compare": "It pages through stored rows. Accept decides the same question, and is modelled.",

@@ -150,22 +150,9 @@ async def _compact(core: Core, options: Options, at: At, start: int, end: int) -
             _, data = await read_at(core, options, at, offset, BLOCK_BYTES)
             ranges = [(block * BLOCK_BYTES, data)] if data else []
         elif _inline_bytes(chunk) > KEPT_INLINE_BYTES:
-            ranges = inline_ranges(chunk)
+            ranges = [*chunk.inline_ranges]
         if ranges:
             await store_again(core, options, view, index, ranges)
-
-
-def inline_ranges(chunk: StoredChunk) -> list[Range]:
-    """Return the inline bytes of a chunk as few ranges."""
-    ranges: list[tuple[int, bytearray]] = []
-    for extent in chunk.extents:
-        if extent.object != INLINE:
-            continue
-        if ranges and ranges[-1][0] + len(ranges[-1][1]) == extent.offset:
-            ranges[-1][1].extend(extent.data)
-        else:
-            ranges.append((extent.offset, bytearray(extent.data)))
-    return list(ranges)
 
 
 def fullest_block(chunk: StoredChunk) -> int | None:

@@ -55,6 +55,7 @@ from nokv.server.worker.backup_duties import (
 from nokv.server.worker.digester import Digester
 from nokv.server.worker.expired_copies import PrivateCopies
 from nokv.server.worker.garbage_collector import IDLE_PAGES_MAX, Collector
+from nokv.server.worker.inline_mover import InlineMover
 from nokv.server.worker.learner_promotion import finish_joining
 from nokv.server.worker.pack_rewriter import Connect, PackRewriter
 from nokv.server.worker.session_client import connect_to
@@ -62,7 +63,7 @@ from nokv.server.worker.shards import ShardKeeper, reach_from
 from nokv.server.worker.shipper import Shipper
 from nokv.types.commands import Op
 from nokv.types.encryption import SetKmsKey
-from nokv.types.formats import REPACK_FORMAT
+from nokv.types.formats import MOVE_INLINE_FORMAT, REPACK_FORMAT
 from nokv.types.reads import (
     GetOrigin,
     GetPending,
@@ -248,6 +249,14 @@ class Worker:
             pace=self._pace,
             protect=self.shipper.protect,
         )
+        self.mover: Final = InlineMover(
+            self.client,
+            shard,
+            connect or partial(connect_to, config, identity),
+            identity.cluster.volume.inline_max,
+            now_s=now_s,
+            pace=self._pace,
+        )
         self._copies = PrivateCopies(partial(connect_to, config, identity))
         self._busy = False
         """Whether clients are sending commands to the node."""
@@ -292,6 +301,7 @@ class Worker:
                 return  # the tasks above go on
             tasks.create_task(self.shipper.run(lambda: bool(self._gone)))
             tasks.create_task(self._repeat("collect", worker.interval_ms, self._collect))
+            tasks.create_task(self._repeat("inline", worker.sweep_interval_ms, self._move_inline))
             if worker.rewrite_bytes_per_s:
                 tasks.create_task(self._repeat("packs", worker.interval_ms, self._rewrite))
             if not self.shard:
@@ -548,6 +558,9 @@ class Worker:
         await self.shipper.look_for_copies()
         if not self.shipper.holds_collector:
             await self.collector.forget_pins()
+    async def _move_inline(self, *, now: bool = False) -> None:
+        if (await self.client.status()).format >= MOVE_INLINE_FORMAT and await self._may_delete():
+            await (self.mover.run_now() if now else self.mover.run_if_due())
 
     async def _sweep(self) -> None:
         if not await self._may_delete():
@@ -635,6 +648,7 @@ class Worker:
             left = await self._free_all()
             if (await self.client.status()).format >= REPACK_FORMAT:
                 await self.rewriter.run_now()
+            await self._move_inline(now=True)
         except NokvError as error:
             log.info("the requested run failed: %s", error)
             return str(error)

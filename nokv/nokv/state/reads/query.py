@@ -55,6 +55,7 @@ from nokv.state.reads import (
 from nokv.state.reads.ancestors import Ancestor
 from nokv.state.reads.body_map import Holes, whole_map
 from nokv.state.reads.find_foreign import find_foreign
+from nokv.state.reads.list_inline import list_inline
 from nokv.state.reads.paging import page_of_entries
 from nokv.state.scopes import needs, replies
 from nokv.state.scopes.guard import Guard, outside
@@ -79,6 +80,7 @@ from nokv.state.tree.snapshot_access import visit
 from nokv.state.tree.token_cover import Above, cover_of
 from nokv.types.copies import GetQuota
 from nokv.types.delegations import GetDelegation
+from nokv.types.inline import ListInline
 from nokv.types.limits import MAPS_MAX, NAME_BYTES_MAX, PAGE_MAX, UINT63_MAX
 from nokv.types.reads import (
     Access,
@@ -431,5 +433,6 @@ _IN_SHARD: dict[type, Callable[[Any, Caller, Any], Any]] = {
     **token_uploads.READS,
     ListSources: import_objects.list_sources,
     FindForeign: find_foreign,
+    ListInline: list_inline,
 }
 """Reads of the shard as a whole."""

@@ -14,7 +14,6 @@ from nokv.client.files.compaction import (
     CROWDED_EXTENTS,
     KEPT_INLINE_BYTES,
     fullest_block,
-    inline_ranges,
 )
 from nokv.client.files.read import fetch_map
 from nokv.types.commands import Publish, PublishMode
@@ -130,7 +129,7 @@ def test_inline_bytes_become_few_ranges() -> None:
         StoredExtent(8, 1, -1, 0, 2, b"d"),
         StoredExtent(10, 1, -1, 0, 2, b"e"),
     )
-    assert inline_ranges(StoredChunk((), extents)) == [(0, b"abc"), (8, b"d"), (10, b"e")]
+    assert StoredChunk((), extents).inline_ranges == [(0, b"abc"), (8, b"d"), (10, b"e")]
 
 
 def test_extents_between_holes_cannot_be_joined() -> None:
